@@ -134,9 +134,9 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     def _left_out(self) -> str:
         reasons = sorted(self.left_out.items(), key=lambda item: -item[1][0])
-        told = [f"{count:,} {reason} ({example})" for reason, (count, example) in reasons[:_MOST_REASONS]]
+        entries = [f"{count:,} {reason} ({example})" for reason, (count, example) in reasons[:_MOST_REASONS]]
         rest = sum(count for _, (count, _) in reasons[_MOST_REASONS:])
-        return ", ".join([*told, *([f"{rest:,} for other reasons"] if rest else [])])
+        return ", ".join([*entries, *([f"{rest:,} for other reasons"] if rest else [])])
 
 
 def _many(count: int, one: str, several: str) -> str:

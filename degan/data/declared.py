@@ -50,22 +50,22 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
         DataError: no sample maps to a class.
     """
     declared = data.class_names
-    given = {shown(str(label)): None if name is None else str(name) for label, name in data.label_map.items()}
+    label_map = {shown(str(label)): None if name is None else str(name) for label, name in data.label_map.items()}
     # With a label map, or with numeric class names, treating labels as indices would be a guess.
-    are_indices = are_indices and not any(given.values()) and not any(name.isdecimal() for name in declared)
+    are_indices = are_indices and not any(label_map.values()) and not any(name.isdecimal() for name in declared)
 
     names = {}
     reasons = {}
     used = set()
     for label in counts:
-        as_declared = _of_same_value(label, [*given, *declared]) if by_value else label
-        if (key := _spelled(as_declared, list(given))) is not None:
+        as_declared = _match_by_value(label, [*label_map, *declared]) if by_value else label
+        if (key := _match_by_spelling(as_declared, list(label_map))) is not None:
             used.add(key)
-            name = given[key]
+            name = label_map[key]
         elif are_indices and label.isdecimal() and int(label) < len(declared):
             name = declared[int(label)]
         else:
-            name = _spelled(as_declared, declared) if declared else label
+            name = _match_by_spelling(as_declared, declared) if declared else label
         if name is None:
             reasons[label] = UNDECLARED if key is None else DROPPED
         else:
@@ -76,7 +76,7 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
             f"data.classes: none of this data's labels ({few(list(counts))}) is one of the classes "
             f"({few(declared)}); map them with data.label_map: {{YOUR_LABEL: CLASS}}"
         )
-    classes = declared or tuple(sorted(set(names.values()), key=normal) if given else names.values())
+    classes = declared or tuple(sorted(set(names.values()), key=normal) if label_map else names.values())
 
     warnings = []
     if unknown := [
@@ -85,7 +85,7 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
         warnings.append(
             f"labels that are not in data.classes are left out: {few(unknown)}; data.label_map maps them to classes"
         )
-    if unused := [key for key in given if key not in used]:
+    if unused := [key for key in label_map if key not in used]:
         warnings.append(f"data.label_map names labels that no image has: {few(unused)}")
     number_of = {name: number for number, name in enumerate(classes)}
     return ClassMap(classes, {label: number_of[name] for label, name in names.items()}, reasons, warnings)
@@ -93,16 +93,16 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
 
 def class_among(classes: Sequence[str], label: str, data: Data) -> int | None:
     """Return the index of a label's class among fixed classes, or None if it matches none."""
-    given = {shown(str(key)): name for key, name in data.label_map.items()}
-    label = _of_same_value(label, [*given, *classes])
-    key = _spelled(label, list(given))
-    if key is not None and given[key] is None:
+    label_map = {shown(str(key)): name for key, name in data.label_map.items()}
+    label = _match_by_value(label, [*label_map, *classes])
+    key = _match_by_spelling(label, list(label_map))
+    if key is not None and label_map[key] is None:
         return None
-    name = _spelled(label if key is None else str(given[key]), classes)
+    name = _match_by_spelling(label if key is None else str(label_map[key]), classes)
     return None if name is None else classes.index(name)
 
 
-def _of_same_value(label: str, names: Sequence[str]) -> str:
+def _match_by_value(label: str, names: Sequence[str]) -> str:
     """Return the only name with the same numeric value, such as 1.0 for 1 or 1.5 for 1,50; else the label."""
 
     def value(text: str) -> tuple[str, str] | None:
@@ -113,7 +113,7 @@ def _of_same_value(label: str, names: Sequence[str]) -> str:
     return alike.pop() if len(alike) == 1 else label
 
 
-def _spelled(label: str, names: Sequence[str]) -> str | None:
+def _match_by_spelling(label: str, names: Sequence[str]) -> str | None:
     """Return the name that equals this label, or else the only name that differs just in case and separators."""
     if label in names:
         return label

@@ -52,8 +52,10 @@ def assign(labels: Sequence[int], patients: Sequence[int], folds: int) -> np.nda
 def with_fold(read: Reader, data: Data) -> DataSet:
     """Return the dataset with `data.fold` as its test set. Raises UsageError if it is unreadable or too small."""
     assert data.folds is not None and data.fold is not None
-    given = read(data)
-    pool = SamplePool.of_training_part(given, data) if given.is_test_given else SamplePool.of_all_parts(read, data)
+    original = read(data)
+    pool = (
+        SamplePool.of_training_part(original, data) if original.is_test_given else SamplePool.of_all_parts(read, data)
+    )
     patients, digests = _numbered_by_content(pool, joins_copies=not data.is_private)
 
     before = history.of_run(data)
@@ -87,7 +89,7 @@ def with_fold(read: Reader, data: Data) -> DataSet:
     if train.people is None:
         # The validation set is chosen by these numbers, so it does not depend on the order of the files either.
         train.groups = patients[~is_test]
-    unused = len(given.read("test")) if given.is_test_given else 0
+    unused = len(original.read("test")) if original.is_test_given else 0
     parts = f"fold {data.fold} of folds 0 to {data.folds - 1} is the test part; no patient is in two folds"
     parts += f"; the data's own test part ({unused:,} samples) is not used" * bool(unused)
     whole = pool.divided(data, train, ~is_test, is_test, seen, parts)

@@ -27,7 +27,7 @@ def reachable(root: object) -> list[Any]:
 
     The order follows the references, so it is the same in every process that builds the object in the same way.
     """
-    found = []
+    generators = []
     seen = set[int]()
     near = [root]
     far = deque[object]()
@@ -38,7 +38,7 @@ def reachable(root: object) -> list[Any]:
             continue
         seen.add(id(one))
         if issubclass(type(one), _KINDS):
-            found.append(one)
+            generators.append(one)
         elif type(one) is FunctionType:
             near += [one.__closure__, one.__defaults__, one.__kwdefaults__]
             if not one.__code__.co_filename.startswith(_LIBRARIES):
@@ -50,4 +50,4 @@ def reachable(root: object) -> list[Any]:
             referents = [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
             # Push so that they pop in order; the garbage collector lists a sequence backwards.
             near += referents if issubclass(type(one), list | tuple) else referents[::-1]
-    return found
+    return generators

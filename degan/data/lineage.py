@@ -51,7 +51,7 @@ def runs_of_initial_weights(data: Data) -> list[Path]:
     if not isinstance(data, RunData) or not data.ancestor:
         return []
     listed = _listed(data)
-    beside = _run_folders(history.run_of(Path(data.history).absolute()).parent.glob("*")) if data.history else []
+    siblings = _run_folders(history.run_of(Path(data.history).absolute()).parent.glob("*")) if data.history else []
 
     runs: list[Path] = []
     pending = [expand(data.ancestor, "init_from").absolute()]
@@ -59,12 +59,12 @@ def runs_of_initial_weights(data: Data) -> list[Path]:
         weights = pending.pop()
         if runs and not weights.exists():
             # The initial weights of an ancestor are gone, so any listed run may have produced them.
-            found = listed
+            producers = listed
         else:
-            candidates = [*_run_folders([weights, *weights.parents[:4]]), *beside, *listed]
+            candidates = [*_run_folders([weights, *weights.parents[:4]]), *siblings, *listed]
             files = [weights] if weights.is_file() else _files(weights, (*_IN_RUN, *_BELOW_RUN))
-            found = [run for run in dict.fromkeys(candidates) if _has_any(run, files)]
-        for run in found:
+            producers = [run for run in dict.fromkeys(candidates) if _has_any(run, files)]
+        for run in producers:
             if run not in runs:
                 runs.append(run)
                 pending += _initial_weights(run)

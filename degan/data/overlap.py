@@ -88,7 +88,7 @@ def after_warm_start(
     if not moved or not any(is_test):
         return list(given), []
 
-    stayed = sum(now and not said for now, said in zip(is_test, given, strict=True))
+    stayed = sum(now and not was_marked for now, was_marked in zip(is_test, given, strict=True))
     return is_test, [
         f"init_from: {moved:,} of the {sum(given):,} images that the data marks for testing were trained on in the "
         f"earlier run, and stay in the training part{f'; its {stayed:,} test images stay test images' * bool(stayed)}; "

@@ -40,7 +40,7 @@ def as_test_part(read: Reader, data: Data) -> DataSet:
         _check_recognised(pool, runs, data)
 
     before = history.of_run(data)
-    seen = runs.used.union(before.inherited if before else (), *_of_other_workers(Path(data.history)))
+    seen = runs.used.union(before.inherited if before else (), *_used_by_other_workers(Path(data.history)))
     is_seen = pool.is_among(seen)
     if pool.is_random and data.is_outside and is_seen.any():
         raise DataError(
@@ -65,7 +65,7 @@ def as_test_part(read: Reader, data: Data) -> DataSet:
     return dataclasses.replace(whole, left_out=left_out)
 
 
-def _of_other_workers(home: Path) -> list[set[str]]:
+def _used_by_other_workers(home: Path) -> list[set[str]]:
     """Return the digests of the samples that this run's other workers train on, since this worker may share some."""
     others = [one for one in history.run_of(home).glob("w[0-9]*") if one != home] if home.name else []
     return [msgspec.structs.replace(one, inherited=[]).used for one in map(history.of_home, others) if one]
@@ -77,10 +77,10 @@ def _is_recognised(pool: SamplePool, earlier: History, data: Data) -> bool:
         return False
     entries = [entry for entry in earlier.entries if not entry.is_test] or earlier.entries
     present = {*pool.contents, *pool.record.pixels.values()}
-    found = sum(one.content in present or earlier.pixels.get(one.content) in present for one in entries)
-    if data.name != "own" or found == len(entries):
-        return found > 0
-    return found >= _LEAST_RECOGNISED * len(entries) and not pool.has_rare_randomness()
+    matched = sum(one.content in present or earlier.pixels.get(one.content) in present for one in entries)
+    if data.name != "own" or matched == len(entries):
+        return matched > 0
+    return matched >= _LEAST_RECOGNISED * len(entries) and not pool.has_rare_randomness()
 
 
 def _check_recognised(pool: SamplePool, runs: lineage.Lineage, data: Data) -> None:

@@ -45,7 +45,7 @@ def compared(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None) 
         counts = alone.cases.counts
         word = "" if name == ACCURACY else kind.word
         return Comparison(counts["cases"], first.value, first.value, 0.0, 0.0, word, kind.better, counts["patients"])
-    return _of_statistics(name, first, ranking(other)[1], alone.cases.patients, tick)
+    return _compare_statistics(name, first, ranking(other)[1], alone.cases.patients, tick)
 
 
 def pooled(sites: Sequence[tuple[Rows, Rows]], tick: Callable[[], None] = lambda: None) -> Comparison | str:
@@ -60,7 +60,7 @@ def pooled(sites: Sequence[tuple[Rows, Rows]], tick: Callable[[], None] = lambda
     patients = np.concatenate([len(sites) * some + site for site, some in enumerate(numbered)])
     sizes = [len(some) for some in numbered]
     first, second = (_joined([ranking(pair[side])[1] for pair in sites], sizes) for side in (0, 1))
-    return _of_statistics(ranking(sites[0][0])[0], first, second, patients, tick)
+    return _compare_statistics(ranking(sites[0][0])[0], first, second, patients, tick)
 
 
 def of_accuracies(alone: np.ndarray, together: np.ndarray, patients: np.ndarray) -> Comparison:
@@ -77,7 +77,7 @@ def of_accuracies(alone: np.ndarray, together: np.ndarray, patients: np.ndarray)
     )
 
 
-def _of_statistics(
+def _compare_statistics(
     name: str, first: Statistic, second: Statistic, patients: np.ndarray, tick: Callable[[], None]
 ) -> Comparison | str:
     kind = metrics.kind_of(name)

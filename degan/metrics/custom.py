@@ -71,7 +71,7 @@ class CustomMetrics:
             UsageError: a function fails, or returns an invalid result.
         """
         custom = task.custom_of(network)
-        found = {}
+        results = {}
         has_classes = task.has_classes(self._settings, cases.source.sample_shape)
 
         def measured(name: str, given: Any) -> dict[str, Statistic]:
@@ -91,11 +91,11 @@ class CustomMetrics:
                     raise
                 self._pass_over(error)
             else:
-                found = self._named(statistics, custom.metrics, network)
+                results = self._named(statistics, custom.metrics, network)
 
-        is_ranked = bool(found) or has_classes or isinstance(self._settings.classifier, MatrixFactorisation)
+        is_ranked = bool(results) or has_classes or isinstance(self._settings.classifier, MatrixFactorisation)
         if custom.loss is None or LOSS in self._keys or is_ranked and (for_interval or self._lacks_loss(cases)):
-            return found
+            return results
         try:
             (loss,) = measured(LOSS, custom.loss).values()
         except UsageError as error:
@@ -103,9 +103,9 @@ class CustomMetrics:
                 raise
             self._skips_loss = True
             log.info("the evaluation reports no loss, because on that data %s", str(error).splitlines()[0])
-            return found
+            return results
         _warn_of(LOSS, loss)
-        return found | {LOSS if is_ranked else custom_name(LOSS, "lower", ranks=True): loss}
+        return results | {LOSS if is_ranked else custom_name(LOSS, "lower", ranks=True): loss}
 
     def _pass_over(self, error: UsageError) -> None:
         """Continue with a classifier's built-in metrics. Re-raises if the user passed the function explicitly."""
@@ -119,12 +119,12 @@ class CustomMetrics:
         # A LightningModule's steps have no attributes of their own, so read `better` from the module.
         owner, word = (network, type(network).__name__) if user_code.optional("metrics") is None else (given, "metrics")
         better = {**self._known.better, **directions.stated(owner, self._keys)}
-        found = {}
+        named = {}
         for key in self._keys:
             _warn_of(key, statistics[key])
             name = custom_name(key, better.get(key) or directions.of_name(key, word), ranks=key == self._keys[0])
-            found[name] = statistics[key]
-        return found
+            named[name] = statistics[key]
+        return named
 
     def _lacks_loss(self, cases: Cases) -> bool:
         """Whether the loss has failed on such cases, or they are far larger than the training cases."""

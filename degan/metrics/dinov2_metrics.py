@@ -54,15 +54,15 @@ class Dinov2Metrics:
         self._network, self._train = network, train
         most = TRAINING if max(train.sample_shape[1:]) <= SMALL else LARGE_TRAINING
         self._chosen = np.random.default_rng(SEED).permutation(len(train))[:most]
-        self._training = self._of_reals(train, self._chosen)
-        self._held_out = self._of_reals(test, np.random.default_rng(SEED).permutation(len(test))[:HELD_OUT])
+        self._training = self._real_features(train, self._chosen)
+        self._held_out = self._real_features(test, np.random.default_rng(SEED).permutation(len(test))[:HELD_OUT])
         self._usual = torch.cdist(self._held_out, self._training).min(dim=1).values
         order = np.random.default_rng(SEED).permutation(len(valid or ()))[:HELD_OUT]
-        self._valid = None if valid is None else self._of_reals(valid, order)
+        self._valid = None if valid is None else self._real_features(valid, order)
         self.pairs: torch.Tensor | None = None
         self.to_valid: float | None = None
 
-    def _of_reals(self, source: Source, numbers: np.ndarray) -> torch.Tensor:
+    def _real_features(self, source: Source, numbers: np.ndarray) -> torch.Tensor:
         batches = np.array_split(numbers, math.ceil(len(numbers) / BATCH_SIZE))
         key = hashlib.sha256(f"{self._network.sha256} {source.sample_shape}".encode())
         for batch in batches:
@@ -101,12 +101,14 @@ class Dinov2Metrics:
             f"fd{count}_dinov2_floor": _distance(reals[:border], reals[border:]),
             f"copies{count}_dinov2": float(copies) if features.isfinite().all() else math.nan,
             f"copies{count}_dinov2_floor": float((self._usual <= limit).double().mean()),
-            f"variety{count}_dinov2": float(_apart(features[: len(reals)]) / _apart(reals[:count])),
+            f"variety{count}_dinov2": float(
+                _median_neighbour_distance(features[: len(reals)]) / _median_neighbour_distance(reals[:count])
+            ),
             "searched_dinov2": len(self._chosen) / len(self._train),
         }
 
 
-def _apart(features: torch.Tensor) -> torch.Tensor:
+def _median_neighbour_distance(features: torch.Tensor) -> torch.Tensor:
     return torch.cdist(features, features).fill_diagonal_(math.inf).min(dim=1).values.median()
 
 

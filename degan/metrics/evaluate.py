@@ -288,9 +288,9 @@ class Evaluator:
 
     def _features(self, network: Network, samples: torch.Tensor) -> Features:
         size = self._settings.run.evaluate_batch_size or len(samples)
-        return _join([self._of_one_pass(network, some) for some in samples.split(size)])
+        return _join([self._batch_features(network, some) for some in samples.split(size)])
 
-    def _of_one_pass(self, network: Network, samples: torch.Tensor) -> Features:
+    def _batch_features(self, network: Network, samples: torch.Tensor) -> Features:
         samples = samples.to(self._device, torch.float32)
         if self._inception is not None and network == "inception":
             return Features(self._inception.features(samples).cpu().numpy(), np.empty(0, dtype=np.int64))

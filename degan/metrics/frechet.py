@@ -84,16 +84,18 @@ def of_mixtures(parts: Sequence[Gaussian], reference: Gaussian) -> Callable[[np.
     factor = reference.factor
     means = np.stack([part.mean for part in parts])
     traces = np.array([np.trace(part.covariance) for part in parts])
-    seen = np.stack([factor.T @ part.covariance @ factor for part in parts])
-    own = np.trace(reference.covariance)
+    projected = np.stack([factor.T @ part.covariance @ factor for part in parts])
+    ref_trace = np.trace(reference.covariance)
 
     def find(weights: np.ndarray) -> float:
         mean = weights @ means
         apart = means - mean
         turned = apart @ factor
-        eigenvalues = np.linalg.eigvalsh(np.tensordot(weights, seen, 1) + (turned.T * weights) @ turned)
+        eigenvalues = np.linalg.eigvalsh(np.tensordot(weights, projected, 1) + (turned.T * weights) @ turned)
         cross = np.sqrt(np.maximum(eigenvalues, 0.0)).sum()
-        total = np.sum((mean - reference.mean) ** 2) + weights @ (traces + np.sum(apart**2, axis=1)) + own - 2 * cross
+        total = (
+            np.sum((mean - reference.mean) ** 2) + weights @ (traces + np.sum(apart**2, axis=1)) + ref_trace - 2 * cross
+        )
         return max(0.0, float(total))
 
     return find

@@ -43,23 +43,23 @@ def kid(generated: np.ndarray, real: np.ndarray) -> float:
 
 def precision(generated: np.ndarray, real: np.ndarray, k: int = OF_PRECISION) -> float:
     """Return the fraction of generated samples in a real sample's neighbourhood. Swap the sets to get the recall."""
-    reach = _reach(real, k)
+    reach = _squared_radii(real, k)
     return float(np.concatenate([(far <= reach).any(axis=1) for far in _distances(generated, real)]).mean())
 
 
 def density(generated: np.ndarray, real: np.ndarray, k: int = OF_DENSITY) -> float:
     """Return the mean number of real neighbourhoods that a generated sample is in, divided by k."""
-    reach = _reach(real, k)
+    reach = _squared_radii(real, k)
     return float(np.concatenate([(far <= reach).sum(axis=1) for far in _distances(generated, real)]).mean() / k)
 
 
 def cover(generated: np.ndarray, real: np.ndarray, k: int = OF_DENSITY) -> float:
     """Return the fraction of real samples whose neighbourhood contains a generated sample."""
     nearest = np.concatenate([far.min(axis=1) for far in _distances(real, generated)])
-    return float((nearest <= _reach(real, k)).mean())
+    return float((nearest <= _squared_radii(real, k)).mean())
 
 
-def _reach(samples: np.ndarray, k: int) -> np.ndarray:
+def _squared_radii(samples: np.ndarray, k: int) -> np.ndarray:
     """Return the squared distance of each sample to its k-th nearest neighbour, (n,)."""
     # The nearest neighbour, at index 0, is the sample itself.
     place = min(k, len(samples) - 1)

@@ -90,16 +90,16 @@ def fid(sets: FeatureSets) -> float:
 
 def coverage(sets: FeatureSets) -> float:
     """The number of covered classes. A class that the classifier finds nowhere in the test set is never covered."""
-    there, made = sets.counts(sets.reference), sets.counts(sets.generated)
+    real, generated = sets.counts(sets.reference), sets.counts(sets.generated)
     # Counts are cross-multiplied, because a quotient is rounded: a ratio of exactly a tenth would not count.
-    least = COVERED * (there * made.sum())
-    return float(np.sum((there > 0) & (made * there.sum() >= least)))
+    least = COVERED * (real * generated.sum())
+    return float(np.sum((real > 0) & (generated * real.sum() >= least)))
 
 
 def tv(sets: FeatureSets) -> float:
     """The total variation distance between the class distributions, 0 to 1."""
-    there, made = sets.counts(sets.reference), sets.counts(sets.generated)
-    return float(np.abs(made / made.sum() - there / there.sum()).sum() / 2)
+    real, generated = sets.counts(sets.reference), sets.counts(sets.generated)
+    return float(np.abs(generated / generated.sum() - real / real.sum()).sum() / 2)
 
 
 def kid(sets: FeatureSets) -> float:

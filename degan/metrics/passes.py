@@ -150,13 +150,13 @@ class BatchPass:
         batch: Any,
     ) -> BatchPass:
         """Call the function on the batch of these items. An error is stored, since the whole set may still work."""
-        found = cls(function, network, collate, items, [])
+        batch_pass = cls(function, network, collate, items, [])
         try:
-            with _intercepted(network, found._record):
-                found.result = (function(batch),)
+            with _intercepted(network, batch_pass._record):
+                batch_pass.result = (function(batch),)
         except UsageError as error:
-            found.result = error
-        return found
+            batch_pass.result = error
+        return batch_pass
 
     @property
     def count(self) -> int:

@@ -99,13 +99,13 @@ class Scores:
     def metrics(self, is_test: bool) -> list[Metric]:
         """Return the metric records. Validation records are renamed and never rank, so they cannot pass for tests."""
         counts = self.rows.cases.counts
-        found = []
+        records = []
         for name, one in self.statistics.items():
             kind = kind_of(name)
             left_out = {"left_out": one.left_out} if isinstance(one, PerCase) and one.left_out else {}
             shown = name if is_test else custom_name(f"validation {kind.word}", kind.better, ranks=False)
-            found.append(Metric(shown, one.value, 0.0, details=counts | left_out))
-        return found
+            records.append(Metric(shown, one.value, 0.0, details=counts | left_out))
+        return records
 
 
 def scores_of(
@@ -292,14 +292,14 @@ def _measured(function: _Function, rows: Any, count: int) -> dict[str, PerCase |
 
     with torch.no_grad():
         result = function(*_at(rows, np.arange(count)))
-    found: dict[str, PerCase | WholeSet] = {}
+    statistics: dict[str, PerCase | WholeSet] = {}
     for name, value in result.items():
         values = _numbers(name, value)
         is_whole = values.size == 1 and (count > 1 or not values.ndim)
-        found[name] = (
+        statistics[name] = (
             WholeSet(values.item(), functools.partial(on, name)) if is_whole else PerCase(_shaped(name, values, count))
         )
-    return found
+    return statistics
 
 
 def _numbers(name: str, value: Any) -> np.ndarray:
@@ -334,15 +334,15 @@ def _named(
     if unknown := [name for name in better if name not in statistics]:
         raise _refusal(f"better= names {unknown[0]!r}, but the metrics are {list(statistics)}; use one of these")
 
-    found: dict[str, PerCase | WholeSet] = {}
+    named: dict[str, PerCase | WholeSet] = {}
     for name, statistic in statistics.items():
         if not isinstance(name, str) or not name.strip() or not name.isprintable() or len(name) > LONGEST_NAME:
             raise _refusal(f"the name {name!r} is invalid; use 1 to {LONGEST_NAME} printable characters")
         direction = better.get(name) or stated.get(name) or directions.known(name)
         if direction is None:
             raise _refusal(f'is {name} better when higher or lower? Add better={{"{name}": "higher"}}, or "lower"')
-        found[custom_name(name, direction, ranks=not found)] = statistic
-    return found
+        named[custom_name(name, direction, ranks=not named)] = statistic
+    return named
 
 
 # --- serialisation ------------------------------------------------------------------------------------

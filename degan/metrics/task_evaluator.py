@@ -131,10 +131,10 @@ class TaskEvaluator:
         custom = dict[str, Statistic]()
         with self.isolated(model), torch.no_grad():
             if isinstance(settings.classifier, MatrixFactorisation):
-                built_in = _of_ratings(model, cases)
+                built_in = _rating_statistics(model, cases)
             elif has_classes(settings, shape):
                 answers = _answers(model, cases, batches)
-                built_in = _of_answers(answers)
+                built_in = _classifier_statistics(answers)
             if isinstance(model, nn.Module):
                 is_test = cases is self.test
                 custom = self._custom.statistics(model, cases, size, for_interval, may_pass_over=is_test)
@@ -153,13 +153,13 @@ class TaskEvaluator:
             return []
         began = time.perf_counter()
         rows = self.rows(model, cases)
-        found = [Metric(name, one.value, 0.0, details=_details(one, cases)) for name, one in rows.statistics.items()]
+        metrics = [Metric(name, one.value, 0.0, details=_details(one, cases)) for name, one in rows.statistics.items()]
         if rows.answers is not None:
             self.newest_confusion = measures.confusion(rows.answers)
             by_class = {"classes": list(cases.source.classes), "counts": list(map(sum, self.newest_confusion))}
             values = measures.accuracy_by_class(rows.answers)
-            found.insert(len(found) - 1, Metric("accuracy_by_class", values, 0.0, details=cases.counts | by_class))
-        return [dataclasses.replace(found[0], seconds=time.perf_counter() - began), *found[1:]]
+            metrics.insert(len(metrics) - 1, Metric("accuracy_by_class", values, 0.0, details=cases.counts | by_class))
+        return [dataclasses.replace(metrics[0], seconds=time.perf_counter() - began), *metrics[1:]]
 
     def rehearse(self, model: Model) -> None:
         """Try the user's functions on a few test cases, and on all cases if that fails. Raises like `rows`."""
@@ -221,7 +221,7 @@ def answers_of(logits: torch.Tensor, labels: np.ndarray) -> measures.Answers:
     )
 
 
-def _of_answers(answers: measures.Answers) -> dict[str, Statistic]:
+def _classifier_statistics(answers: measures.Answers) -> dict[str, Statistic]:
     """Return the built-in classifier metrics that are scalars."""
 
     def whole(function: Callable[[measures.Answers], float]) -> WholeSet:
@@ -232,7 +232,7 @@ def _of_answers(answers: measures.Answers) -> dict[str, Statistic]:
     return found | {"accuracy": PerCase(answers.is_right.astype(np.float64))}
 
 
-def _of_ratings(model: Model, cases: Cases) -> dict[str, Statistic]:
+def _rating_statistics(model: Model, cases: Cases) -> dict[str, Statistic]:
     """Return the root mean square error of the predicted stars, and the mean square error."""
     batch = cases.source.batch(cases.numbers)
     squares = (_outputs(model, batch.samples) - stars(batch.labels)).double().square().numpy()

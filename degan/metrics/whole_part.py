@@ -113,22 +113,23 @@ class _Measurement:
             means = {key: values for key, values in means.items() if self._holds_for_pairs(key, values, stream)}
             for key in self._fail_when_shuffled({key: means[key] for key in means.keys() - stream.are_explicit}):
                 del means[key]
-        found: dict[str, Statistic] = {key: self._per_case(values) for key, values in means.items()}
+        per_case: dict[str, Statistic] = {key: self._per_case(values) for key, values in means.items()}
         # The same value for every case may be a function's answer to too few cases, such as an AUROC of 0.5.
         are_sure = {key for key in means if key in stream.are_explicit or not _is_constant(means[key])}
         if stream.error is None and are_sure == stream.of_batches.keys():
-            return found
+            return per_case
 
         whole, why = (whole, "") if whole else self._whole_or_why(stream)
         if whole is not None:
             return {
-                key: found[key] if _is_same(found.get(key), one, key in are_sure) else one for key, one in whole.items()
+                key: per_case[key] if _is_same(per_case.get(key), one, key in are_sure) else one
+                for key, one in whole.items()
             }
         means_of_batches = {
             key: BatchMean(float(np.average(values, weights=stream.sizes)), f"{why}; {self._function.fix}")
             for key, values in stream.of_batches.items()
         }
-        return means_of_batches | found
+        return means_of_batches | per_case
 
     def _per_case(self, values: np.ndarray) -> PerCase:
         is_diverged = self._function.is_loss and np.isnan(values).any()
@@ -209,29 +210,29 @@ class _Measurement:
             for key, value in values.items():
                 stream.of_batches[key].append(mean_of(value.reshape(-1)))
 
-            of_cases = self._of_cases(one, {key: values[key] for key in stream.values})
+            of_cases = self._per_case_values(one, {key: values[key] for key in stream.values})
             stream.values = {key: kept for key, kept in stream.values.items() if key in of_cases}
             for key, kept in stream.values.items():
                 kept.append(of_cases[key])
         return stream
 
-    def _of_cases(self, one: Pass, values: Values) -> Values:
+    def _per_case_values(self, one: Pass, values: Values) -> Values:
         """Return the per-case values of a batch, for the keys whose batch value is the mean of those values."""
         if one.count == 1 or self._is_random and self._function.is_loss:
             return {key: np.broadcast_to(value, one.count) for key, value in values.items()}
-        found = {key: value for key, value in values.items() if value.ndim}
-        if len(found) == len(values):
-            return found
+        per_case = {key: value for key, value in values.items() if value.ndim}
+        if len(per_case) == len(values):
+            return per_case
         try:
             results = [one(np.array([place])) for place in range(one.count)]
         except UsageError:
-            return found
+            return per_case
         singles = [self._function.values(result, 1) for result in results]
-        for key in values.keys() - found.keys():
+        for key in values.keys() - per_case.keys():
             of_cases = np.array([single[key].item() for single in singles])
             if _is_mean(float(values[key]), of_cases):
-                found[key] = of_cases
-        return found
+                per_case[key] = of_cases
+        return per_case
 
     def _holds_for_pairs(self, key: str, values: np.ndarray, stream: _BatchResults) -> bool:
         """Whether a key is also a mean on pairs of cases across batches: the extreme pair, and some random pairs."""

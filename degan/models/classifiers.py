@@ -203,8 +203,8 @@ def fused(network: nn.Module) -> nn.Module:
     Each BatchNorm layer is folded into the preceding convolution, if both are in a `Sequential` or a module lists them
     in `normed`. (`torch.fx` would find all such pairs, but no other thread may call a network while it traces.)
     """
-    found = copy.deepcopy(network)
-    for module in list(found.modules()):
+    fused_network = copy.deepcopy(network)
+    for module in list(fused_network.modules()):
         names = [name for name, _ in module.named_children()]
         pairs = itertools.pairwise(names) if isinstance(module, nn.Sequential) else getattr(module, "normed", ())
         for first, second in pairs:
@@ -212,7 +212,7 @@ def fused(network: nn.Module) -> nn.Module:
             if isinstance(layer, nn.Conv2d) and isinstance(norm, nn.BatchNorm2d):
                 setattr(module, first, fuse_conv_bn_eval(layer, norm))
                 setattr(module, second, nn.Identity())
-    return found.to(memory_format=torch.channels_last)
+    return fused_network.to(memory_format=torch.channels_last)
 
 
 def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, is_empty: bool = False) -> nn.Module:

@@ -190,17 +190,17 @@ def check_range(networks: Mapping[str, nn.Module], samples: torch.Tensor) -> Non
 
 
 def _network(name: str, key: str) -> nn.Module:
-    found = user_code.made(name, key)
-    if not isinstance(found, nn.Module):
-        raise UsageError(f"your {name} gives a {type(found).__name__}; expected a torch.nn.Module")
-    _check_devices(name, found)
-    layer_modes.restore(found)
-    layer_modes.remember(found)
-    if layer_modes.is_all_in_eval(found):
+    network = user_code.made(name, key)
+    if not isinstance(network, nn.Module):
+        raise UsageError(f"your {name} gives a {type(network).__name__}; expected a torch.nn.Module")
+    _check_devices(name, network)
+    layer_modes.restore(network)
+    layer_modes.remember(network)
+    if layer_modes.is_all_in_eval(network):
         user_code.warn(
             f"your {name} is in eval() mode, so it trains with fixed BatchNorm and no dropout; call train() on it"
         )
-    return found
+    return network
 
 
 def _check_devices(name: str, network: nn.Module) -> None:
@@ -225,14 +225,14 @@ def _try(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[i
     with evaluating(network) as seen, torch.no_grad(), lazy:
         if seen is None:
             raise UsageError(f"your {name} has a method `train` that returns None; end it with `return self`")
-        found, ending = user_code.call(f"{name} for {_shape(samples)}", endings.traced, network, samples)
-    if not isinstance(found, torch.Tensor):
-        raise UsageError(f"your {name} gives a {type(found).__name__}; expected a tensor {_text(expected)}")
-    if len(expected) == 1 and found.dim() > 1 and found.numel() == len(found) == TRIED:
+        output, ending = user_code.call(f"{name} for {_shape(samples)}", endings.traced, network, samples)
+    if not isinstance(output, torch.Tensor):
+        raise UsageError(f"your {name} gives a {type(output).__name__}; expected a tensor {_text(expected)}")
+    if len(expected) == 1 and output.dim() > 1 and output.numel() == len(output) == TRIED:
         network.register_forward_hook(_flattened)
-    elif tuple(found.shape) != expected:
+    elif tuple(output.shape) != expected:
         raise UsageError(
-            f"your {name} gives {_shape(found)} for {_shape(samples)}; expected {_text(expected)} ({hint})"
+            f"your {name} gives {_shape(output)} for {_shape(samples)}; expected {_text(expected)} ({hint})"
         )
     if not any(parameter.requires_grad for parameter in network.parameters()):
         raise UsageError(f"your {name} has no parameter to train")
@@ -243,7 +243,7 @@ def _try(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[i
         lightning.check(name, network, (samples, samples.new_zeros(TRIED, dtype=torch.int64)))
         if user_code.optional("loss") is not None or lightning.functions(network)[0] is not None:
             return  # The user's loss expects the outputs as they are.
-    if warning := endings.correct(name, network, samples, found, ending):
+    if warning := endings.correct(name, network, samples, output, ending):
         user_code.warn(warning)
 
 

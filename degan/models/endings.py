@@ -116,15 +116,15 @@ def traced(network: nn.Module, samples: torch.Tensor) -> tuple[Any, Ending]:
     with contextlib.ExitStack() as hooks, _Trace() as trace:
         for one in outputs:
             hooks.enter_context(one.register_forward_hook(lambda layer, _, output: outputs[layer].append(output)))
-        found = network(samples)
+        result = network(samples)
 
-    calls = [call for call in trace.back_from(found) if call.name not in PASSING]
+    calls = [call for call in trace.back_from(result) if call.name not in PASSING]
     name = _activation([call.name for call in calls])
     for path, one in network.named_modules():
         # A layer that is used twice is also a hidden activation.
         if name and len(outputs.get(one, ())) == 1 and outputs[one][0] is calls[0].result:
-            return found, Ending(name, path)
-    return found, Ending(name) if name else Ending(bounded_by=_bound(calls))
+            return result, Ending(name, path)
+    return result, Ending(name) if name else Ending(bounded_by=_bound(calls))
 
 
 def _bound(calls: list[_Call]) -> str:
@@ -212,7 +212,7 @@ def correct(role: str, network: nn.Module, samples: torch.Tensor, outputs: torch
     if in_training == Ending():
         return ""  # It returns probabilities only in evaluation mode.
 
-    found = f"your {role} ends with {ending.name or ending.bounded_by}, and the loss expects logits"
+    problem = f"your {role} ends with {ending.name or ending.bounded_by}, and the loss expects logits"
     can_hook = in_training == ending and not is_script
     if can_hook and ending.layer is not None:
         network.get_submodule(ending.layer).register_forward_hook(_bypass)
@@ -221,8 +221,8 @@ def correct(role: str, network: nn.Module, samples: torch.Tensor, outputs: torch
     elif can_hook and ending.name == "softmax" and is_normalised:
         network.register_forward_hook(_log)
     else:
-        return f"{found}; it will train badly: end the network with its last linear layer"
-    return f"{found}; degan trains on the values before the {ending.name}. Remove it from the network"
+        return f"{problem}; it will train badly: end the network with its last linear layer"
+    return f"{problem}; degan trains on the values before the {ending.name}. Remove it from the network"
 
 
 def _is_normalised(outputs: torch.Tensor) -> bool:

@@ -254,14 +254,14 @@ def _is_number(value: Any) -> bool:
 
 def _optimiser(method: Function) -> Function:
     def optimiser(model: nn.Module) -> ConfiguredOptimiser:
-        found = list(_leaves(user_code.call(OPTIMISERS, method, model), {}))
-        optimisers = [one for one, _ in found if isinstance(one, torch.optim.Optimizer)]
+        configured = list(_leaves(user_code.call(OPTIMISERS, method, model), {}))
+        optimisers = [one for one, _ in configured if isinstance(one, torch.optim.Optimizer)]
         if len(optimisers) != 1:
             fix = "return one, with a parameter group for each part; for a GAN give generator and discriminator"
             raise user_code.refusal(OPTIMISERS, method, f"returns {len(optimisers)} optimisers; {fix}")
 
         schedulers = []
-        for one, options in ((one, options) for one, options in found if hasattr(one, "optimizer")):
+        for one, options in ((one, options) for one, options in configured if hasattr(one, "optimizer")):
             interval, frequency = options.get("interval", "epoch"), options.get("frequency", 1)
             if one.optimizer is not optimisers[0]:
                 raise user_code.refusal(OPTIMISERS, method, "has a scheduler of another optimiser than it returns")

@@ -234,15 +234,15 @@ class Discriminator(nn.Module):
     def forward(self, samples: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         features = self.features(samples) if samples.dim() == 4 else samples
         if self.pixel is None:
-            return self._of_patches(features, labels)
+            return self._patch_logits(features, labels)
         pixels = math.prod(self._pixel_shape)
         frozen, images = features.split([features.shape[1] - pixels, pixels], dim=1)
-        logits = self._of_patches(frozen, labels)
+        logits = self._patch_logits(frozen, labels)
         # A loss is the mean over the columns, so their number is the pixel head's weight.
         of_pixels = self.pixel(images.unflatten(1, self._pixel_shape), labels)
         return torch.cat([logits, of_pixels.expand(-1, self._pixel_weight * logits.shape[1])], dim=1)
 
-    def _of_patches(self, frozen: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
+    def _patch_logits(self, frozen: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
         scales = self.projection.maps(frozen)
         return torch.cat([head(maps, labels) for head, maps in zip(self.heads, scales, strict=True)], dim=1)
 

@@ -59,8 +59,8 @@ class Down(nn.Module):
 
     def forward(self, maps: torch.Tensor) -> torch.Tensor:
         changed = self.second(F.relu(self.first(maps if self.is_first else F.relu(maps))))
-        found = changed + self.shortcut(maps)
-        return F.avg_pool2d(found, 2) if self.is_halved else found
+        summed = changed + self.shortcut(maps)
+        return F.avg_pool2d(summed, 2) if self.is_halved else summed
 
 
 class Generator(nn.Module):

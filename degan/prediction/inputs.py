@@ -143,14 +143,14 @@ class Inputs:
             self.failed[named(inner)] = str(error).partition("; ")[0]
 
         root = tree.read_tree(path, LeftOut(), failed=fail)
-        found = []
+        files = []
         for folder in root.walk():
-            found += [_InputFile(named(one.path), path / one.path, one) for one in folder.files]
-            found += [_InputFile(named(one), path / one, None) for one in folder.others if _has_arrays(one)]
+            files += [_InputFile(named(one.path), path / one.path, one) for one in folder.files]
+            files += [_InputFile(named(one), path / one, None) for one in folder.others if _has_arrays(one)]
             self.left_out.add("no image", *(named(one) for one in folder.others if not _has_arrays(one)))
             self.failed |= {named(one): "it is a broken link" for one in folder.broken}
         self._note_other_classes(root)
-        return found
+        return files
 
     def _note_other_classes(self, root: tree.Folder) -> None:
         """Add a note about class folders whose names the model does not know."""
@@ -176,7 +176,7 @@ class Inputs:
         if not self._described.sample_shape:
             yield from self._as_arguments(name, arrays, share)
             return
-        chosen = _of_samples(arrays, least_axes=3 if len(self._described.sample_shape) == 3 else 2)
+        chosen = _sample_arrays(arrays, least_axes=3 if len(self._described.sample_shape) == 3 else 2)
         for array in chosen:
             self._preprocessor.check_array(array)
         for array in chosen:
@@ -190,7 +190,7 @@ class Inputs:
     def _as_arguments(self, name: str, arrays: Mapping[str, StoredArray | _InMemory], share: float) -> NamedSamples:
         required, optional = self._parameters()
         chosen = {key: arrays[key] for key in (*required, *optional) if key in arrays}
-        if not chosen and len(required) == 1 and len(found := _of_samples(arrays, least_axes=1)) == 1:
+        if not chosen and len(required) == 1 and len(found := _sample_arrays(arrays, least_axes=1)) == 1:
             chosen = {required[0]: found[0]}
         lengths = {array.shape[:1] for array in chosen.values()}
         if not chosen.keys() >= set(required) or len(lengths) != 1 or lengths & {(), (0,)}:
@@ -261,7 +261,7 @@ class _InMemory:
         return map(np.asarray, self._array)
 
 
-def _of_samples(arrays: Mapping[str, Any], least_axes: int) -> list[Any]:
+def _sample_arrays(arrays: Mapping[str, Any], least_axes: int) -> list[Any]:
     """Return the arrays with image keys, or else the only array that can hold samples. Raises DataError."""
     named = [array for key, array in arrays.items() if kind_of_key(key) == "images"]
     others = [one for key, one in arrays.items() if len(one.shape) >= least_axes and kind_of_key(key) is None]

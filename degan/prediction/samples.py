@@ -79,23 +79,23 @@ class Preprocessor:
 
     def check_array(self, array: StoredArray) -> None:
         """Refuse an array whose rows are not samples."""
-        found = f"{array.key or 'it'} is {format_shape(array.shape)} {array.dtype}"
+        summary = f"{array.key or 'it'} is {format_shape(array.shape)} {array.dtype}"
         if self._steps.origin == "dataset":
             return
         if len(self._shape) != 3:
             width = 2 if self._kind == "recommender" else self._shape[0]
             if array.shape[1:] != (width,) or array.dtype.kind not in "uif":
-                raise DataError(f"{found}; expected n x {width} numbers")
+                raise DataError(f"{summary}; expected n x {width} numbers")
             return
         if len(array.shape) == 3 and array.shape[0] == self._shape[0] == 3:
-            raise DataError(f"{found}: one colour image, or three grey ones; make it 1 x 3 x H x W, or 3 x 1 x H x W")
+            raise DataError(f"{summary}: one colour image, or three grey ones; make it 1 x 3 x H x W, or 3 x 1 x H x W")
         forms = "expected n x H x W, with 1, 3 or 4 channels before H or after W, or volumes n x D x H x W"
         try:
             *_, height, width, _ = as_volumes(np.zeros((1, *array.shape[1:]), array.dtype), "").shape
         except DataError:
-            raise DataError(f"{found}; {forms}") from None
+            raise DataError(f"{summary}; {forms}") from None
         if width < min(_LEAST_WIDTH, height):
-            raise DataError(f"{found}; {forms}")
+            raise DataError(f"{summary}; {forms}")
 
     def of_row(self, row: np.ndarray, name: str) -> Samples:
         """Yield the sample in a row of an array that has passed `check_array`, or each slice of a volume."""

@@ -53,9 +53,9 @@ class NearestIndex:
 
     def distances(self, queries: torch.Tensor) -> torch.Tensor:
         """Return each query's distances to its nearest images, ascending: float32 (queries, at most `CANDIDATES`)."""
-        return torch.stack([self._of_one(_orientations(query)) for query in _smoothed(small(queries))])
+        return torch.stack([self._query_distances(_orientations(query)) for query in _smoothed(small(queries))])
 
-    def _of_one(self, views: torch.Tensor) -> torch.Tensor:
+    def _query_distances(self, views: torch.Tensor) -> torch.Tensor:
         centres = self._centres[self._candidates(views)]
         values = centres.shape[1]
         # Each is (orientations, candidates or 1, shifts, shifts). A centre has mean 0, so a window's mean drops out.

@@ -63,14 +63,14 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
         raise UsageError("--drop-copies chooses samples by the real images, which voids privacy.epsilon; leave it out")
     is_dataset = request.kind == "dataset"
     batches = sampler.batches(request.count, request.seed, request.labels, balanced=is_dataset)
-    made = SampleStream(request.count, sampler.sample_shape, batches, sampler.classes)
+    stream = SampleStream(request.count, sampler.sample_shape, batches, sampler.classes)
     if is_dataset:
-        samples.check_images(made)
+        samples.check_images(stream)
         samples.check_empty(request.path)
-    if request.drop_copies and not made.are_images:
+    if request.drop_copies and not stream.are_images:
         raise UsageError("--drop-copies compares images, and the samples are points; leave it out")
 
-    card = DatasetCard(sampler, request.seed, made.folders, is_filtered=request.drop_copies)
+    card = DatasetCard(sampler, request.seed, stream.folders, is_filtered=request.drop_copies)
     given_up: list[int] = []
     card.guarantee = _guarantee(sampler, request, note) if is_dataset else None
     # Synthetic training data needs no protection, and is no measure of utility.
@@ -79,16 +79,16 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
         card.reals, card.copies = reals, CopyCheck(reals)
         if request.drop_copies:
             replacer = Replacer(card.copies, sampler, request.labels, request.seed)
-            made, given_up = replace(made, batches=replacer.replacing(batches)), replacer.given_up
+            stream, given_up = replace(stream, batches=replacer.replacing(batches)), replacer.given_up
         else:
-            made = replace(made, batches=card.copies.counting(batches))
+            stream = replace(stream, batches=card.copies.counting(batches))
 
     if is_dataset:
-        _write_dataset(request.path, made, card)
+        _write_dataset(request.path, stream, card)
     else:
-        _WRITERS[request.kind](request.path, made)
+        _WRITERS[request.kind](request.path, stream)
 
-    for text in _notes(request, made, card, given_up):
+    for text in _notes(request, stream, card, given_up):
         note(text)
     if is_dataset:
         return card.summary()

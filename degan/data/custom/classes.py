@@ -50,8 +50,8 @@ def label_of(given: Any) -> Label:
     if value is None and is_one_hot(values):
         return Label(int(values.argmax()), values.size)
     text = " ".join(str(given).split())
-    shown = text if len(text) <= _LONGEST else f"{text[:_LONGEST]}..."
-    raise ValueError(f"has the label {shown}; expected a class's number or name, or a one-hot vector")
+    excerpt = text if len(text) <= _LONGEST else f"{text[:_LONGEST]}..."
+    raise ValueError(f"has the label {excerpt}; expected a class's number or name, or a one-hot vector")
 
 
 def names_of(dataset: Any, column: str | None = None) -> tuple[str, ...]:
@@ -115,16 +115,16 @@ def agree(names: Sequence[str], parts: Sequence[Sequence[Label]]) -> tuple[tuple
         DataError: a label is not one of the classes, or one split has names and another has indices.
     """
     known = [label for part in parts for label in part if label.value is not None]
-    words = sorted({label.value for label in known if isinstance(label.value, str)})
-    if words and len(known) > sum(isinstance(label.value, str) for label in known):
+    text_labels = sorted({label.value for label in known if isinstance(label.value, str)})
+    if text_labels and len(known) > sum(isinstance(label.value, str) for label in known):
         raise DataError("your dataset's labels are numbers in one part and names in another; use the same type in all")
-    names = tuple(names) or tuple(words) or tuple(map(str, range(max([1, *(label.classes for label in known)]))))
+    names = tuple(names) or tuple(text_labels) or tuple(map(str, range(max([1, *(label.classes for label in known)]))))
     numbers: dict[int | str | None, int] = {None: 0}
-    numbers |= {name if words else number: number for number, name in enumerate(names)}
-    strange = next((label.value for label in known if label.value not in numbers), None)
-    if strange is not None:
-        classes = ", ".join(names) if words else f"0 to {len(names) - 1}"
+    numbers |= {name if text_labels else number: number for number, name in enumerate(names)}
+    unknown = next((label.value for label in known if label.value not in numbers), None)
+    if unknown is not None:
+        classes = ", ".join(names) if text_labels else f"0 to {len(names) - 1}"
         raise DataError(
-            f"your dataset has the label {strange}, but its classes are {classes}; correct the label or the classes"
+            f"your dataset has the label {unknown}, but its classes are {classes}; correct the label or the classes"
         )
     return names, [np.array([numbers[label.value] for label in part], dtype=np.int64) for part in parts]

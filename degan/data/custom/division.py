@@ -73,8 +73,8 @@ def of_one_dataset(
         fixed = [False if content in known else part for part, content in zip(fixed, contents, strict=True)]
 
     tested = {name for name, is_one in zip(names, tenth, strict=True) if is_one}
-    is_torn = any(name in tested for name, is_one in zip(names, tenth, strict=True) if not is_one)
-    is_test = hold_out(labels, names, fixed) if is_torn or set(fixed) != {None} else list(tenth)
+    has_divided_group = any(name in tested for name, is_one in zip(names, tenth, strict=True) if not is_one)
+    is_test = hold_out(labels, names, fixed) if has_divided_group or set(fixed) != {None} else list(tenth)
     parts: list[bool | None] = [*(is_test if any(is_test) and not all(is_test) else tenth)]
     return PartAssignment(parts, rules, inherited, _warnings(parts, contents, inherited))
 
@@ -98,10 +98,10 @@ def _earlier_parts(earlier: History | None, contents: Sequence[str], is_resumed:
     parts: dict[str, list[bool]] = defaultdict(list)
     for entry in reversed((*earlier.entries, *earlier.removed)):
         parts[entry.content].append(entry.is_test)
-    found = [parts[content].pop() if parts.get(content) else None for content in contents]
+    was_test = [parts[content].pop() if parts.get(content) else None for content in contents]
     # Randomly augmented samples cannot be matched; a resumed run of such data used the default test set.
-    is_lost = is_resumed and 2 * (len(found) - found.count(None)) < len(earlier.entries)
-    return [None] * len(contents) if is_lost else found
+    is_lost = is_resumed and 2 * (len(was_test) - was_test.count(None)) < len(earlier.entries)
+    return [None] * len(contents) if is_lost else was_test
 
 
 def _warnings(parts: Sequence[bool | None], contents: Sequence[str], inherited: Sequence[str]) -> list[str]:

@@ -109,11 +109,11 @@ def numbers_of_parts(
 
 def by_parts(given: Mapping[Any, Any]) -> Mapping[Any, Any]:
     """Convert npz-style `{"x_train": x, "y_train": y, ...}` to `{"train": {"x": x, "y": y}, ...}`."""
-    found = {}
+    by_split = {}
     for part in ("train", *TESTS):
         names = [name for name in map(str, given) if part in name and part != name]
-        found[part] = {name.replace(part, "").strip("_"): given[name] for name in names}
-    return {part: columns for part, columns in found.items() if columns} if found["train"] else given
+        by_split[part] = {name.replace(part, "").strip("_"): given[name] for name in names}
+    return {part: columns for part, columns in by_split.items() if columns} if by_split["train"] else given
 
 
 def _dataset(given: Any, column: str | None = None) -> Any:
@@ -180,8 +180,8 @@ def named_key(fields: Mapping[Any, Any], column: str) -> Any:
     for key in fields:
         if str(key) == column:
             return key
-    found = f"it has {', '.join(map(str, fields))}" if len(fields) else "its items have no keys, so remove this setting"
-    raise DataError(f"data.label_column: your dataset has no key {column!r}; {found}")
+    hint = f"it has {', '.join(map(str, fields))}" if len(fields) else "its items have no keys, so remove this setting"
+    raise DataError(f"data.label_column: your dataset has no key {column!r}; {hint}")
 
 
 def check_column(dataset: Any, column: str | None) -> None:

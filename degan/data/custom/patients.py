@@ -50,7 +50,7 @@ def _names(dataset: Any, key: str) -> list[str]:
     column = getattr(dataset, "fields", {}).get(key) if isinstance(getattr(dataset, "fields", None), Mapping) else None
     column = getattr(dataset, key, None) if column is None else column
     if column is None or not hasattr(column, "__len__") or isinstance(column, str):
-        column = [_of_item(dataset, number, key) for number in range(len(dataset))]
+        column = [_patient_of_item(dataset, number, key) for number in range(len(dataset))]
     if len(column) != len(dataset):
         raise DataError(
             f"data.group_by: your dataset has {len(dataset):,} items but {len(column):,} values of {key}; give each "
@@ -63,7 +63,7 @@ def _names(dataset: Any, key: str) -> list[str]:
     return [str(value) for value in values]
 
 
-def _of_item(dataset: Any, number: int, key: str) -> Any:
+def _patient_of_item(dataset: Any, number: int, key: str) -> Any:
     item = user_code.call("dataset", dataset.__getitem__, number)
     if isinstance(item, Mapping) and key in item:
         return item[key]

@@ -156,18 +156,18 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
 
     (item,) = user_code.call("dataset", items_of, datasets[0], [0])
     key = raw_labels.key_of(item, data.label_column)
-    found = _with_labels_at(key, datasets, data, valid)
+    data_set = _with_labels_at(key, datasets, data, valid)
     if is_split and data.label_column is None and raw_labels.usual_keys(item)[:1] not in ([], [key]):
         # Earlier releases used the first conventional name, even if `label` came later.
         stored = history.first_release(data)
         first = raw_labels.usual_keys(item)[0]
         is_label = raw_labels.label_at(item, first) is not None
-        if stored is not None and is_label and stored[0] != found.record(data.name).digest:
+        if stored is not None and is_label and stored[0] != data_set.record(data.name).digest:
             key = first
-            found = _with_labels_at(first, datasets, data, valid)
+            data_set = _with_labels_at(first, datasets, data, valid)
     if needs_labels and data.label_column is None and isinstance(item, Mapping):
         warn_of_guess(key)
-    return found
+    return data_set
 
 
 def _is_dealt(data: Data) -> bool:
@@ -205,17 +205,19 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
     before = [part.numbers for part in parts[:2]]
     record = None
     if not data.is_external:
-        of_items = patients[0] if patients is not None and len(datasets) == 1 else None
-        parts[:2], record, found = divided(parts[:2], len(datasets) == 1, of_items, sha256_of(content), data)
-        warnings += found
+        item_patients = patients[0] if patients is not None and len(datasets) == 1 else None
+        parts[:2], record, split_warnings = divided(
+            parts[:2], len(datasets) == 1, item_patients, sha256_of(content), data
+        )
+        warnings += split_warnings
     if not all(map(np.array_equal, before, (part.numbers for part in parts))):
         content.append(parts[1].numbers)
 
     sources = [RawSource(part, classes, names) for part in parts]
     groups = []
     if patients is not None:
-        of_parts = patients * 2 if len(datasets) == 1 else patients
-        groups = [of_part[part.numbers] for of_part, part in zip(of_parts, parts, strict=True)]
+        split_patients = patients * 2 if len(datasets) == 1 else patients
+        groups = [of_part[part.numbers] for of_part, part in zip(split_patients, parts, strict=True)]
         for source, of_source in zip(sources, groups, strict=True):
             source.groups = of_source
     train, test = sources[:2]

@@ -54,20 +54,20 @@ def as_declared(
     parts: list[RawPart], key: Any, data: Data, left_out: LeftOut
 ) -> tuple[list[RawPart], tuple[str, ...], list[str]]:
     """Map each split's labels to the declared classes. Returns the splits, classes and warnings; raises UsageError."""
-    found = [
+    split_labels = [
         labels_of(part, key, "data.classes and label_map need class labels", "remove these settings") for part in parts
     ]
     listed = [listed_classes(part.dataset, data) for part in parts]
     by_part = []
-    for own, labels in zip(listed, found, strict=True):
+    for own, labels in zip(listed, split_labels, strict=True):
         own_classes, (numbers,) = agree(own or max(listed, key=len), [labels])
         by_part.append([own_classes[number] for number in numbers])
 
     counts = Counter(name for names in by_part for name in names)
-    are_indices = not any(listed) and isinstance(found[0][0].value, int)
+    are_indices = not any(listed) and isinstance(split_labels[0][0].value, int)
     mapped = class_map(data, dict(sorted(counts.items())), are_indices)
     declared = []
-    for part, labels, names in zip(parts, found, by_part, strict=True):
+    for part, labels, names in zip(parts, split_labels, by_part, strict=True):
         for number, name in zip(part.numbers.tolist(), names, strict=True):
             if name in mapped.reasons:
                 left_out.add(mapped.reasons[name], f"sample {number}")

@@ -39,9 +39,9 @@ from degan.utils.paths import expand
 _LEAST_SPAN = 1 / 16
 _PLAIN = Data(name="own")
 # Caches of the user's function's results by root, and of the datasets built from them, for the function's lifetime.
-_GIVEN: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
-_READINGS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[str, DataSet]]
-_GIVEN, _READINGS = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
+_USER_RESULTS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
+_DATA_SETS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[str, DataSet]]
+_USER_RESULTS, _DATA_SETS = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
 
 
 def own_data(data: Data) -> DataSet:
@@ -52,26 +52,26 @@ def own_data(data: Data) -> DataSet:
     declared = data.classes, data.channels, data.size, data.window, data.label_map
     key = repr((run, data.folder, data.split, declared, data.group_by, data.label_column, data.is_external, ancestor))
     make = user_code.part("dataset", "data.name")
-    readings = _READINGS.setdefault(make, {})
+    readings = _DATA_SETS.setdefault(make, {})
     if key not in readings:
-        readings[key] = _made(make, data)
+        readings[key] = _build(make, data)
     return readings[key]
 
 
-def _made(make: user_code.DatasetFactory, data: Data) -> DataSet:
+def _build(make: user_code.DatasetFactory, data: Data) -> DataSet:
     root = None if data.folder is None else expand(data.folder, "data.root")
     given_root = None if root is None or make.root is None else str(root)
-    given = _GIVEN.setdefault(make, {})
+    results = _USER_RESULTS.setdefault(make, {})
     optional = PARTS if data.is_external else ("test",) if isinstance(data.split, Own) else ()
-    if (given_root, optional) not in given:
-        given[given_root, optional] = make(given_root, optional)
-    found = _of_given(given[given_root, optional], data, lambda part: make.part(part, given_root))
+    if (given_root, optional) not in results:
+        results[given_root, optional] = make(given_root, optional)
+    data_set = _build_from_results(results[given_root, optional], data, lambda part: make.part(part, given_root))
     if root is not None and make.root is None:
         if data.site_roots:
             raise DataError("data.root: lists a folder for each worker, but your dataset has no parameter root; add it")
         unused = f"data.root (--root) is not used, because your dataset has no parameter root: {shown(root)}"
-        return dataclasses.replace(found, warnings=[*found.warnings, unused])
-    return dataclasses.replace(found, root=root)
+        return dataclasses.replace(data_set, warnings=[*data_set.warnings, unused])
+    return dataclasses.replace(data_set, root=root)
 
 
 def _parts(
@@ -97,11 +97,11 @@ class _Joined(ConcatDataset[Any]):
         return max(map(names_of, self.datasets), key=len) or None
 
 
-def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSet:
+def _build_from_results(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSet:
     unpack = functools.partial(datasets_of, column=data.label_column)
     if raw.is_wanted(parts, data.label_column):
-        if (found := _as_classes(parts, data, lambda: _parts(parts, data, ask, unpack))) is not None:
-            return found
+        if (data_set := _as_classes(parts, data, lambda: _parts(parts, data, ask, unpack))) is not None:
+            return data_set
         if data.channels or data.size or data.window:
             raise DataError(
                 "data.channels, size and window transform images, but your loss receives the items unchanged; remove "
@@ -137,10 +137,10 @@ def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[
         if is_raw and stored is None:
             return None
         datasets, valid = unpacked()
-        found = of_datasets(datasets, data, valid)
-        if stored is not None and found.record(data.name).digest == stored[0]:
-            return found
-        return found if not is_raw and float_labels.is_usable(lambda: found.read("train").batch([0, 0])) else None
+        data_set = of_datasets(datasets, data, valid)
+        if stored is not None and data_set.record(data.name).digest == stored[0]:
+            return data_set
+        return data_set if not is_raw and float_labels.is_usable(lambda: data_set.read("train").batch([0, 0])) else None
     return None
 
 
@@ -156,12 +156,14 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     ranges = Ranges()
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
     form = data.size, data.channels, data.label_column
-    of_train, of_test = (_Items(one, numbers, *form) for one, numbers in numbers_of_parts(datasets, patients))
+    train_items, test_items = (_Items(one, numbers, *form) for one, numbers in numbers_of_parts(datasets, patients))
     check_column(datasets[0], data.label_column)
     # Random augmentation, and hence the set of duplicates, is then the same at every worker.
     with user_code.same_numbers():
-        train = _scan(of_train, ranges)
-        test = _scan(of_test, ranges) if len(of_test.numbers) else _ScannedPart(of_test, train.shape, [], [], b"")
+        train = _scan(train_items, ranges)
+        test = (
+            _scan(test_items, ranges) if len(test_items.numbers) else _ScannedPart(test_items, train.shape, [], [], b"")
+        )
     shape = common(train.shape, test.shape)
     if shape is None:
         raise DataError(
@@ -191,9 +193,11 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
         )
         classes, warnings = mapped.classes, warnings + mapped.warnings
 
-    of_items = None if patients is None else patients[0]
-    (train, labels[0]), (test, labels[1]), divided = _divided(train, test, labels, len(datasets) == 1, of_items, data)
-    if not len(labels[0]) or len(of_test.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
+    item_patients = None if patients is None else patients[0]
+    (train, labels[0]), (test, labels[1]), divided = _divided(
+        train, test, labels, len(datasets) == 1, item_patients, data
+    )
+    if not len(labels[0]) or len(test_items.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
         raise DataError(
             "data.classes: one part of your dataset has no samples of these classes; map more labels, or add samples"
         )
@@ -207,11 +211,13 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     }
     if valid is not None:
         try:
-            scanned, of_valid = _scan_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
+            scanned, valid_labels = _scan_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
             if mapped is not None:
-                scanned, of_valid = _mapped(scanned, [own_classes[label] for label in of_valid], mapped, left_out)
-            sources["valid"] = OwnSource(scanned, of_valid, classes, shape, scales)
-            for number in range(len(of_valid)):
+                scanned, valid_labels = _mapped(
+                    scanned, [own_classes[label] for label in valid_labels], mapped, left_out
+                )
+            sources["valid"] = OwnSource(scanned, valid_labels, classes, shape, scales)
+            for number in range(len(valid_labels)):
                 sources["valid"].take([number])
         except UsageError as error:
             # The weights do not depend on the validation set, so a problem with it is only a warning.
@@ -302,9 +308,9 @@ def _divided(
         return (train, labels[0]), (test.at(kept), labels[1][kept]), divided
 
     numbers = np.concatenate([train.items.numbers, test.items.numbers])
-    of_all = np.concatenate(labels)
+    all_labels = np.concatenate(labels)
     groups = numbers if patients is None else patients[numbers]
-    divided = division.of_one_dataset(given, contents, of_all.tolist(), groups.tolist(), data)
+    divided = division.of_one_dataset(given, contents, all_labels.tolist(), groups.tolist(), data)
     if divided.is_test == given:
         return (train, labels[0]), (test, labels[1]), divided
     items = dataclasses.replace(train.items, numbers=numbers)
@@ -313,7 +319,7 @@ def _divided(
     is_test = np.array(divided.is_test)
     trained = order[~is_test[order]]
     tested = order[is_test[order]]
-    return (both.at(trained.tolist()), of_all[trained]), (both.at(tested.tolist()), of_all[tested]), divided
+    return (both.at(trained.tolist()), all_labels[trained]), (both.at(tested.tolist()), all_labels[tested]), divided
 
 
 @dataclass(frozen=True)
@@ -486,14 +492,14 @@ def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Itera
     if {GREY, COLOUR} <= ranges.keys() and not data.channels:
         yield "some images are greyscale and some are colour; all get 3 channels"
     for kind, (low, high) in ranges.items():
-        told = f"from {low:.3g} to {high:.3g}"
+        span = f"from {low:.3g} to {high:.3g}"
         scale = ranges.scales().get(kind, Scale(0, 255))
         if kind == FREE and (low >= 0 or low < -1.5 or high > 1.5):
             fix = "scale them, for instance by torchvision's Normalize"
-            yield f"the values are {told}, but a generator's are from -1 to 1; {fix}"
+            yield f"the values are {span}, but a generator's are from -1 to 1; {fix}"
         if kind != FREE and high - low < _LEAST_SPAN * (scale.high - scale.low):
             yield (
-                f"the images have values {told}, in a range of {scale}; check whether they are masks or labels, or "
+                f"the images have values {span}, in a range of {scale}; check whether they are masks or labels, or "
                 "have a different range"
             )
 

@@ -41,9 +41,9 @@ def find(
 
     for name in NAMES:
         try:
-            found = datasets_of(ask(name))
-            if len(found) == 1 and len(found[0]) and _is_new(found[0], *datasets):
-                return found[0]
+            candidates = datasets_of(ask(name))
+            if len(candidates) == 1 and len(candidates[0]) and _is_new(candidates[0], *datasets):
+                return candidates[0]
         except UsageError:
             continue
     return None

@@ -45,7 +45,7 @@ _BLOCK_BYTES = 4 * 1024
 _BLOCKS = 16
 _WHOLE_BYTES = 2 * _EDGE_BYTES + _BLOCKS * _BLOCK_BYTES
 _THREADS = 16
-_THREADS_OF_MEDICAL = 2
+_MEDICAL_THREADS = 2
 _LOCK_TIMEOUT_S = 1800.0
 _ENDS = {"PNG": b"IEND\xaeB`\x82", "JPEG": b"\xff\xd9", "MPO": b"\xff\xd9", "GIF": b";"}
 _ANIMATIONS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
@@ -215,7 +215,7 @@ def _scan_files(
                 errors.append((file, error.with_traceback(None)))
 
     # A volume takes much memory, and pydicom holds the GIL, so more threads would not help.
-    threads = _THREADS if all(file.reader == PILLOW for file in files) else _THREADS_OF_MEDICAL
+    threads = _THREADS if all(file.reader == PILLOW for file in files) else _MEDICAL_THREADS
     with ThreadPoolExecutor(threads, thread_name_prefix="images") as pool:
         list(pool.map(scan, [files[first::threads] for first in range(threads)]))
     return sorted(errors, key=lambda each: each[0].key)
@@ -239,7 +239,7 @@ def _scan_file(path: Path, file: ImageFile, request: _Request) -> ImageMetadata:
             end = _ENDS.get(image.format or "")
             is_cut = end is None or not content.rstrip(b"\0").endswith(end)
             values = _decoded(image) if must_decode or is_cut or kind in WIDE else None
-        pixels = _of_small_image(stream) if file.size <= _WHOLE_BYTES else ""
+        pixels = _pixel_digest(stream) if file.size <= _WHOLE_BYTES else ""
     return ImageMetadata(file.marks, digest, kind, size, is_animation, values, pixels=pixels)
 
 
@@ -264,7 +264,7 @@ def _scan_dicom(stream: BinaryIO, file: ImageFile, digest: str, must_decode: boo
         image_type=header.image_type,
         planes=header.planes,
         is_revised=header.is_revised,
-        pixels=_of_rest(stream, header.pixels_at) if header.pixels_at else "",
+        pixels=_dicom_pixel_digest(stream, header.pixels_at) if header.pixels_at else "",
     )
 
 
@@ -279,7 +279,7 @@ def _scan_nifti(path: Path, file: ImageFile, digest: str, reading: Reading) -> I
     return msgspec.structs.replace(facts, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels)
 
 
-def _of_small_image(stream: BinaryIO) -> str:
+def _pixel_digest(stream: BinaryIO) -> str:
     """Return the digest of an image's pixels; "" for a blank or undecodable image."""
     stream.seek(0)
     with contextlib.suppress(Exception), Image.open(stream) as image:  # The decoders raise many exception types.
@@ -289,7 +289,7 @@ def _of_small_image(stream: BinaryIO) -> str:
     return ""
 
 
-def _of_rest(stream: BinaryIO, start: int) -> str:
+def _dicom_pixel_digest(stream: BinaryIO, start: int) -> str:
     """Return the digest of the stored pixels at the end of a DICOM file; "" for a blank image."""
     stream.seek(start)
     digest = hashlib.sha256()

@@ -43,7 +43,7 @@ _DERIVED_CLASSES = ("1.2.840.10008.5.1.4.1.1.66.", "1.2.840.10008.5.1.4.1.1.481.
 _CAPTURE_CLASSES = "1.2.840.10008.5.1.4.1.1.7."
 # Values of ImageType. The standard defines LOCALIZER; the others are manufacturers' terms.
 _IMAGE_TYPES = {"LOCALIZER": LOCALISER, "SCOUT": LOCALISER, "SCREEN SAVE": SCREEN, "DOSE_INFO": SCREEN}
-_OF_SECTIONS = ("CT", "MR", "PT")
+_CROSS_SECTIONAL_MODALITIES = ("CT", "MR", "PT")
 # Values of RescaleType with which spectral CT stores other quantities than Hounsfield units.
 _NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
 # Each holds a pixel's height, then its width.
@@ -89,13 +89,13 @@ def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
     """Read the header of a file. pydicom may raise any exception."""
     dataset = _dataset(stream, defer_size=256)
     name = next((name for name in _PIXELS if name in dataset), None)
-    of_file = dataset.file_meta.get("MediaStorageSOPClassUID") or dataset.get("SOPClassUID")
+    sop_class_uid = dataset.file_meta.get("MediaStorageSOPClassUID") or dataset.get("SOPClassUID")
     if name is None:
-        if of_file is None:
+        if sop_class_uid is None:
             raise ValueError("it is not a DICOM file")
-        if "Image Storage" in of_file.name:
+        if "Image Storage" in sop_class_uid.name:
             raise ValueError("it has no pixel data, and may be truncated")
-    sop_class = f"{dataset.get('SOPClassUID') or of_file}."
+    sop_class = f"{dataset.get('SOPClassUID') or sop_class_uid}."
     is_derived = dataset.get("Modality") in _DERIVED or (
         sop_class.startswith(_DERIVED_CLASSES) and not reading.is_first
     )
@@ -114,7 +114,7 @@ def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
         needed = size[0] * size[1] * frames * int(dataset.get("SamplesPerPixel") or 1) * dataset.BitsAllocated // 8
         is_complete = needed <= min(element.length, stream.seek(0, 2) - element.value_tell)
 
-    scale = _own_scale(dataset, 0) if _is_ct(dataset) else None
+    scale = _header_scale(dataset, 0) if _is_ct(dataset) else None
     identifiers = tuple(identifier(str(dataset.get(keyword) or "")) for keyword in IDENTIFIERS)
     # Only an enhanced file describes each frame separately.
     described = range(max(1, min(frames, len(dataset.get("PerFrameFunctionalGroupsSequence") or ()))))
@@ -221,7 +221,7 @@ def _image_type(dataset: Any, sop_class: str) -> str:
         return stated[0]
     if sop_class.startswith(_CAPTURE_CLASSES):
         return CAPTURE
-    return SECTION if dataset.get("Modality") in _OF_SECTIONS else ACQUIRED
+    return SECTION if dataset.get("Modality") in _CROSS_SECTIONAL_MODALITIES else ACQUIRED
 
 
 def _terms(dataset: Any) -> list[str]:
@@ -252,7 +252,7 @@ def _is_ct(dataset: Any) -> bool:
 def _has_other_window(dataset: Any, number: int, scale: Scale) -> bool:
     """Whether a frame's display window differs from a linear one over `scale`."""
     is_sigmoid = _item(dataset, number, "FrameVOILUTSequence").get("VOILUTFunction") == "SIGMOID"
-    return is_sigmoid or _own_scale(dataset, number) != scale
+    return is_sigmoid or _header_scale(dataset, number) != scale
 
 
 def _kind(dataset: Any) -> str:
@@ -260,7 +260,7 @@ def _kind(dataset: Any) -> str:
         return COLOUR
     if dataset.BitsAllocated <= 8:
         return GREY
-    if dataset.get("VOILUTSequence") or _own_scale(dataset, 0):
+    if dataset.get("VOILUTSequence") or _header_scale(dataset, 0):
         return OWN_RANGE
     slope, intercept = _rescale(dataset, 0)
     return INTEGERS if "PixelData" in dataset and slope.is_integer() and intercept.is_integer() else FLOATS
@@ -279,15 +279,15 @@ def _image(dataset: Any, number: int, frame: np.ndarray, scales: dict[str, Scale
     scale = scales[CT] if CT in scales and _is_ct(dataset) else scales.get(kind)
     window = _item(dataset, number, "FrameVOILUTSequence")
     if scale is None and dataset.get("VOILUTSequence") and _window(window) is None:
-        frame, scale = _looked_up(dataset, frame.round().astype(np.int64), reading)
+        frame, scale = _apply_voi_lut(dataset, frame.round().astype(np.int64), reading)
     elif scale is None and window.get("VOILUTFunction") == "SIGMOID" and (own := _window(window)):
         frame = np.tanh(2 * (frame - (own.low + own.high) / 2) / (own.high - own.low))
         scale = Scale(-1, 1)
-    image = (scale or _own_scale(dataset, number) or Scale(0, 255)).apply(frame)
+    image = (scale or _header_scale(dataset, number) or Scale(0, 255)).apply(frame)
     return 255 - image if dataset.get("PhotometricInterpretation") == "MONOCHROME1" else image
 
 
-def _looked_up(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[np.ndarray, Scale]:
+def _apply_voi_lut(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[np.ndarray, Scale]:
     """Apply the first VOI LUT (PS3.3 C.11.2.1.1) to integers, and return the result and the range of the entries.
 
     pydicom indexes an 8-bit table with 8 bits, and so wraps around after 256 entries.
@@ -328,7 +328,7 @@ def _rescale(dataset: Any, number: int) -> tuple[float, float]:
     return _first(item.get("RescaleSlope")) or 1.0, _first(item.get("RescaleIntercept")) or 0.0
 
 
-def _own_scale(dataset: Any, number: int) -> Scale | None:
+def _header_scale(dataset: Any, number: int) -> Scale | None:
     """Return the range of the rescaled values according to the header; None if only the values can show it."""
     if window := _window(_item(dataset, number, "FrameVOILUTSequence")):
         return window

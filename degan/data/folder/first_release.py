@@ -95,7 +95,7 @@ def _read(path: Path, where: str) -> dict[str, str] | None:
     """
     content = text_files.read(path, where)
     is_json = path.suffix.lower() == ".json"
-    pairs = of_stylegan(content, where) if is_json else _of_table(tables.raw_rows(content, path, where))
+    pairs = of_stylegan(content, where) if is_json else _table_pairs(tables.raw_rows(content, path, where))
     if pairs is None:
         return None
     labels: dict[str, str] = {}
@@ -138,7 +138,7 @@ def _matched(labels: dict[str, str], folder: Folder, where: str) -> tuple[dict[s
     return by_path, missing
 
 
-def _of_table(rows: list[list[Any]]) -> list[tuple[str, Any]] | None:
+def _table_pairs(rows: list[list[Any]]) -> list[tuple[str, Any]] | None:
     """Return a table's (name, label) pairs; None if it has no rows, or lacks either column."""
     rows = list(itertools.dropwhile(lambda row: len(row) == 1, rows))  # title lines above the table
     if not rows:

@@ -273,8 +273,8 @@ class LabelLists(Lists):
     def _take(self, table: LabelTable, path: str, index: NameIndex, file: int, columns: dict[str, int]) -> None:
         """Record the columns' values for the images that the column `file` names."""
         rows = [row for row in table.rows if row[file]]
-        found = list(zip(rows, index.find([row[file] for row in rows], table.where), strict=True))
-        for row, paths in found if table.undecoded else ():
+        row_images = list(zip(rows, index.find([row[file] for row in rows], table.where), strict=True))
+        for row, paths in row_images if table.undecoded else ():
             label = row[columns["labels"]] if "labels" in columns else ""
             # The code page is a guess, which a matching file name or declared class must confirm.
             if table.undecoded and not (
@@ -285,18 +285,22 @@ class LabelLists(Lists):
         for use, column in sorted(columns.items()):
             known = {"labels": self.labels, "patients": self.patients, "split": self.parts}[use]
             try:
-                self._use(use, ListColumn(path, table.titles[column], _values(table, use, column, found, known)), known)
+                self._use(
+                    use, ListColumn(path, table.titles[column], _values(table, use, column, row_images, known)), known
+                )
             except DataError as error:
                 if use in self._named or self._data.label_file and use == "labels":
                     raise
                 self._do_without(use, error, index.place)
         if "labels" in columns and self.labels:
-            self._left_out.add(MISSING, *(row[file] for row, paths in found if not paths and row[columns["labels"]]))
+            self._left_out.add(
+                MISSING, *(row[file] for row, paths in row_images if not paths and row[columns["labels"]])
+            )
 
-        of_other_use = (file, *columns.values(), *table.named((*LABELS, *DIAGNOSES, *released_rules.SPLITS)))
+        reserved = (file, *columns.values(), *table.named((*LABELS, *DIAGNOSES, *released_rules.SPLITS)))
         for column, title in enumerate(table.titles):
-            if title and column not in of_other_use and self._data.group_by is None:
-                values = {image: row[column] for row, paths in found if row[column] for image in paths}
+            if title and column not in reserved and self._data.group_by is None:
+                values = {image: row[column] for row, paths in row_images if row[column] for image in paths}
                 if len(set(values.values())) < len(values):
                     self.others.append(ListColumn(path, title, values))
 
@@ -367,7 +371,7 @@ class NameIndex:
         Raises:
             DataError: a name matches several images or folders.
         """
-        found = []
+        matches = []
         for name in self._relative(names):
             images = self._images(name)
             folders = [] if images else self._folders.get(_loose(name), [])
@@ -376,8 +380,8 @@ class NameIndex:
                     f"{where}: {shown(name)} matches both {shown(paths[0])} and {shown(paths[1])}; write the full "
                     "path in the list"
                 )
-            found.append(images or [file.path for folder in folders for file in folder.all_images()])
-        return found
+            matches.append(images or [file.path for folder in folders for file in folder.all_images()])
+        return matches
 
     def _images(self, name: str) -> list[str]:
         if exact := self._exact.get(normal(name)):

@@ -102,41 +102,41 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     is_first_release = rules <= Rules.FIRST_LISTS
     by_names = data.part_folders is None
     place, parts = _parts_by_names(tree, left_out, data) if by_names else (tree, _given_parts(tree, left_out, data))
-    homes: dict[str, Folder] = {}
+    class_roots: dict[str, Folder] = {}
 
     def classes_of(its_role: str) -> list[Folder]:
-        homes[its_role] = _inner(parts[its_role], its_role, left_out) if by_names else parts[its_role]
-        return _classes(homes[its_role], lists, left_out, by_names)
+        class_roots[its_role] = _inner(parts[its_role], its_role, left_out) if by_names else parts[its_role]
+        return _classes(class_roots[its_role], lists, left_out, by_names)
 
     if lists.unclear:
-        _do_without_list(lists, tree, list(parts.values()) or [place], guesses)
+        _fall_back_from_ambiguous_list(lists, tree, list(parts.values()) or [place], guesses)
     tested: list[Folder] | None = None
     validated: list[Folder] = []
     if not parts:
-        home = place
+        class_root = place
         origin = "no folders for parts"
-        classes = _classes(home, lists, left_out, by_names)
+        classes = _classes(class_root, lists, left_out, by_names)
     else:
         first, *others = parts
         classes = classes_of(first)
         tests = {its_role: parts[its_role] for its_role in others}
-        home = homes[first]
+        class_root = class_roots[first]
         origin = f"training: {shown(parts[first].path)}"
-        used = {"train": home.path}
+        used = {"train": class_root.path}
         may_lack_test = isinstance(data.split, Own) or data.is_external
         if tests and may_lack_test and not any(part.has_images for part in tests.values()):
             tested, used = [], {its_role: part.path for its_role, part in tests.items()} | used
         elif tests:
             its_role = _choose(tests, classes, lists, is_first_release)
             tested = classes_of(its_role)
-            used["test"] = homes[its_role].path
+            used["test"] = class_roots[its_role].path
             if not data.classes and not data.label_map:
                 _refuse_unknown(tested, classes, parts[first])
             origin += f"; testing: {shown(tests[its_role].path)}"
             for other_role, other in tests.items():
-                if other_role == "valid" != its_role and (validated := _validated(classes_of, classes)):
+                if other_role == "valid" != its_role and (validated := _validation_classes(classes_of, classes)):
                     origin += f"; validation: {shown(other.path)}"
-                    used["valid"] = homes["valid"].path
+                    used["valid"] = class_roots["valid"].path
                 elif other_role != its_role:
                     _leave_out_part(other, left_out)
         if by_names and not data.is_external and any(part.name.casefold() not in _STANDARD for part in parts.values()):
@@ -145,8 +145,8 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     lists.leave_out_unused()
 
     # A site without images of a class keeps that empty folder, so that all sites infer the same classes.
-    if isinstance(data.split, Own) and not is_first_release and classes[0].path != home.path:
-        classes = [inner for inner in home.folders if inner.has_images or not (inner.has_others or inner.folders)]
+    if isinstance(data.split, Own) and not is_first_release and classes[0].path != class_root.path:
+        classes = [inner for inner in class_root.folders if inner.has_images or not (inner.has_others or inner.folders)]
     return FolderLayout(classes, tested, origin, lists, rules, validated)
 
 
@@ -170,7 +170,7 @@ def _lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
     return FirstLists(tree, left_out) if rules == Rules.FIRST_LISTS else Lists()
 
 
-def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: Guesses) -> None:
+def _fall_back_from_ambiguous_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: Guesses) -> None:
     """For an ambiguous list, fall back to the labels that the first release read from it, or to the class folders.
 
     Args:
@@ -232,7 +232,7 @@ def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folde
 
 def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder, dict[str, Folder]]:
     """Return the folder that holds the splits (or the classes), and the splits by role, with training first."""
-    place = _place_of_parts(tree, left_out)
+    place = _splits_root(tree, left_out)
     if not roles(place.folders):
         return place, {}
     train, tests = _parts(place, data.is_external)
@@ -240,7 +240,7 @@ def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder
     return place, {roles(place.folders)[train.path]: train, **tests}
 
 
-def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
+def _splits_root(tree: Folder, left_out: LeftOut) -> Folder:
     """Return the folder whose sub-folders are the splits, or the classes."""
     place = tree
     while not roles(place.folders) and (part := next(_parts_below(place), None)):
@@ -286,10 +286,10 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
             f"data.root: {_and(list(parts.values()))} looks like a test part, but {place} has no train folder; add "
             f"one, or write data.part_folders: {{}} if it is a class"
         )
-    strangers = [folder for folder in place.filled if folder.path not in named]
-    if strangers:
+    unexpected = [folder for folder in place.filled if folder.path not in named]
+    if unexpected:
         raise DataError(
-            f"data.root: {train} looks like the training part, but {_and(strangers)} next to it has images and is not "
+            f"data.root: {train} looks like the training part, but {_and(unexpected)} next to it has images and is not "
             "a part; move that into a class folder or out of data.root, rename the first if it is a class, or name "
             "the parts in data.part_folders"
         )
@@ -299,10 +299,10 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
 
 def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_first_release: bool) -> str:
     """Return the role of the test set: the first split whose images are sorted into classes."""
-    sorted_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
+    labelled_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
     if [folder.name for folder in classes] == [ALL] and not is_first_release:
-        sorted_roles = [its_role for its_role, part in tests.items() if part.has_images]
-    if not sorted_roles:
+        labelled_roles = [its_role for its_role, part in tests.items() if part.has_images]
+    if not labelled_roles:
         part = next(iter(tests.values()))
         if not part.has_images:
             raise DataError(f"data.root: {part} has no images; fill it or remove it")
@@ -311,16 +311,16 @@ def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_fi
             f"folders of the training classes ({_few(classes)}), or move {shown(part.name)} away to hold out a tenth "
             "of each class instead"
         )
-    return sorted_roles[0]
+    return labelled_roles[0]
 
 
-def _validated(classes_of: Callable[[str], list[Folder]], classes: list[Folder]) -> list[Folder]:
+def _validation_classes(classes_of: Callable[[str], list[Folder]], classes: list[Folder]) -> list[Folder]:
     """Return the class folders of the validation set; [] if its images are not in classes, which is not an error."""
     try:
-        found = classes_of("valid")
+        valid_classes = classes_of("valid")
     except DataError:
         return []
-    return found if (found[0].name == ALL) == (classes[0].name == ALL) else []
+    return valid_classes if (valid_classes[0].name == ALL) == (classes[0].name == ALL) else []
 
 
 def _leave_out_part(part: Folder, left_out: LeftOut) -> None:

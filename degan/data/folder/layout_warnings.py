@@ -21,7 +21,7 @@ from degan.settings.schema.data import Data
 _LEAST_SPAN = 16
 _FEW_FOLDERS = 4
 # The name that StyleGAN's dataset_tool gives to an image.
-_OF_PIECE = re.compile(r"img[0-9]{8}\.")
+_STYLEGAN_IMAGE = re.compile(r"img[0-9]{8}\.")
 # The skip reasons that may mean a lost class or image, each with its warning.
 _LOSSES = {
     OTHERS: "class folders have other files but no images",
@@ -30,7 +30,7 @@ _LOSSES = {
     NO_PART: "images are not marked as train, val or test in the split column, and are left out",
 }
 _TABLES = ("suffix .csv", "suffix .xlsx", "suffix .tsv", "suffix .xls", "suffix .ods")
-_OF_LABELS = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNORECASE)
+_LABEL_HINT = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNORECASE)
 
 
 def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) -> Iterator[str]:
@@ -57,7 +57,7 @@ def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) 
     names = (os.path.basename(record.file.path) for record in parts.records)
     if layout.rules == Rules.WITHOUT_LISTS:
         yield "this run began before degan read label lists, so its folders stay the classes"
-    elif all(map(PIECE.fullmatch, classes)) and all(map(_OF_PIECE.match, names)):
+    elif all(map(PIECE.fullmatch, classes)) and all(map(_STYLEGAN_IMAGE.match, names)):
         yield f"{few(classes)} are folders of StyleGAN's dataset_tool, not classes; copy its dataset.json too"
 
     alike = {name.casefold(): name for name in classes}
@@ -72,7 +72,7 @@ def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) 
 
     are_no_classes = layout.names == [ALL] or len(layout.names) > len(parts.records) / 10
     tables = [left_out[reason][1] for reason in _TABLES if reason in left_out]
-    table = next((path for path in tables if are_no_classes or _OF_LABELS.search(os.path.basename(path))), None)
+    table = next((path for path in tables if are_no_classes or _LABEL_HINT.search(os.path.basename(path))), None)
     if table and not any(layout.lists.used.values()):
         yield f"{table} is not used; if it holds the labels, name it with data.label_file"
 
@@ -93,18 +93,18 @@ def of_patients(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Ite
 def of_files(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) -> Iterator[str]:
     """Yield warnings about the files, and about their values."""
     paths: dict[tuple[int, int], str] = {}
-    if again := [file for file in files if file.inode and paths.setdefault(file.place, file.path) != file.path]:
-        first = shown(paths[again[0].place])
-        second = shown(again[0].path)
-        yield f"{len(again):,} images are there under two names by links, as {first} and {second}"
+    if linked := [file for file in files if file.inode and paths.setdefault(file.place, file.path) != file.path]:
+        first = shown(paths[linked[0].place])
+        second = shown(linked[0].path)
+        yield f"{len(linked):,} images are there under two names by links, as {first} and {second}"
 
     if moving := [file for file, facts in files.items() if facts.is_animation]:
         yield f"{len(moving):,} files hold several images, of which only the first is used ({shown(moving[0].path)})"
 
-    if written := [file for file, facts in files.items() if facts.has_text]:
+    if with_text := [file for file, facts in files.items() if facts.has_text]:
         yield (
-            f"{len(written):,} DICOM files have text in their pixels (BurnedInAnnotation), which a model can learn; "
-            f"remove it if it identifies a patient ({shown(written[0].path)})"
+            f"{len(with_text):,} DICOM files have text in their pixels (BurnedInAnnotation), which a model can learn; "
+            f"remove it if it identifies a patient ({shown(with_text[0].path)})"
         )
 
     decoded = [(file, facts.kind, facts.values) for file, facts in files.items() if facts.values]

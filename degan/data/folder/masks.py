@@ -35,11 +35,13 @@ def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
     if data.masks is None:
         masks = _guessed(tree, data, rules, guesses)
     else:
-        found = {one: [file for file in tree.all_images() if patterns.matches(one, file.path)] for one in data.masks}
-        masks = [file for files in found.values() for file in files]
-        if idle := [pattern for pattern, files in found.items() if not files]:
+        by_pattern = {
+            one: [file for file in tree.all_images() if patterns.matches(one, file.path)] for one in data.masks
+        }
+        masks = [file for files in by_pattern.values() for file in files]
+        if unused := [pattern for pattern, files in by_pattern.items() if not files]:
             guesses.warn(
-                f"data.masks: no image matches {few(idle)}; correct it, or write data.masks: null to let degan guess"
+                f"data.masks: no image matches {few(unused)}; correct it, or write data.masks: null to let degan guess"
             )
     left_out.add(MASK, *dict.fromkeys(file.path for file in masks))
     tree.remove(set(masks))
@@ -48,14 +50,16 @@ def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
 def _guessed(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[ImageFile]:
     is_flat = functools.partial(_is_flat, tree.root, defaultdict(list) if rules == Rules.CURRENT else None)
     declared = {*data.class_names, *map(str, data.label_map)}
-    found = {file.path: file for file in released_rules.masks(tree, declared, is_flat)}
-    if not found:
+    candidates = {file.path: file for file in released_rules.masks(tree, declared, is_flat)}
+    if not candidates:
         return []
-    described = patterns.describe(list(found), [file.path for file in tree.all_images() if file.path not in found])
+    described = patterns.describe(
+        list(candidates), [file.path for file in tree.all_images() if file.path not in candidates]
+    )
 
     kept = []
     for pattern, paths in described.items() if rules == Rules.CURRENT else ():
-        if all(_is_ordinary(tree.root, file) for file in released_rules.spread([found[path] for path in paths])):
+        if all(_is_ordinary(tree.root, file) for file in released_rules.spread([candidates[path] for path in paths])):
             kept.append(pattern)
     masks = [pattern for pattern in described if pattern not in kept]
     if paths := [path for pattern in kept for path in described[pattern]]:
@@ -67,7 +71,7 @@ def _guessed(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[I
     if paths := [path for pattern in masks for path in described[pattern]]:
         guess = f"{len(paths):,} images are assumed to be masks, and are left out ({shown(paths[0])})"
         guesses.note(guess, "masks", masks, f"if they are samples, write {line('masks', [])}")
-    return [found[path] for path in paths]
+    return [candidates[path] for path in paths]
 
 
 def _is_flat(root: Path, seen: dict[str, list[bool | None]] | None, file: ImageFile) -> bool | None:

@@ -45,7 +45,7 @@ def select(
     images = _images(labelled.records, facts)
     extras = _extras(images, data)
     if reading.is_first:
-        return labelled._replace(warnings=[*labelled.warnings, *_of_first_rules(extras, data)])
+        return labelled._replace(warnings=[*labelled.warnings, *_version_1_warnings(extras, data)])
 
     reasons = _reasons(images, extras, data)
     if images and len(reasons) == len(images):
@@ -63,7 +63,7 @@ def select(
         names=tuple(labelled.names[label] for label in kept),
         records=[one._replace(label=numbers[one.label]) for one in records],
         valid=[one._replace(label=numbers[one.label]) for one in valid],
-        warnings=[*labelled.warnings, *_of_types(samples, extras, facts, data), *_of_planes(samples, data)],
+        warnings=[*labelled.warnings, *_type_warnings(samples, extras, facts, data), *_plane_warnings(samples, data)],
     )
 
 
@@ -172,29 +172,31 @@ def _extras(images: Mapping[ImageFile, ImageMetadata | None], data: Data) -> dic
         return extras
 
     # Converted radiographs and photos are secondary captures too, but do not accompany an acquired image.
-    acquired = {who for file, facts in images.items() if facts and types[file] == ACQUIRED for who in _whose(facts)}
+    acquired = {
+        who for file, facts in images.items() if facts and types[file] == ACQUIRED for who in _patient_ids(facts)
+    }
     for file, facts in images.items():
-        if facts and extras.get(file) == CAPTURE and acquired.isdisjoint(_whose(facts)):
+        if facts and extras.get(file) == CAPTURE and acquired.isdisjoint(_patient_ids(facts)):
             del extras[file]
     return extras
 
 
-def _whose(facts: ImageMetadata) -> list[str]:
+def _patient_ids(facts: ImageMetadata) -> list[str]:
     """Return a DICOM file's patient and study IDs. All files that have neither count as one patient."""
     return list(filter(None, facts.identifiers[:2])) or [""] * bool(facts.identifiers)
 
 
-def _of_types(
+def _type_warnings(
     samples: Mapping[ImageFile, ImageMetadata],
     extras: Mapping[ImageFile, str],
     facts: Mapping[ImageFile, ImageMetadata],
     data: Data,
 ) -> Iterator[str]:
     """Warn if selecting by image type may be wrong: a patient loses all images, or auxiliary images are samples."""
-    patients = {who for known in samples.values() for who in _whose(known)}
+    patients = {who for known in samples.values() for who in _patient_ids(known)}
     is_mixed = any(known.image_type != CAPTURE for known in samples.values())
     for its_type, reason in REASONS.items():
-        whose = {file: _whose(facts[file]) for file in extras if extras[file] == its_type}
+        whose = {file: _patient_ids(facts[file]) for file in extras if extras[file] == its_type}
         lost = [file for file, who in whose.items() if who and patients.isdisjoint(who)]
         if lost:
             yield (
@@ -209,7 +211,7 @@ def _of_types(
             )
 
 
-def _of_planes(samples: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterator[str]:
+def _plane_warnings(samples: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterator[str]:
     planes = Counter(plane for facts in samples.values() for plane in facts.planes)
     if len(planes) > 1:
         counts = ", ".join(f"{count:,} {plane}" for plane, count in planes.most_common())
@@ -218,7 +220,7 @@ def _of_planes(samples: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterat
         yield UNUSED_PLANE
 
 
-def _of_first_rules(extras: Mapping[ImageFile, str], data: Data) -> Iterator[str]:
+def _version_1_warnings(extras: Mapping[ImageFile, str], data: Data) -> Iterator[str]:
     why = "this run reads its data by the rules of its first start"
     if extras:
         counts = ", ".join(f"{count:,} {REASONS[each]}" for each, count in Counter(extras.values()).items())

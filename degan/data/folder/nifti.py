@@ -62,7 +62,7 @@ def read(path: Path, reading: Reading = DEFAULT) -> Volume:
         raise ValueError("it holds no volume")
     stored = np.atleast_3d(image.dataobj[(..., *[0] * (len(image.shape) - 3))])
 
-    first = _first_slices(stored, image.affine)
+    first = _version_1_slices(stored, image.affine)
     slices, view = (first, SliceView()) if reading.is_first else _slices(stored, image.affine, reading.plane)
     # Both are views of one array.
     is_revised = view.aspect != 1 or slices.__array_interface__ != first.__array_interface__
@@ -111,7 +111,7 @@ def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[
     return slices[::-1] if is_reversed else slices, SliceView(view.plane, aspect=view.aspect)
 
 
-def _first_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:
+def _version_1_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:
     """Slice by version 1 of the decoding rules: axially, but a single slice as stored."""
     if values.shape[2] > 1 or values.shape[:2] == (1, 1):
         values = _nibabel().apply_orientation(values, _nibabel().io_orientation(affine))[::-1, ::-1]

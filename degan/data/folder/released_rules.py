@@ -80,11 +80,11 @@ _IMAGES = "images?|imaging|imgs?|scans?|volumes?|frames?|raw|orig|originals?|ct|
 _WORD_FOR_MASK = re.compile(rf"[\W_](?:{_MASKS})(?:[\W_]\d{{1,2}})?$|^(?:{_MASKS})(?![^\W_\d])|(?<=\d)(?:{_MASKS})$")
 # nnU-Net numbers the channels of an image: _0000.
 _WORD_FOR_IMAGE = re.compile(rf"[\W_](?:{_IMAGES}|000\d)$|^(?:{_IMAGES})(?![^\W_\d])")
-_OF_MASKS, _OF_IMAGES = (
+_MASK_FOLDER, _IMAGE_FOLDER = (
     re.compile(rf"(?:.*[\W_])?(?:{words})(?:tr|ts|[\W_].*)?", re.IGNORECASE) for words in (_MASKS, _IMAGES)
 )
 HINT = re.compile(r"mask|segm|label|anno|truth|trimap|manual|lesion|target|(?<![a-z])(?:segs?|gt|ann|rois?)(?![a-z])")
-_LOOKED_AT = 3
+_REPRESENTATIVES = 3
 
 
 def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[ImageFile], bool | None]) -> Iterator[ImageFile]:
@@ -108,8 +108,8 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[ImageFile]
         yield from (file for file in files if file in named)
         files = [file for file in files if file not in named]
 
-    if candidates := [inner for inner in folders if _OF_MASKS.fullmatch(inner.name) and inner.name not in labels]:
-        beside = [inner for inner in folders if _OF_IMAGES.fullmatch(inner.name) and inner not in candidates]
+    if candidates := [inner for inner in folders if _MASK_FOLDER.fullmatch(inner.name) and inner.name not in labels]:
+        beside = [inner for inner in folders if _IMAGE_FOLDER.fullmatch(inner.name) and inner not in candidates]
         names = {name for file in replace(folder, files=files, folders=beside).all_images() for name in _names(file)}
         for inner in candidates:
             if 2 * sum(_core(file) in names for file in inner.all_images()) > len(inner.all_images()):
@@ -139,7 +139,7 @@ def masks(folder: Folder, labels: Collection[str], is_flat: Callable[[ImageFile]
 
 def spread(files: list[ImageFile]) -> list[ImageFile]:
     """Return a few evenly spaced files as representatives of all."""
-    return files[:: -(-len(files) // _LOOKED_AT)]
+    return files[:: -(-len(files) // _REPRESENTATIVES)]
 
 
 def _stem(file: ImageFile) -> str:
@@ -199,16 +199,16 @@ def file_columns(table: LabelTable, matches: Callable[[int], int], labels: Seque
     """
     usual = table.named(FILES)
     others = [column for column, title in enumerate(table.titles) if title and column not in (*usual, *labels)]
-    found = [column for column in usual if matches(column)]
+    candidates = [column for column in usual if matches(column)]
 
     # A number may match a file name by chance, so prefer a column with suffixes.
     def has_suffix(column: int) -> bool:
         return names_a_file(min(table.values(column)))
 
-    if any(plain(table.titles[column]) not in _VAGUE_FILES for column in found):
-        return [max(found, key=has_suffix)]
-    found += [column for column in others if matches(column)]
-    return sorted(found, key=lambda column: (has_suffix(column), matches(column)), reverse=True)
+    if any(plain(table.titles[column]) not in _VAGUE_FILES for column in candidates):
+        return [max(candidates, key=has_suffix)]
+    candidates += [column for column in others if matches(column)]
+    return sorted(candidates, key=lambda column: (has_suffix(column), matches(column)), reverse=True)
 
 
 def label_columns(table: LabelTable, taken: Sequence[int | None], has_labels: bool) -> list[int]:

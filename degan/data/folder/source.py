@@ -87,14 +87,14 @@ def _recovered(root: Path, data: Data, digest: str, started_ns: int) -> History 
     ]
     for was_there, rules in itertools.product(candidates, (Rules.FIRST_LISTS, Rules.WITHOUT_LISTS)):
         with contextlib.suppress(UsageError):
-            found = _read(root, data, None, rules, was_there).history
-            if found is not None and found.digests[-1] == digest:
-                return found
+            candidate = _read(root, data, None, rules, was_there).history
+            if candidate is not None and candidate.digests[-1] == digest:
+                return candidate
     # A later run whose history was removed.
     with contextlib.suppress(UsageError):
-        found = _read(root, data, None, Rules.GUESSED, version=FIRST).history
-        if found is not None and found.digests[-1] == digest:
-            return found
+        candidate = _read(root, data, None, Rules.GUESSED, version=FIRST).history
+        if candidate is not None and candidate.digests[-1] == digest:
+            return candidate
     return None
 
 
@@ -119,22 +119,24 @@ def _read(
     guesses = Guesses()
     is_first_release = rules <= Rules.FIRST_LISTS
     tree = read_tree(root, left_out, data.exclude)
-    if idle := sorted(set(data.exclude).difference(*(each.excluded for each in tree.walk()))):
-        guesses.warn(f"data.exclude: nothing matches {few(idle)}; correct it, or remove it")
+    if unmatched := sorted(set(data.exclude).difference(*(each.excluded for each in tree.walk()))):
+        guesses.warn(f"data.exclude: nothing matches {few(unmatched)}; correct it, or remove it")
     reading = Reading(before.reading if before else version, data.plane)
     checker = Checker(root, tree.all_images(), reading)
     for each in tree.walk() if was_there else ():
         each.files = list(filter(was_there, each.files))
-    found = patients.with_folders(layout.find(tree, left_out, data, rules, guesses), data, checker.check, guesses)
+    folder_layout = patients.with_folders(
+        layout.find(tree, left_out, data, rules, guesses), data, checker.check, guesses
+    )
 
     earlier = before or ancestor or history.of_ancestor(data)
     inherited = sorted(ancestor.trained) if ancestor else history.inherited(data, before)
-    labelled = _readable(label(found, data, left_out), checker, left_out, guesses)
+    labelled = _readable(label(folder_layout, data, left_out), checker, left_out, guesses)
     headers = checker.check([one.file for one in labelled.records if earlier or inherited or one.file.reader != PILLOW])
     labelled = medical.select(labelled, headers, data, reading, left_out)
     labels = {record.file: record.label for record in labelled.records}
-    who = patients.Patients(labels, found, headers, data, guesses)
-    divider = Divider(labelled, found, who, data, earlier, before is not None, frozenset(inherited))
+    patient_ids = patients.Patients(labels, folder_layout, headers, data, guesses)
+    divider = Divider(labelled, folder_layout, patient_ids, data, earlier, before is not None, frozenset(inherited))
 
     # Split once before duplicates are known, so that test files can be decoded the first time that they are opened.
     if labels.keys() - headers.keys():
@@ -150,7 +152,7 @@ def _read(
     if not records["test"] and not may_lack_test and data.is_private:
         raise DataError(f"data.root: {shown(root)} leaves no images for testing; {NONE_DRAWN}")
     if not records["test"] and not may_lack_test:
-        other = ", or set data.label_column: none if the folders are no classes" * (len(found.classes) > 1)
+        other = ", or set data.label_column: none if the folders are no classes" * (len(folder_layout.classes) > 1)
         raise DataError(
             f"data.root: {shown(root)} leaves no images for testing; give every class at least two images{other}"
         )
@@ -193,9 +195,9 @@ def _read(
             facts = checker.check(valid_files, valid_files)
             labelled = medical.select_valid(labelled, headers | facts, data, reading, left_out)
             facts = {one.file: facts[one.file] for one in labelled.valid}
-            of_valid = divider.validation_part(labelled.valid, facts, parts, left_out)
-            valid = _valid_source(of_valid, facts, common, min(sizes[0]))
-            valid_warnings = of_valid.warnings
+            valid_samples = divider.validation_part(labelled.valid, facts, parts, left_out)
+            valid = _valid_source(valid_samples, facts, common, min(sizes[0]))
+            valid_warnings = valid_samples.warnings
     except DataError as error:
         # The weights do not depend on the validation set, so a problem with it is only a warning.
         valid_warnings = [f"the validation part is not used: {error}"]
@@ -211,9 +213,9 @@ def _read(
         left_out=left_out,
         warnings=[
             *guesses.warnings,
-            *layout_warnings.of_folders(found, parts, left_out),
+            *layout_warnings.of_folders(folder_layout, parts, left_out),
             *valid_warnings,
-            *layout_warnings.of_patients(found, parts, data),
+            *layout_warnings.of_patients(folder_layout, parts, data),
             *layout_warnings.of_files(files, common.scales),
             *medical.of_ranges(files, common.scales, data),
             *([UNUSED_WINDOW] if data.window and not scales else []),
@@ -318,7 +320,7 @@ class FolderSource(Source):
         for index in np.unique(chosen[~self._is_decoded[chosen]]):
             if not self._is_decoded[index]:
                 # A volume is read in one piece, so cache all its slices.
-                together = self._of_same_file(int(index) % len(self))
+                together = self._indices_in_same_file(int(index) % len(self))
                 self._pixels[together] = self._decode(together)
                 self._is_decoded[together] = True
         return torch.from_numpy(self._pixels[chosen])
@@ -331,7 +333,7 @@ class FolderSource(Source):
         source.groups = self.groups
         return source
 
-    def _of_same_file(self, index: int) -> list[int]:
+    def _indices_in_same_file(self, index: int) -> list[int]:
         """Return the indices of the samples from the same file, which are consecutive."""
         file = self.records[index].file
         first = index

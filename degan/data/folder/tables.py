@@ -23,7 +23,7 @@ _EMPTY = re.compile(r"#(N/A|NV|REF!|VALUE!|NAME\?|DIV/0!|NUM!|NULL!)|N/A|n/a|NA|
 _WHOLE = re.compile(r"(-?[0-9]+)(?:[.,]0{1,2})?")
 _SCIENTIFIC = re.compile(r"-?[0-9](?:[.,][0-9]+)?[eE]\+0[0-4]")
 # The header is searched for in this many rows.
-_MOST_ABOVE = 30
+_HEADER_SEARCH_ROWS = 30
 
 
 @dataclass(frozen=True)
@@ -78,14 +78,14 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
     if path.suffix.lower() in (".xls", ".ods"):
         raise DataError(f"{where}: degan does not read this format; save the list as .xlsx or .csv")
     if path.suffix.lower() == ".xlsx":
-        rows = _of_workbook(path, where, known)
+        rows = _workbook_rows(path, where, known)
     else:
         try:
             text = text_files.read(path, where)
         except UsageError as error:
             text = _in_code_page(path, error)
             undecoded = error
-        rows = raw_rows(text, path, where) if path.suffix.lower() == ".jsonl" else _of_text(text, where, known)
+        rows = raw_rows(text, path, where) if path.suffix.lower() == ".jsonl" else _csv_rows(text, where, known)
     rows = [cells for row in rows if any(cells := [_cell(value, labels) for value in row])]
     if not rows:
         return None
@@ -108,7 +108,7 @@ def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
     return [keys, *([line.get(key) for key in keys] for line in lines)]
 
 
-def _of_text(text: str, where: str, known: set[str]) -> list[list[str]]:
+def _csv_rows(text: str, where: str, known: set[str]) -> list[list[str]]:
     """Parse a CSV file. The separator is the one that occurs in most lines, since one cell may have many commas."""
     # `#` is also the header of a column that numbers the rows, and NumPy writes the header as a comment.
     text = re.sub(r"(?m)^#(?=[\t;,][^\t;,\n])", '"no."', text, count=1)
@@ -124,7 +124,7 @@ def _of_text(text: str, where: str, known: set[str]) -> list[list[str]]:
 
 def _header(rows: list[list[str]], known: set[str]) -> int | None:
     """Return the index of the header row; None for two columns without a header."""
-    first = rows[:_MOST_ABOVE]
+    first = rows[:_HEADER_SEARCH_ROWS]
     widths = [sum(map(bool, row)) for row in first]
     wide = [number for number, width in enumerate(widths) if width >= min(2, max(widths))]
     titled = [number for number in wide if not any(map(names_a_file, first[number]))]
@@ -161,7 +161,7 @@ def _in_code_page(path: Path, error: UsageError) -> str:
     return content.decode("cp1252", "replace").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
+def _workbook_rows(path: Path, where: str, known: set[str]) -> list[list[Any]]:
     """Return the rows of the only visible sheet that holds a list. Raises DataError."""
     openpyxl = library("openpyxl", "a label list in .xlsx")
     try:
@@ -173,12 +173,14 @@ def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
     except Exception as error:  # openpyxl raises many exception types
         raise DataError(f"{where} is not a readable workbook ({reason_of(error)}); save it again as .xlsx") from None
 
-    sheets = {sheet.title: _of_sheet(sheet) for sheet in book.worksheets if sheet.sheet_state == "visible"}
+    sheets = {sheet.title: _sheet_rows(sheet) for sheet in book.worksheets if sheet.sheet_state == "visible"}
     lists = {name: rows for name, rows in sheets.items() if any(sum(map(bool, row)) > 1 for row in rows)}
     for is_list in (lambda cell: plain(cell) in known, names_a_file):
         if len(lists) > 1:
             fitting = {
-                name: rows for name, rows in lists.items() if any(any(map(is_list, row)) for row in rows[:_MOST_ABOVE])
+                name: rows
+                for name, rows in lists.items()
+                if any(any(map(is_list, row)) for row in rows[:_HEADER_SEARCH_ROWS])
             }
             lists = fitting or lists
     if len(lists) > 1:
@@ -186,7 +188,7 @@ def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
     return next(iter(lists.values()), [])
 
 
-def _of_sheet(sheet: Any) -> list[list[str]]:
+def _sheet_rows(sheet: Any) -> list[list[str]]:
     """Return a sheet's cells as text. Vertically merged cells all get the displayed value."""
     rows = [[_text(value) for value in row] for row in sheet.iter_rows(min_row=1, min_col=1, values_only=True)]
     for merged in sheet.merged_cells.ranges:
