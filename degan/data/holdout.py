@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 # The cause and the fix, if `independently` holds out nothing.
-NONE_DRAWN = "with an epsilon each patient is held out with probability 0.1, and none was; add more patients"
+NONE_DRAWN = "with privacy.epsilon each patient is held out with probability 0.1, and none was; add more patients"
 
 
 def independently(groups: Sequence[bytes], share: float = 0.1) -> list[bool]:

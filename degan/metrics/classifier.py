@@ -141,7 +141,9 @@ def obtain(train: Source) -> Classifier:
             try:
                 write_atomically(path, lambda temporary: _write(temporary, classifier))
             except OSError as error:
-                raise CacheError(f"cannot write {path} ({error}); set DEGAN_CACHE to a folder with room") from None
+                raise CacheError(
+                    f"cannot write {path} ({error}); set DEGAN_CACHE to a folder with free space"
+                ) from None
     return classifier
 
 

@@ -60,7 +60,9 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
     shape = tuple(sample_shape)
     if len(shape) == 1:
         if name != "mlp" or shape != (2,):
-            raise SettingsError(f"model.name: {name} cannot make samples of shape {shape}; points are (2,), with mlp")
+            raise SettingsError(
+                f"model.name: {name} cannot make samples of shape {shape}; only mlp makes points, of shape (2,)"
+            )
     elif len(shape) != 3 or shape[0] not in (1, 3):
         raise SettingsError(f"model.name: {name} makes images of 1 or 3 channels, not samples of shape {shape}")
     else:
@@ -77,7 +79,7 @@ def _of_size(settings: AnyModel, height: int, width: int) -> AnyModel:
         known = " or ".join(f"{side} x {side}" for side in sizes)
         raise SettingsError(
             f"model.name: {name} makes images of {known}, and the samples are {height} x {width}; "
-            "resize these, or use mlp or your own networks, which take any size"
+            "resize the samples, or use mlp or your own networks, which take any size"
         )
     return msgspec.structs.replace(settings, image_size=height)
 

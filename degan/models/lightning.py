@@ -264,7 +264,7 @@ def _optimiser(method: Function) -> Function:
         for one, options in ((one, options) for one, options in configured if hasattr(one, "optimizer")):
             interval, frequency = options.get("interval", "epoch"), options.get("frequency", 1)
             if one.optimizer is not optimisers[0]:
-                raise user_code.refusal(OPTIMISERS, method, "has a scheduler of another optimiser than it returns")
+                raise user_code.refusal(OPTIMISERS, method, "has a scheduler for an optimiser that it does not return")
             if interval not in ("step", "epoch") or not isinstance(frequency, int) or frequency < 1:
                 why = f'has interval {interval!r} and frequency {frequency!r}; use "step" or "epoch", and 1 or more'
                 raise user_code.refusal(OPTIMISERS, method, why)

@@ -122,7 +122,7 @@ def build(sample_shape: tuple[int, ...], classes: int) -> tuple[nn.Module, nn.Mo
     """
     if sample_shape[0] not in COLOURS or tuple(sample_shape[1:]) != (SIDE, SIDE):
         raise SettingsError(
-            f"model.name: private makes grey or colour images of {SIDE} x {SIDE}, not samples of shape {sample_shape}; "
-            "leave data.size out"
+            f"model.name: the model private generates only grey or colour images of {SIDE} x {SIDE}, not samples of "
+            f"shape {sample_shape}; remove data.size"
         )
     return Generator(sample_shape[0], classes), nn.Linear(1, 1, bias=False)

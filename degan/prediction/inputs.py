@@ -267,7 +267,7 @@ def _sample_arrays(arrays: Mapping[str, Any], least_axes: int) -> list[Any]:
     others = [one for key, one in arrays.items() if len(one.shape) >= least_axes and kind_of_key(key) is None]
     chosen = named or (list(arrays.values()) if len(arrays) == 1 else others)
     if not named and len(chosen) != 1:
-        raise DataError(f"it has the arrays {few(list(arrays)) or 'none'}; name the one with the samples images or x")
+        raise DataError(f"it has the arrays {few(list(arrays)) or 'none'}; store the samples under the key images or x")
     filled = [array for array in chosen if array.shape[:1] not in ((), (0,))]
     if not filled:
         raise DataError("its array has no rows")

@@ -170,7 +170,7 @@ def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> NamedSam
     if make is not None and make.root is not None and not request.as_samples:
         return inputs.of_dataset(make, request.inputs, has_prefix=len(request.inputs) > 1)
     if predictor.described.preprocessing.origin == "dataset" and predictor.described.sample_shape:
-        inputs.notes.append("your dataset has not read these files; they count as samples that it would give")
+        inputs.notes.append("your dataset has not read these files; they are treated as samples that it would give")
     return inputs.of_paths(request.inputs, request.out)
 
 

@@ -165,7 +165,7 @@ class Preprocessor:
         self.has_scaled |= facts.kind == OWN_RANGE
         self._note_channels(facts.kind == COLOUR, name)
         if facts.is_animation:
-            self._remarks.add("with several pages or volumes, of which the first counts", name)
+            self._remarks.add("with several pages or volumes, of which only the first is used", name)
         if facts.image_type in medical.REASONS:
             self._remarks.add(f"of the type {medical.REASONS[facts.image_type]}", name)
 
@@ -182,9 +182,9 @@ class Preprocessor:
 
     def _note_channels(self, has_colour: bool, name: str) -> None:
         if has_colour and self._shape[0] == 1:
-            self._remarks.add("in colour, and converted to the grey that the model takes", name)
+            self._remarks.add("in colour, and converted to greyscale for the model", name)
         if not has_colour and self._shape[0] == 3:
-            self._remarks.add("grey, and given to a model that takes colours", name)
+            self._remarks.add("grey, and given to a model that takes colour images", name)
 
     def _side(self, of_image: int) -> int:
         """Return the side of the reader's square crop. Images of a built-in dataset are resized afterwards."""

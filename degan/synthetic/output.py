@@ -127,7 +127,7 @@ def _notes(request: SampleRequest, made: SampleStream, card: DatasetCard, given_
         absent = [name for label, name in enumerate(names) if label not in request.labels]
         yield f"there are no samples of {few(absent)}, on which no site has trained; add images, or train longer"
     if given_up:
-        yield f"nearly all samples of {few([names[one] for one in given_up])} are near-copies; others take their place"
+        yield f"nearly all samples of {few([names[one] for one in given_up])} are near-copies; other classes fill in"
     if card.sampler.settings.has_epsilon:
         # Chance alone brings a sample close to a real image, and no sample may be dropped for that.
         card = replace(card, copies=None, reals=None)
@@ -141,7 +141,7 @@ def _notes(request: SampleRequest, made: SampleStream, card: DatasetCard, given_
     if not made.classes or request.kind in ("png", "npz"):
         return
     if request.kind == "folder" and samples.has_other_labels(request.path):
-        yield f"{request.path / samples.LABELS} is another list and stays; choose another --out to get the labels"
+        yield f"{request.path / samples.LABELS} holds other labels and is kept; choose another --out to get the labels"
         return
     pairs = zip(made.classes, made.folders, strict=True)
     changed = [

@@ -290,8 +290,8 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
     if unexpected:
         raise DataError(
             f"data.root: {train} looks like the training part, but {_and(unexpected)} next to it has images and is not "
-            "a part; move that into a class folder or out of data.root, rename the first if it is a class, or name "
-            "the parts in data.part_folders"
+            "a part; move the latter into a class folder or out of data.root, rename the first if it is a class, or "
+            "name the parts in data.part_folders"
         )
     _refuse_broken(place)
     return train, parts

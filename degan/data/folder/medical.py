@@ -49,7 +49,7 @@ def select(
 
     reasons = _reasons(images, extras, data)
     if images and len(reasons) == len(images):
-        raise DataError(f"data.plane: none of the images is {data.plane}; set the plane that they have, or remove it")
+        raise DataError(f"data.plane: none of the images is {data.plane}; set it to their plane, or remove it")
     records = _without(labelled.records, reasons, left_out)
 
     emptied = {one.label for one in labelled.records} - {one.label for one in records}

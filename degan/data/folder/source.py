@@ -152,7 +152,7 @@ def _read(
     if not records["test"] and not may_lack_test and data.is_private:
         raise DataError(f"data.root: {shown(root)} leaves no images for testing; {NONE_DRAWN}")
     if not records["test"] and not may_lack_test:
-        other = ", or set data.label_column: none if the folders are no classes" * (len(folder_layout.classes) > 1)
+        other = ", or set data.label_column: none if the folders are not classes" * (len(folder_layout.classes) > 1)
         raise DataError(
             f"data.root: {shown(root)} leaves no images for testing; give every class at least two images{other}"
         )
