@@ -24,11 +24,11 @@ _LIBRARIES = (
 
 
 def reachable(root: object) -> list[Any]:
-    """The generators in an object's attributes, classes and closures, and in the globals of the user's own modules.
+    """Find the generators in an object's attributes, classes and closures, and in the globals of the user's modules.
 
     The order follows the references, so it is the same in every process that builds the object in the same way.
     """
-    found = []
+    generators = []
     seen = set[int]()
     near: list[object] = [root]
     namespaces = deque[dict[str, Any]]()
@@ -45,7 +45,7 @@ def reachable(root: object) -> list[Any]:
         elif issubclass(type(one), logging.Logger):
             continue
         elif issubclass(type(one), _KINDS):
-            found.append(one)
+            generators.append(one)
         elif type(one) is FunctionType:
             near += [one.__closure__, one.__defaults__, one.__kwdefaults__]
             if not one.__code__.co_filename.startswith(_LIBRARIES):
@@ -57,4 +57,4 @@ def reachable(root: object) -> list[Any]:
             referents = [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
             # Push so that they pop in order; the garbage collector lists a sequence backwards.
             near += referents if issubclass(type(one), list | tuple) else referents[::-1]
-    return found
+    return generators

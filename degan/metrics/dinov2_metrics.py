@@ -2,14 +2,14 @@
 
 | metric | what |
 | --- | --- |
-| fd{n}_dinov2 | the Frechet distance of n samples from the training images |
-| fd{n}_dinov2_floor | that of n real images, at most half of all, from the other real ones |
-| copies{n}_dinov2 | the share of the samples that are far nearer to a training image than held-out images are |
-| copies{n}_dinov2_floor | the same share of the held-out images: data may have duplicates |
-| variety{n}_dinov2 | the median distance of a sample from its nearest neighbour, over that of n real images |
-| searched_dinov2 | the share of the training images that these metrics use |
+| fd{n}_dinov2 | the Frechet distance between n samples and the training images |
+| fd{n}_dinov2_floor | baseline: the distance between n real images (at most half) and the other real images |
+| copies{n}_dinov2 | the fraction of the samples that are far nearer to a training image than held-out images are |
+| copies{n}_dinov2_floor | baseline: the same fraction for held-out images, since data may have duplicates |
+| variety{n}_dinov2 | the median distance of a sample to its nearest neighbour, relative to that for n real images |
+| searched_dinov2 | the fraction of the training images that these metrics use |
 
-The distance rewards a generator that copies, so it is always reported with the share of copies.
+The distance rewards a generator that copies, so it is always reported with the copy rate.
 """
 
 from __future__ import annotations
@@ -32,37 +32,37 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-# The most training and held-out images that are used: a CPU takes a minute for each thousand.
+# The maximum numbers of training and held-out images that are used: a CPU takes a minute per thousand.
 TRAINING, HELD_OUT = 3000, 300
 # Large images take four times as long, and other workers wait meanwhile.
 LARGE_TRAINING = 1000
-# A copy is nearer to a training image than this share of the median held-out image's distance.
+# A copy is nearer to a training image than this fraction of the median held-out image's distance.
 COPY = 0.6
 PAIRS = 8
 BATCH_SIZE, SEED, LOCK_TIMEOUT_S = 16, 1019, 3600.0
 
 
 class Dinov2Metrics:
-    """The real images of one dataset; their features are computed once, and kept in the cache folder.
+    """Compares samples with the real images of one dataset, whose features are computed once and cached on disk.
 
     Attributes:
-        pairs: after `measure`: the samples that are nearest to a training image, then these images.
-        to_valid: after `measure`: the distance from the validation part; None without one.
+        pairs: set by `measure`: the samples nearest to a training image, followed by those training images.
+        to_valid: set by `measure`: the Frechet distance to the validation set, if any.
     """
 
     def __init__(self, network: Dinov2, train: Source, test: Source, valid: Source | None = None):
         self._network, self._train = network, train
         most = TRAINING if max(train.sample_shape[1:]) <= SMALL else LARGE_TRAINING
         self._chosen = np.random.default_rng(SEED).permutation(len(train))[:most]
-        self._training = self._of_reals(train, self._chosen)
-        self._held_out = self._of_reals(test, np.random.default_rng(SEED).permutation(len(test))[:HELD_OUT])
+        self._training = self._real_features(train, self._chosen)
+        self._held_out = self._real_features(test, np.random.default_rng(SEED).permutation(len(test))[:HELD_OUT])
         self._usual = torch.cdist(self._held_out, self._training).min(dim=1).values
         order = np.random.default_rng(SEED).permutation(len(valid or ()))[:HELD_OUT]
-        self._valid = None if valid is None else self._of_reals(valid, order)
+        self._valid = None if valid is None else self._real_features(valid, order)
         self.pairs: torch.Tensor | None = None
         self.to_valid: float | None = None
 
-    def _of_reals(self, source: Source, numbers: np.ndarray) -> torch.Tensor:
+    def _real_features(self, source: Source, numbers: np.ndarray) -> torch.Tensor:
         batches = np.array_split(numbers, math.ceil(len(numbers) / BATCH_SIZE))
         key = hashlib.sha256(f"{self._network.sha256} {source.sample_shape}".encode())
         for batch in batches:
@@ -77,9 +77,9 @@ class Dinov2Metrics:
         return features
 
     def measure(self, batches: Iterable[torch.Tensor]) -> dict[str, float]:
-        """The metrics by name, of samples (batch, *sample_shape); NaN where the samples are not finite."""
+        """Return the metrics by name for batches (batch, *sample_shape); NaN if the samples are not finite."""
         pieces = []
-        # Of the nearest samples: the distance, the index of the training image, the sample.
+        # For each of the closest samples: its distance, the index of the training image, and the sample.
         nearest: list[tuple[float, int, torch.Tensor]] = []
         for samples in (part for batch in batches for part in batch.split(BATCH_SIZE)):
             pieces.append(self._network.features(samples))
@@ -101,12 +101,14 @@ class Dinov2Metrics:
             f"fd{count}_dinov2_floor": _distance(reals[:border], reals[border:]),
             f"copies{count}_dinov2": float(copies) if features.isfinite().all() else math.nan,
             f"copies{count}_dinov2_floor": float((self._usual <= limit).double().mean()),
-            f"variety{count}_dinov2": float(_apart(features[: len(reals)]) / _apart(reals[:count])),
+            f"variety{count}_dinov2": float(
+                _median_neighbour_distance(features[: len(reals)]) / _median_neighbour_distance(reals[:count])
+            ),
             "searched_dinov2": len(self._chosen) / len(self._train),
         }
 
 
-def _apart(features: torch.Tensor) -> torch.Tensor:
+def _median_neighbour_distance(features: torch.Tensor) -> torch.Tensor:
     return torch.cdist(features, features).fill_diagonal_(math.inf).min(dim=1).values.median()
 
 

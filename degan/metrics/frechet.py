@@ -41,7 +41,7 @@ class Gaussian:
 
 
 def fit(features: np.ndarray) -> Gaussian:
-    """Mean and unbiased covariance (divided by n - 1) of features `(n, d)`, any float type, n >= 2.
+    """Compute the mean and unbiased covariance of features `(n, d)`, any float type, n >= 2.
 
     Raises:
         ValueError: the features are not two-dimensional, or have fewer than 2 rows.
@@ -55,9 +55,9 @@ def fit(features: np.ndarray) -> Gaussian:
 
 
 def distance(a: Gaussian, b: Gaussian) -> float:
-    """The squared Frechet distance, >= 0, in the features' squared unit; known as FID.
+    """Return the squared Frechet distance, >= 0, in the features' squared unit; known as FID.
 
-    NaN where a mean or covariance is not finite.
+    The result is NaN if a mean or covariance is not finite.
 
     Raises:
         ValueError: the two have different numbers of features.
@@ -72,27 +72,30 @@ def distance(a: Gaussian, b: Gaussian) -> float:
 
 
 def of_mixtures(parts: Sequence[Gaussian], reference: Gaussian) -> Callable[[np.ndarray], float]:
-    """A function that gives the distance of a mixture of Gaussians from the reference, for any weights of the parts.
+    """Return a function from mixture weights to the distance between the mixture of `parts` and the reference.
 
-    The mean and the second moment of a mixture are the weighted sums of its parts', so no sample is needed. All that
-    does not depend on the weights is done once. Then the last trace is the sum of the roots of the eigenvalues of
-    F^T A F, where F is the reference's factor: less exact than `distance` by up to a part in 10^6, and faster.
+    The mean and the second moment of a mixture are the weighted sums of its components', so no sample is needed. All
+    that does not depend on the weights is computed once. Then the last trace is the sum of the roots of the eigenvalues
+    of F^T A F, where F is the reference's factor: less exact than `distance` by a relative error of up to 1e-6, and
+    faster.
 
     The weights are float64 (parts,) with a sum of 1.
     """
     factor = reference.factor
     means = np.stack([part.mean for part in parts])
     traces = np.array([np.trace(part.covariance) for part in parts])
-    seen = np.stack([factor.T @ part.covariance @ factor for part in parts])
-    own = np.trace(reference.covariance)
+    projected = np.stack([factor.T @ part.covariance @ factor for part in parts])
+    ref_trace = np.trace(reference.covariance)
 
     def find(weights: np.ndarray) -> float:
         mean = weights @ means
         apart = means - mean
         turned = apart @ factor
-        eigenvalues = np.linalg.eigvalsh(np.tensordot(weights, seen, 1) + (turned.T * weights) @ turned)
+        eigenvalues = np.linalg.eigvalsh(np.tensordot(weights, projected, 1) + (turned.T * weights) @ turned)
         cross = np.sqrt(np.maximum(eigenvalues, 0.0)).sum()
-        total = np.sum((mean - reference.mean) ** 2) + weights @ (traces + np.sum(apart**2, axis=1)) + own - 2 * cross
+        total = (
+            np.sum((mean - reference.mean) ** 2) + weights @ (traces + np.sum(apart**2, axis=1)) + ref_trace - 2 * cross
+        )
         return max(0.0, float(total))
 
     return find

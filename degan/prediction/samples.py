@@ -1,7 +1,7 @@
-"""From a file, a row of an array or an item of a dataset to samples, with the same functions that training uses.
+"""Converts a file, an array row or a dataset item into samples, with the same functions that training uses.
 
-Where training would infer something from the dataset, the model's `Preprocessing` has the answer. Where that has none,
-the file is refused.
+Whatever training infers from the dataset comes from the model's `Preprocessing`. If that lacks something that a file
+needs, the file is refused.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _WINDOW = "give the values that are black and white, as --window LOW HIGH"
 # Narrower slices are channels that were mistaken for a side.
 _LEAST_WIDTH = 8
 
-# What follows the name of the file or the row, "" for its only sample; and float32 `sample_shape`.
+# Pairs of a name suffix ("" if the file or row has only one sample) and a float32 sample of `sample_shape`.
 Samples = Iterator[tuple[str, torch.Tensor]]
 
 
@@ -56,7 +56,7 @@ class Preprocessor:
         self.has_scaled = False
 
     def of_file(self, path: Path, file: ImageFile, name: str) -> Samples:
-        """The image of a file, or each of its frames or slices."""
+        """Yield the image of a file, or each of its frames or slices."""
         if len(self._shape) != 3:
             raise DataError(f"the model takes no images; give its inputs as arrays in an .npz file, or {BY_DATASET}")
         if self._steps.origin == "dataset":
@@ -79,26 +79,26 @@ class Preprocessor:
 
     def check_array(self, array: StoredArray) -> None:
         """Refuse an array whose rows are not samples."""
-        found = f"{array.key or 'it'} is {format_shape(array.shape)} {array.dtype}"
+        summary = f"{array.key or 'it'} is {format_shape(array.shape)} {array.dtype}"
         if self._steps.origin == "dataset":
             return
         if len(self._shape) != 3:
             width = 2 if self._kind == "recommender" else self._shape[0]
             if array.shape[1:] != (width,) or array.dtype.kind not in "uif":
-                raise DataError(f"{found}; expected n x {width} numbers")
+                raise DataError(f"{summary}; expected n x {width} numbers")
             return
         if len(array.shape) == 3 and array.shape[0] == self._shape[0] == 3:
-            raise DataError(f"{found}: one colour image, or three grey ones; make it 1 x 3 x H x W, or 3 x 1 x H x W")
+            raise DataError(f"{summary}: one colour image, or three grey ones; make it 1 x 3 x H x W, or 3 x 1 x H x W")
         forms = "expected n x H x W, with 1, 3 or 4 channels before H or after W, or volumes n x D x H x W"
         try:
             *_, height, width, _ = as_volumes(np.zeros((1, *array.shape[1:]), array.dtype), "").shape
         except DataError:
-            raise DataError(f"{found}; {forms}") from None
+            raise DataError(f"{summary}; {forms}") from None
         if width < min(_LEAST_WIDTH, height):
-            raise DataError(f"{found}; {forms}")
+            raise DataError(f"{summary}; {forms}")
 
     def of_row(self, row: np.ndarray, name: str) -> Samples:
-        """The sample in a row of an array that has passed `check_array`, or each slice of a volume."""
+        """Yield the sample in a row of an array that has passed `check_array`, or each slice of a volume."""
         if row.dtype.kind == "f" and not np.isfinite(row).all():
             raise DataError("it has values that are not finite (NaN or infinity)")
         if self._steps.origin == "dataset":
@@ -122,7 +122,7 @@ class Preprocessor:
             yield str(number) if len(slices) > 1 else "", self._finished(one)
 
     def of_item(self, given: Any, name: str) -> torch.Tensor:
-        """A sample as a custom dataset gives it."""
+        """Preprocess a sample in the format that a custom dataset returns."""
         one = sample.read(given).fitted(self._data.size, self._data.channels)
         kind = EIGHT_BITS if one.kind in sample.EIGHT_BITS else one.kind
         known = self._steps.kinds
@@ -152,7 +152,7 @@ class Preprocessor:
         return [number for number in range(facts.frames) if number not in facts.blank]
 
     def _check(self, facts: ImageMetadata, name: str) -> None:
-        """Refuse a file whose pixels would be a guess."""
+        """Refuse a file whose preprocessing would have to be guessed."""
         steps = self._steps
         if steps.reading is None and facts.is_revised:
             raise DataError(
@@ -165,7 +165,7 @@ class Preprocessor:
         self.has_scaled |= facts.kind == OWN_RANGE
         self._note_channels(facts.kind == COLOUR, name)
         if facts.is_animation:
-            self._remarks.add("with several pages or volumes, of which the first counts", name)
+            self._remarks.add("with several pages or volumes, of which only the first is used", name)
         if facts.image_type in medical.REASONS:
             self._remarks.add(f"of the type {medical.REASONS[facts.image_type]}", name)
 
@@ -182,12 +182,12 @@ class Preprocessor:
 
     def _note_channels(self, has_colour: bool, name: str) -> None:
         if has_colour and self._shape[0] == 1:
-            self._remarks.add("in colour, and converted to the grey that the model takes", name)
+            self._remarks.add("in colour, and converted to greyscale for the model", name)
         if not has_colour and self._shape[0] == 3:
-            self._remarks.add("grey, and given to a model that takes colours", name)
+            self._remarks.add("grey, and given to a model that takes colour images", name)
 
     def _side(self, of_image: int) -> int:
-        """The side of the square that the reader cuts. The images of a built-in dataset are resized afterwards."""
+        """Return the side of the reader's square crop. Images of a built-in dataset are resized afterwards."""
         return of_image if self._steps.origin == "built_in" else self._shape[1]
 
     def _finished(self, pixels: np.ndarray) -> torch.Tensor:

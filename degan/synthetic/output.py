@@ -22,7 +22,7 @@ from degan.synthetic.nearest import small
 from degan.synthetic.reals import RealImages
 
 _WRITERS = {"png": samples.write_grid, "npz": samples.write_array, "folder": samples.write_folder}
-# The classifier of the utility draws about this many samples in its whole training.
+# The utility classifier draws about this many samples in its whole training.
 _MOST_KEPT = 20_000
 
 Note = Callable[[str], None]
@@ -30,12 +30,12 @@ Note = Callable[[str], None]
 
 @dataclass(frozen=True)
 class SampleRequest:
-    """What the user asks for.
+    """A request for generated samples.
 
     Attributes:
         run: the run folder or export that has the generator.
         kind: png, npz, folder or dataset.
-        labels: the classes to draw, in turn.
+        labels: the classes to draw, round-robin.
         data: where the training data is; None for the run's own location.
     """
 
@@ -50,7 +50,7 @@ class SampleRequest:
 
 
 def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[str]:
-    """Write the samples; returns the results of the checks, one line each.
+    """Write the samples, and return the results of the checks, one line each.
 
     Args:
         note: called with each warning about the output.
@@ -63,14 +63,14 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
         raise UsageError("--drop-copies chooses samples by the real images, which voids privacy.epsilon; leave it out")
     is_dataset = request.kind == "dataset"
     batches = sampler.batches(request.count, request.seed, request.labels, balanced=is_dataset)
-    made = SampleStream(request.count, sampler.sample_shape, batches, sampler.classes)
+    stream = SampleStream(request.count, sampler.sample_shape, batches, sampler.classes)
     if is_dataset:
-        samples.check_images(made)
+        samples.check_images(stream)
         samples.check_empty(request.path)
-    if request.drop_copies and not made.are_images:
+    if request.drop_copies and not stream.are_images:
         raise UsageError("--drop-copies compares images, and the samples are points; leave it out")
 
-    card = DatasetCard(sampler, request.seed, made.folders, is_filtered=request.drop_copies)
+    card = DatasetCard(sampler, request.seed, stream.folders, is_filtered=request.drop_copies)
     given_up: list[int] = []
     card.guarantee = _guarantee(sampler, request, note) if is_dataset else None
     # Synthetic training data needs no protection, and is no measure of utility.
@@ -79,16 +79,16 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
         card.reals, card.copies = reals, CopyCheck(reals)
         if request.drop_copies:
             replacer = Replacer(card.copies, sampler, request.labels, request.seed)
-            made, given_up = replace(made, batches=replacer.replacing(batches)), replacer.given_up
+            stream, given_up = replace(stream, batches=replacer.replacing(batches)), replacer.given_up
         else:
-            made = replace(made, batches=card.copies.counting(batches))
+            stream = replace(stream, batches=card.copies.counting(batches))
 
     if is_dataset:
-        _write_dataset(request.path, made, card)
+        _write_dataset(request.path, stream, card)
     else:
-        _WRITERS[request.kind](request.path, made)
+        _WRITERS[request.kind](request.path, stream)
 
-    for text in _notes(request, made, card, given_up):
+    for text in _notes(request, stream, card, given_up):
         note(text)
     if is_dataset:
         return card.summary()
@@ -96,7 +96,7 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
 
 
 def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> guarantee.Guarantee | None:
-    """The generator's own guarantee, or the one that it inherits from its training data."""
+    """Return the generator's privacy guarantee, or the guarantee that it inherits from its training data."""
     settings = sampler.settings
     if settings.has_epsilon:
         return guarantee.Guarantee.of(settings)
@@ -108,7 +108,7 @@ def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> 
 
 
 def _reals(sampler: StoredGenerator, request: SampleRequest, note: Note) -> RealImages | None:
-    """The real images; None if they are missing and not required. Raises UsageError."""
+    """Load the real images; None if they are missing and not required. Raises UsageError."""
     try:
         return RealImages.load(sampler, request.data or sampler.settings.data)
     except UsageError as error:
@@ -121,13 +121,13 @@ def _reals(sampler: StoredGenerator, request: SampleRequest, note: Note) -> Real
 
 
 def _notes(request: SampleRequest, made: SampleStream, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
-    """The warnings about the written samples."""
+    """Yield warnings about the written samples."""
     names = made.classes or made.folders
     if request.labels == card.sampler.drawn and len(request.labels) < len(made.classes):
         absent = [name for label, name in enumerate(names) if label not in request.labels]
         yield f"there are no samples of {few(absent)}, on which no site has trained; add images, or train longer"
     if given_up:
-        yield f"nearly all samples of {few([names[one] for one in given_up])} are near-copies; others take their place"
+        yield f"nearly all samples of {few([names[one] for one in given_up])} are near-copies; other classes fill in"
     if card.sampler.settings.has_epsilon:
         # Chance alone brings a sample close to a real image, and no sample may be dropped for that.
         card = replace(card, copies=None, reals=None)
@@ -141,7 +141,7 @@ def _notes(request: SampleRequest, made: SampleStream, card: DatasetCard, given_
     if not made.classes or request.kind in ("png", "npz"):
         return
     if request.kind == "folder" and samples.has_other_labels(request.path):
-        yield f"{request.path / samples.LABELS} is another list and stays; choose another --out to get the labels"
+        yield f"{request.path / samples.LABELS} holds other labels and is kept; choose another --out to get the labels"
         return
     pairs = zip(made.classes, made.folders, strict=True)
     changed = [

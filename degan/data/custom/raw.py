@@ -35,10 +35,10 @@ from degan.data.dataset_summary import UNLABELLED, LeftOut
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import NONE, Data
 
-# The splits that do not use labels.
+# The kinds of `data.split` that do not use labels.
 WITHOUT_LABELS = ("iid", "all", "sample", "own")
 OTHER_TARGETS = "For masks, numbers or several labels as targets, add a function loss(outputs, targets)"
-# Matches a part in a column's name, as in `x_train` and `Xtest`, but not in `strain` or `value`.
+# Matches a split's name in a column's name, as in `x_train` and `Xtest`, but not in `strain` or `value`.
 _PART = re.compile(f"(?<![a-z])[xy]?({'|'.join(('train', *TESTS))})[xy]?(?![a-z])")
 
 
@@ -113,9 +113,7 @@ class RawSource(Source):
 
 
 def is_wanted(given: Sequence[Any], column: str | None) -> bool:
-    """Whether the data stays raw: for `model`, or for a custom classifier and loss with `collate_fn` or non-class
-    targets.
-    """
+    """Whether the data stays raw: for `model`, or a custom classifier and loss with `collate_fn` or other targets."""
     if user_code.optional("model") is not None:
         return True
     if None in (user_code.optional("classifier"), user_code.optional("loss")):
@@ -143,10 +141,10 @@ def first_items(given: Sequence[Any], count: int) -> list[Any]:
 
 
 def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataSet:
-    """Build the `DataSet` from a training and a test dataset, or from one with a tenth held out. Raises UsageError.
+    """Build the `DataSet` from a training and a test dataset, or by holding out 10% of one. Raises UsageError.
 
     Args:
-        valid: the validation part; None without one.
+        valid: the validation set, if any.
     """
     if not len(datasets[0]):
         raise DataError("your dataset has no samples")
@@ -158,22 +156,22 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
 
     (item,) = user_code.call("dataset", items_of, datasets[0], [0])
     key = raw_labels.key_of(item, data.label_column)
-    found = _with_labels_at(key, datasets, data, valid)
+    data_set = _with_labels_at(key, datasets, data, valid)
     if is_split and data.label_column is None and raw_labels.usual_keys(item)[:1] not in ([], [key]):
         # Earlier releases used the first conventional name, even if `label` came later.
         stored = history.first_release(data)
         first = raw_labels.usual_keys(item)[0]
         is_label = raw_labels.label_at(item, first) is not None
-        if stored is not None and is_label and stored[0] != found.record(data.name).digest:
+        if stored is not None and is_label and stored[0] != data_set.record(data.name).digest:
             key = first
-            found = _with_labels_at(first, datasets, data, valid)
+            data_set = _with_labels_at(first, datasets, data, valid)
     if needs_labels and data.label_column is None and isinstance(item, Mapping):
         warn_of_guess(key)
-    return found
+    return data_set
 
 
 def _is_dealt(data: Data) -> bool:
-    """Whether the samples are split among workers. Folds are cut from a reading of all parts as external data."""
+    """Whether the samples are split among workers. This includes folds, whose pool is read as external data."""
     return not data.is_external or data.folds is not None
 
 
@@ -198,7 +196,7 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
             if table := renumbering(listed_classes(part.dataset, data), names):
                 parts[place] = part._replace(dataset=raw_labels.Relabelled(part.dataset, key, table))
         if split not in WITHOUT_LABELS and _is_dealt(data):
-            # The labels are used only to split the samples between workers, so the validation part needs none.
+            # The labels are used only to split the samples between workers, so the validation set needs none.
             why = f"data.split.kind: {split} needs class labels"
             classes, labels = agree(names, [labels_of(part, key, why, "set data.split.kind=iid") for part in parts[:2]])
             parts[:2] = [part._replace(labels=of_part) for part, of_part in zip(parts, labels, strict=False)]
@@ -207,17 +205,19 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
     before = [part.numbers for part in parts[:2]]
     record = None
     if not data.is_external:
-        of_items = patients[0] if patients is not None and len(datasets) == 1 else None
-        parts[:2], record, found = divided(parts[:2], len(datasets) == 1, of_items, sha256_of(content), data)
-        warnings += found
+        item_patients = patients[0] if patients is not None and len(datasets) == 1 else None
+        parts[:2], record, split_warnings = divided(
+            parts[:2], len(datasets) == 1, item_patients, sha256_of(content), data
+        )
+        warnings += split_warnings
     if not all(map(np.array_equal, before, (part.numbers for part in parts))):
         content.append(parts[1].numbers)
 
     sources = [RawSource(part, classes, names) for part in parts]
     groups = []
     if patients is not None:
-        of_parts = patients * 2 if len(datasets) == 1 else patients
-        groups = [of_part[part.numbers] for of_part, part in zip(of_parts, parts, strict=True)]
+        split_patients = patients * 2 if len(datasets) == 1 else patients
+        groups = [of_part[part.numbers] for of_part, part in zip(split_patients, parts, strict=True)]
         for source, of_source in zip(sources, groups, strict=True):
             source.groups = of_source
     train, test = sources[:2]

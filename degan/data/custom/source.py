@@ -39,9 +39,9 @@ from degan.utils.paths import expand
 _LEAST_SPAN = 1 / 16
 _PLAIN = Data(name="own")
 # Caches of the user's function's results by root, and of the datasets built from them, for the function's lifetime.
-_GIVEN: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
-_READINGS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[str, DataSet]]
-_GIVEN, _READINGS = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
+_USER_RESULTS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
+_DATA_SETS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[str, DataSet]]
+_USER_RESULTS, _DATA_SETS = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
 
 
 def own_data(data: Data) -> DataSet:
@@ -52,32 +52,32 @@ def own_data(data: Data) -> DataSet:
     declared = data.classes, data.channels, data.size, data.window, data.label_map
     key = repr((run, data.folder, data.split, declared, data.group_by, data.label_column, data.is_external, ancestor))
     make = user_code.part("dataset", "data.name")
-    readings = _READINGS.setdefault(make, {})
+    readings = _DATA_SETS.setdefault(make, {})
     if key not in readings:
-        readings[key] = _made(make, data)
+        readings[key] = _build(make, data)
     return readings[key]
 
 
-def _made(make: user_code.DatasetFactory, data: Data) -> DataSet:
+def _build(make: user_code.DatasetFactory, data: Data) -> DataSet:
     root = None if data.folder is None else expand(data.folder, "data.root")
     given_root = None if root is None or make.root is None else str(root)
-    given = _GIVEN.setdefault(make, {})
+    results = _USER_RESULTS.setdefault(make, {})
     optional = PARTS if data.is_external else ("test",) if isinstance(data.split, Own) else ()
-    if (given_root, optional) not in given:
-        given[given_root, optional] = make(given_root, optional)
-    found = _of_given(given[given_root, optional], data, lambda part: make.part(part, given_root))
+    if (given_root, optional) not in results:
+        results[given_root, optional] = make(given_root, optional)
+    data_set = _build_from_results(results[given_root, optional], data, lambda part: make.part(part, given_root))
     if root is not None and make.root is None:
         if data.site_roots:
             raise DataError("data.root: lists a folder for each worker, but your dataset has no parameter root; add it")
         unused = f"data.root (--root) is not used, because your dataset has no parameter root: {shown(root)}"
-        return dataclasses.replace(found, warnings=[*found.warnings, unused])
-    return dataclasses.replace(found, root=root)
+        return dataclasses.replace(data_set, warnings=[*data_set.warnings, unused])
+    return dataclasses.replace(data_set, root=root)
 
 
 def _parts(
     given: list[Any], data: Data, ask: Callable[[str], Any], unpack: Callable[[Any], list[Any]]
 ) -> tuple[list[Any], Any]:
-    """Return one dataset or (train, test), and the validation dataset or None. Raises UsageError."""
+    """Return a single dataset or (train, test), and the validation dataset or None. Raises UsageError."""
     if data.is_external and len(given) == 1 and isinstance(given[0], Mapping) and set(given[0]) <= set(TESTS):
         given = [{"train": [], **given[0]}]
     datasets = [dataset for one in given for dataset in unpack(one)]
@@ -90,18 +90,18 @@ def _parts(
 
 
 class _Joined(ConcatDataset[Any]):
-    """The parts of external data as one dataset."""
+    """All splits of external data, on which no model has trained, as one dataset."""
 
     @property
     def classes(self) -> tuple[str, ...] | None:
         return max(map(names_of, self.datasets), key=len) or None
 
 
-def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSet:
+def _build_from_results(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSet:
     unpack = functools.partial(datasets_of, column=data.label_column)
     if raw.is_wanted(parts, data.label_column):
-        if (found := _as_classes(parts, data, lambda: _parts(parts, data, ask, unpack))) is not None:
-            return found
+        if (data_set := _as_classes(parts, data, lambda: _parts(parts, data, ask, unpack))) is not None:
+            return data_set
         if data.channels or data.size or data.window:
             raise DataError(
                 "data.channels, size and window transform images, but your loss receives the items unchanged; remove "
@@ -125,7 +125,7 @@ def _of_given(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSe
 def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[Any], Any]]) -> DataSet | None:
     """Build the dataset with its one-hot or float labels as classes, if that is what they mean; else None.
 
-    They are classes if a stored run read them that way, or if the classifier's loss accepts them only in that form.
+    They are classes if an existing run read them that way, or if the classifier's loss accepts them only in that form.
     """
     if user_code.optional("model") is not None or user_code.optional("collate_fn") is not None:
         return None
@@ -137,18 +137,18 @@ def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[
         if is_raw and stored is None:
             return None
         datasets, valid = unpacked()
-        found = of_datasets(datasets, data, valid)
-        if stored is not None and found.record(data.name).digest == stored[0]:
-            return found
-        return found if not is_raw and float_labels.is_usable(lambda: found.read("train").batch([0, 0])) else None
+        data_set = of_datasets(datasets, data, valid)
+        if stored is not None and data_set.record(data.name).digest == stored[0]:
+            return data_set
+        return data_set if not is_raw and float_labels.is_usable(lambda: data_set.read("train").batch([0, 0])) else None
     return None
 
 
 def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None) -> DataSet:
-    """Scan a training and a test dataset, or a single one from which a seeded tenth is held out.
+    """Scan a training and a test dataset, or a single dataset from which a seeded 10% is held out.
 
     Args:
-        valid: the validation part; None without one.
+        valid: the validation set, if any.
 
     Raises:
         UsageError: a sample or a label cannot be used.
@@ -156,12 +156,14 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     ranges = Ranges()
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
     form = data.size, data.channels, data.label_column
-    of_train, of_test = (_Items(one, numbers, *form) for one, numbers in numbers_of_parts(datasets, patients))
+    train_items, test_items = (_Items(one, numbers, *form) for one, numbers in numbers_of_parts(datasets, patients))
     check_column(datasets[0], data.label_column)
     # Random augmentation, and hence the set of duplicates, is then the same at every worker.
     with user_code.same_numbers():
-        train = _scan(of_train, ranges)
-        test = _scan(of_test, ranges) if len(of_test.numbers) else _ScannedPart(of_test, train.shape, [], [], b"")
+        train = _scan(train_items, ranges)
+        test = (
+            _scan(test_items, ranges) if len(test_items.numbers) else _ScannedPart(test_items, train.shape, [], [], b"")
+        )
     shape = common(train.shape, test.shape)
     if shape is None:
         raise DataError(
@@ -191,9 +193,11 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
         )
         classes, warnings = mapped.classes, warnings + mapped.warnings
 
-    of_items = None if patients is None else patients[0]
-    (train, labels[0]), (test, labels[1]), divided = _divided(train, test, labels, len(datasets) == 1, of_items, data)
-    if not len(labels[0]) or len(of_test.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
+    item_patients = None if patients is None else patients[0]
+    (train, labels[0]), (test, labels[1]), divided = _divided(
+        train, test, labels, len(datasets) == 1, item_patients, data
+    )
+    if not len(labels[0]) or len(test_items.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
         raise DataError(
             "data.classes: one part of your dataset has no samples of these classes; map more labels, or add samples"
         )
@@ -207,14 +211,16 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     }
     if valid is not None:
         try:
-            scanned, of_valid = _scan_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
+            scanned, valid_labels = _scan_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
             if mapped is not None:
-                scanned, of_valid = _mapped(scanned, [own_classes[label] for label in of_valid], mapped, left_out)
-            sources["valid"] = OwnSource(scanned, of_valid, classes, shape, scales)
-            for number in range(len(of_valid)):
+                scanned, valid_labels = _mapped(
+                    scanned, [own_classes[label] for label in valid_labels], mapped, left_out
+                )
+            sources["valid"] = OwnSource(scanned, valid_labels, classes, shape, scales)
+            for number in range(len(valid_labels)):
                 sources["valid"].take([number])
         except UsageError as error:
-            # The weights do not depend on this part, so a problem with it is only a warning.
+            # The weights do not depend on the validation set, so a problem with it is only a warning.
             sources.pop("valid", None)
             warnings.append(f"the validation part is not used: {str(error).splitlines()[0]}")
     if patients is not None:
@@ -258,7 +264,7 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
 
 
 def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np.ndarray]:
-    """Scan a validation part, and map its labels to the other parts' classes. Raises UsageError on a mismatch."""
+    """Scan a validation set, and map its labels to the other splits' classes. Raises UsageError on a mismatch."""
     scanned = _scan(items, Ranges())
     own = names_of(items.dataset, items.label_column)
     if not set(own) <= set(classes):
@@ -269,7 +275,7 @@ def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np
 def _mapped(
     part: _ScannedPart, names: list[str], mapped: ClassMap, left_out: LeftOut
 ) -> tuple[_ScannedPart, np.ndarray]:
-    """Return the samples of a part that map to a class, and their labels."""
+    """Return the samples of a split that map to a class, and their labels."""
     for name, number in zip(names, part.items.numbers.tolist(), strict=True):
         if name in mapped.reasons:
             left_out.add(mapped.reasons[name], f"sample {number}")
@@ -278,7 +284,7 @@ def _mapped(
 
 
 def _renumbered(names: Sequence[str], part: _ScannedPart) -> list[Label]:
-    """Renumber a part's labels by the classes of all parts, since its dataset may list fewer. Raises DataError."""
+    """Renumber a split's labels by the classes of all splits, since its dataset may list fewer. Raises DataError."""
     moved = renumbering(names_of(part.items.dataset, part.items.label_column), names)
     return [
         Label(moved[one.value]) if isinstance(one.value, int) and one.value in moved else one for one in part.labels
@@ -293,7 +299,7 @@ def _divided(
     patients: np.ndarray | None,
     data: Data,
 ) -> tuple[tuple[_ScannedPart, np.ndarray], tuple[_ScannedPart, np.ndarray], division.PartAssignment]:
-    """Apply `degan.data.custom.division`, and return both parts with their labels."""
+    """Apply `degan.data.custom.division`, and return the training and test sets with their labels."""
     contents = [*train.contents, *test.contents]
     given = [False] * len(train.contents) + [True] * len(test.contents)
     if not is_single:
@@ -302,9 +308,9 @@ def _divided(
         return (train, labels[0]), (test.at(kept), labels[1][kept]), divided
 
     numbers = np.concatenate([train.items.numbers, test.items.numbers])
-    of_all = np.concatenate(labels)
+    all_labels = np.concatenate(labels)
     groups = numbers if patients is None else patients[numbers]
-    divided = division.of_one_dataset(given, contents, of_all.tolist(), groups.tolist(), data)
+    divided = division.of_one_dataset(given, contents, all_labels.tolist(), groups.tolist(), data)
     if divided.is_test == given:
         return (train, labels[0]), (test, labels[1]), divided
     items = dataclasses.replace(train.items, numbers=numbers)
@@ -313,12 +319,12 @@ def _divided(
     is_test = np.array(divided.is_test)
     trained = order[~is_test[order]]
     tested = order[is_test[order]]
-    return (both.at(trained.tolist()), of_all[trained]), (both.at(tested.tolist()), of_all[tested]), divided
+    return (both.at(trained.tolist()), all_labels[trained]), (both.at(tested.tolist()), all_labels[tested]), divided
 
 
 @dataclass(frozen=True)
 class _Items:
-    """One part: a dataset, the indices of the part's items, and their declared size and channels."""
+    """One split: a dataset, the indices of the split's items, and their declared size and channels."""
 
     dataset: Any
     numbers: np.ndarray
@@ -341,7 +347,7 @@ class _Items:
 
 @dataclass(frozen=True)
 class _ScannedPart:
-    """A part after each of its items has been scanned.
+    """A split after each of its items has been scanned.
 
     Attributes:
         shape: the common shape of its samples.
@@ -366,7 +372,7 @@ class _ScannedPart:
 
 
 class OwnSource(Source):
-    """One part of a custom dataset. `scales` has the scale for each kind of value with more than 8 bits."""
+    """One split of a custom dataset. `scales` has the scale for each kind of value with more than 8 bits."""
 
     def __init__(
         self,
@@ -416,7 +422,7 @@ class OwnSource(Source):
 
 
 def _scan(items: _Items, ranges: Ranges) -> _ScannedPart:
-    """Scan each item of a part, and widen `ranges` to include its values.
+    """Scan each item of a split, and widen `ranges` to include its values.
 
     Raises:
         UsageError: a sample is unusable, or differs from the first one in shape or in the type of its label.
@@ -480,20 +486,20 @@ def _rules(ranges: Ranges, scales: dict[str, Scale]) -> Iterator[str]:
 
 
 def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Iterator[str]:
-    """Warnings about images whose values are probably not what the user intends."""
+    """Yield warnings about images whose values are probably not what the user intends."""
     if len(shape) != 3 or data.window:
         return
     if {GREY, COLOUR} <= ranges.keys() and not data.channels:
         yield "some images are greyscale and some are colour; all get 3 channels"
     for kind, (low, high) in ranges.items():
-        told = f"from {low:.3g} to {high:.3g}"
+        span = f"from {low:.3g} to {high:.3g}"
         scale = ranges.scales().get(kind, Scale(0, 255))
         if kind == FREE and (low >= 0 or low < -1.5 or high > 1.5):
             fix = "scale them, for instance by torchvision's Normalize"
-            yield f"the values are {told}, but a generator's are from -1 to 1; {fix}"
+            yield f"the values are {span}, but a generator's are from -1 to 1; {fix}"
         if kind != FREE and high - low < _LEAST_SPAN * (scale.high - scale.low):
             yield (
-                f"the images have values {told}, in a range of {scale}; check whether they are masks or labels, or "
+                f"the images have values {span}, in a range of {scale}; check whether they are masks or labels, or "
                 "have a different range"
             )
 
@@ -501,7 +507,7 @@ def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Itera
 def _part_warnings(
     train: _ScannedPart, test: _ScannedPart, labels: np.ndarray, classes: Sequence[str]
 ) -> Iterator[str]:
-    """Yield warnings about the test part and both parts' labels. `classes` is empty if the classes are declared."""
+    """Yield warnings about the test set and about the labels. `classes` is empty if the classes are declared."""
     if test.labels and test.labels[0].value is None and train.labels[0].value is not None and classes:
         yield f"the test samples have no labels, so all are treated as class {classes[0]}"
     if train.digest == test.digest:

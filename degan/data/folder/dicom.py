@@ -3,13 +3,13 @@
 Grey values are rescaled by the modality LUT. The first of these that applies then defines black and white:
 
 1. `data.window`, unless the file has 8 bits,
-2. for CT the dataset's one range (`degan.data.folder.medical.ct_scale`),
+2. for CT, a single intensity range for the whole dataset (`degan.data.folder.medical.ct_scale`),
 3. the file's own window, or its VOI LUT,
 4. the range of the stored bits if they are fewer than 16,
 5. the rule of `degan.data.pixels` over the whole dataset.
 
 MONOCHROME1 is inverted afterwards, and a cross-section is reoriented (`geometry`). Of the fields that identify a
-patient, only hashes of three identifiers are kept, for the hold-out.
+patient, only hashes of three identifiers are kept, to split train and test data by patient, study or series.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _DERIVED_CLASSES = ("1.2.840.10008.5.1.4.1.1.66.", "1.2.840.10008.5.1.4.1.1.481.
 _CAPTURE_CLASSES = "1.2.840.10008.5.1.4.1.1.7."
 # Values of ImageType. The standard defines LOCALIZER; the others are manufacturers' terms.
 _IMAGE_TYPES = {"LOCALIZER": LOCALISER, "SCOUT": LOCALISER, "SCREEN SAVE": SCREEN, "DOSE_INFO": SCREEN}
-_OF_SECTIONS = ("CT", "MR", "PT")
+_CROSS_SECTIONAL_MODALITIES = ("CT", "MR", "PT")
 # Values of RescaleType with which spectral CT stores other quantities than Hounsfield units.
 _NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
 # Each holds a pixel's height, then its width.
@@ -57,14 +57,14 @@ class DicomHeader(NamedTuple):
         kind: the kind of the values (`degan.data.pixels`).
         size: (width, height) of the first frame, as displayed.
         frames: the number of frames; 0 for a file that is not an image, such as a report or a segmentation.
-        identifiers: a hash of each of `IDENTIFIERS`; "" where the file has none.
+        identifiers: a hash of each of `IDENTIFIERS`; "" if the file has none.
         window: the display window (lowest, highest) of a CT image; else None.
         is_complete: whether the length of the file proves that all pixels are there.
         has_text: whether the header says that text is burned into the pixels.
         image_type: as in `degan.data.folder.reading`.
         planes: the distinct planes of its frames; empty if the file states no orientation.
-        is_revised: whether version 1 of the reading rules may give different pixels.
-        pixels_at: the offset of the pixels in the file; 0 where it is not known.
+        is_revised: whether version 1 of the decoding rules may give different pixels.
+        pixels_at: the offset of the pixels in the file; 0 if it is not known.
     """
 
     kind: str
@@ -89,13 +89,13 @@ def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
     """Read the header of a file. pydicom may raise any exception."""
     dataset = _dataset(stream, defer_size=256)
     name = next((name for name in _PIXELS if name in dataset), None)
-    of_file = dataset.file_meta.get("MediaStorageSOPClassUID") or dataset.get("SOPClassUID")
+    sop_class_uid = dataset.file_meta.get("MediaStorageSOPClassUID") or dataset.get("SOPClassUID")
     if name is None:
-        if of_file is None:
+        if sop_class_uid is None:
             raise ValueError("it is not a DICOM file")
-        if "Image Storage" in of_file.name:
+        if "Image Storage" in sop_class_uid.name:
             raise ValueError("it has no pixel data, and may be truncated")
-    sop_class = f"{dataset.get('SOPClassUID') or of_file}."
+    sop_class = f"{dataset.get('SOPClassUID') or sop_class_uid}."
     is_derived = dataset.get("Modality") in _DERIVED or (
         sop_class.startswith(_DERIVED_CLASSES) and not reading.is_first
     )
@@ -114,7 +114,7 @@ def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
         needed = size[0] * size[1] * frames * int(dataset.get("SamplesPerPixel") or 1) * dataset.BitsAllocated // 8
         is_complete = needed <= min(element.length, stream.seek(0, 2) - element.value_tell)
 
-    scale = _own_scale(dataset, 0) if _is_ct(dataset) else None
+    scale = _header_scale(dataset, 0) if _is_ct(dataset) else None
     identifiers = tuple(identifier(str(dataset.get(keyword) or "")) for keyword in IDENTIFIERS)
     # Only an enhanced file describes each frame separately.
     described = range(max(1, min(frames, len(dataset.get("PerFrameFunctionalGroupsSequence") or ()))))
@@ -161,8 +161,8 @@ def images(
     """Yield these frames as uint8 (height, width) or (height, width, 3), each with its pixel aspect ratio.
 
     Args:
-        scales: the scale for each kind of value with more than 8 bits. One for `CT` or `OWN_RANGE` overrides the files'
-            own.
+        scales: the scale for each kind of value with more than 8 bits. An entry for `CT` or `OWN_RANGE` overrides the
+            window in each file's header.
     """
     dataset = _dataset(path)
     for number, frame in zip(numbers, _frames(dataset, numbers), strict=True):
@@ -205,7 +205,7 @@ def _frames(dataset: Any, numbers: list[int] | None = None) -> Iterator[np.ndarr
 def _needs_plugin(syntax: str) -> bool:
     """Whether `dicom_jpeg` must decode this transfer syntax. Raises DataError if no decoder is installed.
 
-    pylibjpeg takes precedence if installed, because decoders round lossy JPEG differently and stored runs used it.
+    pylibjpeg takes precedence if installed, because decoders round lossy JPEG differently and existing runs used it.
     """
     if syntax not in dicom_jpeg.DECODER_DEPENDENCIES:
         return False
@@ -221,11 +221,11 @@ def _image_type(dataset: Any, sop_class: str) -> str:
         return stated[0]
     if sop_class.startswith(_CAPTURE_CLASSES):
         return CAPTURE
-    return SECTION if dataset.get("Modality") in _OF_SECTIONS else ACQUIRED
+    return SECTION if dataset.get("Modality") in _CROSS_SECTIONAL_MODALITIES else ACQUIRED
 
 
 def _terms(dataset: Any) -> list[str]:
-    """The values of ImageType."""
+    """Return the values of ImageType."""
     terms = dataset.get("ImageType") or ()
     return [str(term).strip().upper() for term in ([terms] if isinstance(terms, str) else terms)]
 
@@ -252,7 +252,7 @@ def _is_ct(dataset: Any) -> bool:
 def _has_other_window(dataset: Any, number: int, scale: Scale) -> bool:
     """Whether a frame's display window differs from a linear one over `scale`."""
     is_sigmoid = _item(dataset, number, "FrameVOILUTSequence").get("VOILUTFunction") == "SIGMOID"
-    return is_sigmoid or _own_scale(dataset, number) != scale
+    return is_sigmoid or _header_scale(dataset, number) != scale
 
 
 def _kind(dataset: Any) -> str:
@@ -260,7 +260,7 @@ def _kind(dataset: Any) -> str:
         return COLOUR
     if dataset.BitsAllocated <= 8:
         return GREY
-    if dataset.get("VOILUTSequence") or _own_scale(dataset, 0):
+    if dataset.get("VOILUTSequence") or _header_scale(dataset, 0):
         return OWN_RANGE
     slope, intercept = _rescale(dataset, 0)
     return INTEGERS if "PixelData" in dataset and slope.is_integer() and intercept.is_integer() else FLOATS
@@ -279,15 +279,15 @@ def _image(dataset: Any, number: int, frame: np.ndarray, scales: dict[str, Scale
     scale = scales[CT] if CT in scales and _is_ct(dataset) else scales.get(kind)
     window = _item(dataset, number, "FrameVOILUTSequence")
     if scale is None and dataset.get("VOILUTSequence") and _window(window) is None:
-        frame, scale = _looked_up(dataset, frame.round().astype(np.int64), reading)
+        frame, scale = _apply_voi_lut(dataset, frame.round().astype(np.int64), reading)
     elif scale is None and window.get("VOILUTFunction") == "SIGMOID" and (own := _window(window)):
         frame = np.tanh(2 * (frame - (own.low + own.high) / 2) / (own.high - own.low))
         scale = Scale(-1, 1)
-    image = (scale or _own_scale(dataset, number) or Scale(0, 255)).apply(frame)
+    image = (scale or _header_scale(dataset, number) or Scale(0, 255)).apply(frame)
     return 255 - image if dataset.get("PhotometricInterpretation") == "MONOCHROME1" else image
 
 
-def _looked_up(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[np.ndarray, Scale]:
+def _apply_voi_lut(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[np.ndarray, Scale]:
     """Apply the first VOI LUT (PS3.3 C.11.2.1.1) to integers, and return the result and the range of the entries.
 
     pydicom indexes an 8-bit table with 8 bits, and so wraps around after 256 entries.
@@ -328,7 +328,7 @@ def _rescale(dataset: Any, number: int) -> tuple[float, float]:
     return _first(item.get("RescaleSlope")) or 1.0, _first(item.get("RescaleIntercept")) or 0.0
 
 
-def _own_scale(dataset: Any, number: int) -> Scale | None:
+def _header_scale(dataset: Any, number: int) -> Scale | None:
     """Return the range of the rescaled values according to the header; None if only the values can show it."""
     if window := _window(_item(dataset, number, "FrameVOILUTSequence")):
         return window
@@ -344,7 +344,7 @@ def _own_scale(dataset: Any, number: int) -> Scale | None:
 
 
 def _window(item: Any) -> Scale | None:
-    """The first window of a header, by PS3.3 C.11.2.1.2."""
+    """Return the first window of a header, by PS3.3 C.11.2.1.2."""
     centre, width = _first(item.get("WindowCenter")), _first(item.get("WindowWidth"))
     if centre is None or width is None:
         return None
@@ -363,7 +363,7 @@ def _item(dataset: Any, number: int, sequence: str) -> Any:
 
 
 def _numbers(item: Any, keyword: str) -> list[float]:
-    """The numbers of an attribute with several values; none for one that is empty or invalid."""
+    """Return the numbers of a multi-valued attribute; [] if it is empty or invalid."""
     try:
         return [float(value) for value in item.get(keyword) or ()]
     except (TypeError, ValueError):
@@ -371,7 +371,7 @@ def _numbers(item: Any, keyword: str) -> list[float]:
 
 
 def _first(value: Any) -> float | None:
-    """The first number of an attribute; None for an empty one."""
+    """Return the first number of an attribute; None if it is empty."""
     if value is None or value == "":
         return None
     return float(value) if isinstance(value, int | float | str) else float(value[0])

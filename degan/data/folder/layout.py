@@ -1,13 +1,13 @@
-"""Finds the folders of the training, test and validation parts, or explains in one line why they are ambiguous.
+"""Finds the folders of the training, test and validation splits, or explains in one line why they are ambiguous.
 
-    root/train/<class>/...  root/test/<class>/...     parts with conventional names, in any case (see `role`)
+    root/train/<class>/...  root/test/<class>/...     splits with conventional names, in any case (see `role`)
     root/images/train/...   root/images/test/...      the same, one level deeper
-    root/train/<class>/...  root/valid/<class>/...    the validation part is the test part if there is no other
-    root/<class>/...                                  no parts: a tenth of every class is held out (`parts`)
+    root/train/<class>/...  root/valid/<class>/...    the validation set is the test set if there is no other
+    root/<class>/...                                  no splits: a tenth of every class is held out (`parts`)
 
 A label list replaces class folders (`label_lists`). Images with neither form one class. A folder that could be either a
-part or a class stops the run, because a wrong guess would train on the test part. If `data.part_folders` names the
-parts, folder names are not interpreted.
+split or a class stops the run, because a wrong guess would train on the test set. If `data.part_folders` names the
+splits, folder names are not interpreted. A "role" is the standard name of a split: "train", "test" or "valid".
 """
 
 from __future__ import annotations
@@ -36,21 +36,21 @@ EXPECTED = (
     "images, or one sub-folder of images per class, in data.root itself or in data.root/train (and data.root/test)"
 )
 
-# The names of part folders that are recognised without a warning.
+# The names of split folders that are recognised without a warning.
 _STANDARD = ("train", "training", "test", "testing", "val", "valid", "validation")
 
 
 @dataclass(frozen=True)
 class FolderLayout:
-    """The class folders of each part. With a label list, there is one virtual folder per label.
+    """The class folders of each split. With a label list, there is one virtual folder per label.
 
     Attributes:
-        classes: those of the training part.
-        tested: those of the test part; None where no folder is set apart for testing.
-        origin: a description of where the parts come from.
-        lists: what the label lists say about the images.
+        classes: the class folders of the training set.
+        tested: the class folders of the test set; None if there is no test folder.
+        origin: a description of how the splits were determined.
+        lists: the labels, patients and splits read from label lists.
         rules: the version of the rules by which the folder is read.
-        validated: those of a validation part beside the test part.
+        validated: the class folders of the validation set, if there is also a test set.
     """
 
     classes: list[Folder]
@@ -62,7 +62,7 @@ class FolderLayout:
 
     @property
     def names(self) -> list[str]:
-        """The names of the training part's class folders."""
+        """The names of the training set's class folders."""
         return [shown(folder.name) for folder in self.classes]
 
     @property
@@ -72,7 +72,7 @@ class FolderLayout:
 
     @functools.cached_property
     def _subfolders(self) -> dict[str, str]:
-        """By image path: the name of its folder at the first level below its class at which the paths diverge."""
+        """Map each image path to its sub-folder within its class, skipping levels that all the class's images share."""
         names: dict[str, str] = {}
         groups = [folder.all_images() for folder in (*self.classes, *(self.tested or ()), *self.validated)]
         places = [folder.path for folder in (*self.classes, *(self.tested or ()), *self.validated)]
@@ -90,10 +90,10 @@ class FolderLayout:
 
 
 def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> FolderLayout:
-    """Find the parts and the classes in a folder.
+    """Find the splits and the classes in a folder.
 
     Args:
-        left_out: receives the masks, the images outside all parts, and the folders without images.
+        left_out: receives the masks, the images outside all splits, and the folders without images.
 
     Raises:
         UsageError: there are no images, or the layout is ambiguous.
@@ -102,41 +102,41 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     is_first_release = rules <= Rules.FIRST_LISTS
     by_names = data.part_folders is None
     place, parts = _parts_by_names(tree, left_out, data) if by_names else (tree, _given_parts(tree, left_out, data))
-    homes: dict[str, Folder] = {}
+    class_roots: dict[str, Folder] = {}
 
     def classes_of(its_role: str) -> list[Folder]:
-        homes[its_role] = _inner(parts[its_role], its_role, left_out) if by_names else parts[its_role]
-        return _classes(homes[its_role], lists, left_out, by_names)
+        class_roots[its_role] = _inner(parts[its_role], its_role, left_out) if by_names else parts[its_role]
+        return _classes(class_roots[its_role], lists, left_out, by_names)
 
     if lists.unclear:
-        _do_without_list(lists, tree, list(parts.values()) or [place], guesses)
+        _fall_back_from_ambiguous_list(lists, tree, list(parts.values()) or [place], guesses)
     tested: list[Folder] | None = None
     validated: list[Folder] = []
     if not parts:
-        home = place
+        class_root = place
         origin = "no folders for parts"
-        classes = _classes(home, lists, left_out, by_names)
+        classes = _classes(class_root, lists, left_out, by_names)
     else:
         first, *others = parts
         classes = classes_of(first)
         tests = {its_role: parts[its_role] for its_role in others}
-        home = homes[first]
+        class_root = class_roots[first]
         origin = f"training: {shown(parts[first].path)}"
-        used = {"train": home.path}
+        used = {"train": class_root.path}
         may_lack_test = isinstance(data.split, Own) or data.is_external
         if tests and may_lack_test and not any(part.has_images for part in tests.values()):
             tested, used = [], {its_role: part.path for its_role, part in tests.items()} | used
         elif tests:
             its_role = _choose(tests, classes, lists, is_first_release)
             tested = classes_of(its_role)
-            used["test"] = homes[its_role].path
+            used["test"] = class_roots[its_role].path
             if not data.classes and not data.label_map:
                 _refuse_unknown(tested, classes, parts[first])
             origin += f"; testing: {shown(tests[its_role].path)}"
             for other_role, other in tests.items():
-                if other_role == "valid" != its_role and (validated := _validated(classes_of, classes)):
+                if other_role == "valid" != its_role and (validated := _validation_classes(classes_of, classes)):
                     origin += f"; validation: {shown(other.path)}"
-                    used["valid"] = homes["valid"].path
+                    used["valid"] = class_roots["valid"].path
                 elif other_role != its_role:
                     _leave_out_part(other, left_out)
         if by_names and not data.is_external and any(part.name.casefold() not in _STANDARD for part in parts.values()):
@@ -145,8 +145,8 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     lists.leave_out_unused()
 
     # A site without images of a class keeps that empty folder, so that all sites infer the same classes.
-    if isinstance(data.split, Own) and not is_first_release and classes[0].path != home.path:
-        classes = [inner for inner in home.folders if inner.has_images or not (inner.has_others or inner.folders)]
+    if isinstance(data.split, Own) and not is_first_release and classes[0].path != class_root.path:
+        classes = [inner for inner in class_root.folders if inner.has_images or not (inner.has_others or inner.folders)]
     return FolderLayout(classes, tested, origin, lists, rules, validated)
 
 
@@ -170,11 +170,11 @@ def _lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
     return FirstLists(tree, left_out) if rules == Rules.FIRST_LISTS else Lists()
 
 
-def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: Guesses) -> None:
+def _fall_back_from_ambiguous_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: Guesses) -> None:
     """For an ambiguous list, fall back to the labels that the first release read from it, or to the class folders.
 
     Args:
-        parts: the training part first.
+        parts: the folder of each split, with the training folder first.
 
     Raises:
         UsageError: the list's own error, if neither fallback exists.
@@ -212,11 +212,11 @@ def _do_without_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: G
             raise error
 
 
-# --- parts ----------------------------------------------------------------------------------------
+# --- splits ---------------------------------------------------------------------------------------
 
 
 def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folder]:
-    """The folders of `data.part_folders` by their roles, in the order of `WORDS`. Raises DataError."""
+    """Return the folders of `data.part_folders` by role, in the order of `WORDS`. Raises DataError."""
     folders = {normal(folder.path): folder for folder in tree.walk()}
     parts = {}
     for its_role, path in (data.part_folders or {}).items():
@@ -231,8 +231,8 @@ def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folde
 
 
 def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder, dict[str, Folder]]:
-    """Return the folder that holds the parts (or the classes), and the parts by role, with training first."""
-    place = _place_of_parts(tree, left_out)
+    """Return the folder that holds the splits (or the classes), and the splits by role, with training first."""
+    place = _splits_root(tree, left_out)
     if not roles(place.folders):
         return place, {}
     train, tests = _parts(place, data.is_external)
@@ -240,8 +240,8 @@ def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder
     return place, {roles(place.folders)[train.path]: train, **tests}
 
 
-def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
-    """The folder whose sub-folders are the parts, or the classes."""
+def _splits_root(tree: Folder, left_out: LeftOut) -> Folder:
+    """Return the folder whose sub-folders are the splits, or the classes."""
     place = tree
     while not roles(place.folders) and (part := next(_parts_below(place), None)):
         if len(place.filled) > 1:
@@ -256,7 +256,7 @@ def _place_of_parts(tree: Folder, left_out: LeftOut) -> Folder:
 
 
 def _parts_below(folder: Folder) -> Iterator[Folder]:
-    """Yield the folders at any depth that have images and are named like a part."""
+    """Yield the folders at any depth that have images and are named like a split."""
     named = roles(folder.folders)
     for inner in folder.filled:
         if inner.path in named:
@@ -267,7 +267,7 @@ def _parts_below(folder: Folder) -> Iterator[Folder]:
 def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]:
     """Return the training folder, and the evaluation folders by role, with "test" first.
 
-    External data is never trained on, so any of its parts can stand in for the training part.
+    External data is never trained on, so any of its splits can stand in for the training set.
     """
     named = roles(place.folders)
     parts = {}
@@ -286,23 +286,23 @@ def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]
             f"data.root: {_and(list(parts.values()))} looks like a test part, but {place} has no train folder; add "
             f"one, or write data.part_folders: {{}} if it is a class"
         )
-    strangers = [folder for folder in place.filled if folder.path not in named]
-    if strangers:
+    unexpected = [folder for folder in place.filled if folder.path not in named]
+    if unexpected:
         raise DataError(
-            f"data.root: {train} looks like the training part, but {_and(strangers)} next to it has images and is not "
-            "a part; move that into a class folder or out of data.root, rename the first if it is a class, or name "
-            "the parts in data.part_folders"
+            f"data.root: {train} looks like the training part, but {_and(unexpected)} next to it has images and is not "
+            "a part; move the latter into a class folder or out of data.root, rename the first if it is a class, or "
+            "name the parts in data.part_folders"
         )
     _refuse_broken(place)
     return train, parts
 
 
 def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_first_release: bool) -> str:
-    """Return the role of the test part: the first one whose images are sorted into classes."""
-    sorted_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
+    """Return the role of the test set: the first split whose images are sorted into classes."""
+    labelled_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
     if [folder.name for folder in classes] == [ALL] and not is_first_release:
-        sorted_roles = [its_role for its_role, part in tests.items() if part.has_images]
-    if not sorted_roles:
+        labelled_roles = [its_role for its_role, part in tests.items() if part.has_images]
+    if not labelled_roles:
         part = next(iter(tests.values()))
         if not part.has_images:
             raise DataError(f"data.root: {part} has no images; fill it or remove it")
@@ -311,16 +311,16 @@ def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_fi
             f"folders of the training classes ({_few(classes)}), or move {shown(part.name)} away to hold out a tenth "
             "of each class instead"
         )
-    return sorted_roles[0]
+    return labelled_roles[0]
 
 
-def _validated(classes_of: Callable[[str], list[Folder]], classes: list[Folder]) -> list[Folder]:
-    """Return the class folders of the validation part; [] if its images are not in classes, which is not an error."""
+def _validation_classes(classes_of: Callable[[str], list[Folder]], classes: list[Folder]) -> list[Folder]:
+    """Return the class folders of the validation set; [] if its images are not in classes, which is not an error."""
     try:
-        found = classes_of("valid")
+        valid_classes = classes_of("valid")
     except DataError:
         return []
-    return found if (found[0].name == ALL) == (classes[0].name == ALL) else []
+    return valid_classes if (valid_classes[0].name == ALL) == (classes[0].name == ALL) else []
 
 
 def _leave_out_part(part: Folder, left_out: LeftOut) -> None:
@@ -351,7 +351,7 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
     """Return the classes: the labels of a list, or else the sub-folders with images, or else all images as one class.
 
     Args:
-        by_names: whether parts are recognised by their names, so that no class may have such a name.
+        by_names: whether splits are recognised by their names, so that no class may have such a name.
 
     Raises:
         DataError: there are no images, or all images of a folder are broken links.
@@ -396,7 +396,7 @@ def _leave_out_loose(folder: Folder, left_out: LeftOut) -> None:
 
 
 def _refuse_unknown(tested: list[Folder], classes: list[Folder], train: Folder) -> None:
-    """Refuse a test class that the training part lacks."""
+    """Refuse a test class that the training set lacks."""
     known = {normal(folder.name) for folder in classes}
     for folder in tested:
         if normal(folder.name) not in known:

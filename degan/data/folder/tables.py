@@ -23,7 +23,7 @@ _EMPTY = re.compile(r"#(N/A|NV|REF!|VALUE!|NAME\?|DIV/0!|NUM!|NULL!)|N/A|n/a|NA|
 _WHOLE = re.compile(r"(-?[0-9]+)(?:[.,]0{1,2})?")
 _SCIENTIFIC = re.compile(r"-?[0-9](?:[.,][0-9]+)?[eE]\+0[0-4]")
 # The header is searched for in this many rows.
-_MOST_ABOVE = 30
+_HEADER_SEARCH_ROWS = 30
 
 
 @dataclass(frozen=True)
@@ -32,8 +32,8 @@ class LabelTable:
 
     Attributes:
         where: the prefix of messages about it.
-        titles: the column titles.
-        rows: as long as `titles`; "" is an empty cell.
+        titles: the column headers.
+        rows: the cells of each row, as long as `titles`; "" is an empty cell.
         undecoded: the decoding error, if the file is not UTF-8 and was read as Windows-1252.
     """
 
@@ -43,7 +43,7 @@ class LabelTable:
     undecoded: UsageError | None = None
 
     def named(self, names: Sequence[str]) -> list[int]:
-        """Return the non-empty columns that have one of these normalised titles, in the order of `names`."""
+        """Return the non-empty columns that have one of these normalised headers, in the order of `names`."""
         titles = list(map(plain, self.titles))
         found = [column for name in dict.fromkeys(names) for column, title in enumerate(titles) if title == name]
         return [column for column in found if self.values(column)]
@@ -53,21 +53,21 @@ class LabelTable:
         return {row[column] for row in self.rows} - {""}
 
     def listed(self, columns: Sequence[int] | None = None) -> str:
-        """The titles of some columns, or of all, for a message."""
+        """Format the headers of the given columns, or of all columns, for a message."""
         chosen = range(len(self.titles)) if columns is None else columns
         return ", ".join(shown(self.titles[column]) for column in chosen[:20] if self.titles[column])
 
 
 def plain(title: str) -> str:
-    """Normalise a title: lower case, without spaces and punctuation."""
+    """Normalise a header: lower case, without spaces and punctuation."""
     return re.sub(r"[\W_]", "", title.casefold())
 
 
 def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str] = ()) -> LabelTable | None:
-    """The table in a .csv, .tsv, .jsonl or .xlsx file; None where it has no rows.
+    """Read the table in a .csv, .tsv, .jsonl or .xlsx file; None if it has no rows.
 
     Args:
-        wanted: titles that identify the header row.
+        wanted: column headers that identify the header row.
         labels: the declared labels; such a cell does not count as empty, even if it reads `NA`.
 
     Raises:
@@ -78,14 +78,14 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
     if path.suffix.lower() in (".xls", ".ods"):
         raise DataError(f"{where}: degan does not read this format; save the list as .xlsx or .csv")
     if path.suffix.lower() == ".xlsx":
-        rows = _of_workbook(path, where, known)
+        rows = _workbook_rows(path, where, known)
     else:
         try:
             text = text_files.read(path, where)
         except UsageError as error:
             text = _in_code_page(path, error)
             undecoded = error
-        rows = raw_rows(text, path, where) if path.suffix.lower() == ".jsonl" else _of_text(text, where, known)
+        rows = raw_rows(text, path, where) if path.suffix.lower() == ".jsonl" else _csv_rows(text, where, known)
     rows = [cells for row in rows if any(cells := [_cell(value, labels) for value in row])]
     if not rows:
         return None
@@ -108,9 +108,9 @@ def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
     return [keys, *([line.get(key) for key in keys] for line in lines)]
 
 
-def _of_text(text: str, where: str, known: set[str]) -> list[list[str]]:
+def _csv_rows(text: str, where: str, known: set[str]) -> list[list[str]]:
     """Parse a CSV file. The separator is the one that occurs in most lines, since one cell may have many commas."""
-    # `#` is also the title of a column that numbers the rows, and NumPy writes the header as a comment.
+    # `#` is also the header of a column that numbers the rows, and NumPy writes the header as a comment.
     text = re.sub(r"(?m)^#(?=[\t;,][^\t;,\n])", '"no."', text, count=1)
     first, second, *_ = [re.split("[\t;,]", line) for line in (*text.split("\n", 2)[:2], "")]
     if text.startswith("#") and plain(first[0]) in known and any(map(names_a_file, second)):
@@ -124,7 +124,7 @@ def _of_text(text: str, where: str, known: set[str]) -> list[list[str]]:
 
 def _header(rows: list[list[str]], known: set[str]) -> int | None:
     """Return the index of the header row; None for two columns without a header."""
-    first = rows[:_MOST_ABOVE]
+    first = rows[:_HEADER_SEARCH_ROWS]
     widths = [sum(map(bool, row)) for row in first]
     wide = [number for number, width in enumerate(widths) if width >= min(2, max(widths))]
     titled = [number for number in wide if not any(map(names_a_file, first[number]))]
@@ -161,8 +161,8 @@ def _in_code_page(path: Path, error: UsageError) -> str:
     return content.decode("cp1252", "replace").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
-    """The rows of the one visible sheet that holds a list. Raises DataError."""
+def _workbook_rows(path: Path, where: str, known: set[str]) -> list[list[Any]]:
+    """Return the rows of the only visible sheet that holds a list. Raises DataError."""
     openpyxl = library("openpyxl", "a label list in .xlsx")
     try:
         # It warns of styles and extensions that it drops.
@@ -170,15 +170,17 @@ def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
             warnings.simplefilter("ignore")
             with open(path, "rb") as stream:
                 book = openpyxl.load_workbook(stream, data_only=True)
-    except Exception as error:  # openpyxl raises many types
+    except Exception as error:  # openpyxl raises many exception types
         raise DataError(f"{where} is not a readable workbook ({reason_of(error)}); save it again as .xlsx") from None
 
-    sheets = {sheet.title: _of_sheet(sheet) for sheet in book.worksheets if sheet.sheet_state == "visible"}
+    sheets = {sheet.title: _sheet_rows(sheet) for sheet in book.worksheets if sheet.sheet_state == "visible"}
     lists = {name: rows for name, rows in sheets.items() if any(sum(map(bool, row)) > 1 for row in rows)}
     for is_list in (lambda cell: plain(cell) in known, names_a_file):
         if len(lists) > 1:
             fitting = {
-                name: rows for name, rows in lists.items() if any(any(map(is_list, row)) for row in rows[:_MOST_ABOVE])
+                name: rows
+                for name, rows in lists.items()
+                if any(any(map(is_list, row)) for row in rows[:_HEADER_SEARCH_ROWS])
             }
             lists = fitting or lists
     if len(lists) > 1:
@@ -186,7 +188,7 @@ def _of_workbook(path: Path, where: str, known: set[str]) -> list[list[Any]]:
     return next(iter(lists.values()), [])
 
 
-def _of_sheet(sheet: Any) -> list[list[str]]:
+def _sheet_rows(sheet: Any) -> list[list[str]]:
     """Return a sheet's cells as text. Vertically merged cells all get the displayed value."""
     rows = [[_text(value) for value in row] for row in sheet.iter_rows(min_row=1, min_col=1, values_only=True)]
     for merged in sheet.merged_cells.ranges:
