@@ -106,7 +106,7 @@ def _run(
     for line in [] if is_script else size_warnings(settings.places, os.environ):
         console.warn(line)
 
-    # Under torchrun only rank 0 shows it.
+    # Under torchrun only rank 0 holds the startup lock.
     starting = StartupLock(out / f"w{number}") if is_script and not environment.is_other_rank() else None
     # Torch takes seconds to load; a mistyped key is reported before that.
     console.write("stage", "starting: importing torch")
@@ -138,7 +138,7 @@ def _run(
     if arguments.dry_run:
         return 0
 
-    # A launcher, `degan join` and `degan.train` end the run themselves.
+    # A launcher, `degan join` and `degan.train` print the closing advice themselves.
     if code == 0 and not (console.is_launched or origin.is_thread or settings.security.study):
         end = events.end_of_worker(out / f"w{number}")
         if end is not None and end.name == "stopped":

@@ -1,7 +1,7 @@
-"""A worker's part in choosing the best round: its validation metric, and the common choice.
+"""Selects the best round by the validation metric.
 
-Workers that end with one model choose together (`degan.runtime.validation_board`). Any other worker chooses by its own
-metric, as does one whose metrics must not leave because the run has noise.
+Workers that end with the same model choose together (`degan.runtime.validation_board`). Any other worker chooses by its
+own metric, as does a worker that must not send its metrics because the run has noise.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from peers.bus.interface import Bus
 
 
 class BestRound:
-    """One worker's view of the choice. Not thread-safe.
+    """Tracks the best round for one worker. Not thread-safe.
 
     Args:
         home: the worker's folder.
         is_stopped: whether the user has asked this worker to leave.
 
     Attributes:
-        choice: the newest one.
+        choice: the latest choice of the best round.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class BestRound:
 
     @property
     def values(self) -> dict[str, Any]:
-        """The choice as values of a checkpoint."""
+        """The choice, as entries for `Checkpoint.values`."""
         return {choices.IN_CHECKPOINT: msgspec.to_builtins(self.choice)} if self.choice.step else {}
 
     def _write(self) -> None:
@@ -128,7 +128,7 @@ class BestRound:
         return frozenset(one.worker for one in self.choice.figures) & (self._board.present() if self._board else set())
 
     def learn(self, bus: Bus, last_step: int) -> None:
-        """Adopt the best round that the finished workers name; for a worker that was absent at the end."""
+        """Adopt the best round that the finished workers report; for a worker that was absent at the end."""
         votes = final_model.vote(bus, self._settings, BEST)
         if (best := votes.step) is not None and best != self.choice.best:
             self.choice = BestRoundChoice(step=last_step, best=best)

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 LEAST_VECTORS = 4
 # Including the EMA, the staleness window, messages in flight, and the copies for a checkpoint and the final model.
 MOST_VECTORS = 16
-# From this size on, the memory of a run is logged even if there is enough.
+# At or above this size, the memory of a run is logged even if there is enough.
 NOTABLE_BYTES = 2**32
 
 
@@ -29,7 +29,7 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
     Args:
         values: the number of one worker's trained parameters.
         redis_bytes: the memory that one worker needs on its Redis; 0 if not known yet.
-        held_bytes: the part that this process has already allocated; it counts as free.
+        held_bytes: the memory that this process has already allocated; it counts as free.
     """
     free = memory.free_bytes()
     if free is None:
@@ -54,7 +54,7 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
 def check(settings: Experiment, workers: int, values: int, held_bytes: int = 0) -> None:
     """Log the memory of a large run, and warn if the OOM killer may end a worker.
 
-    The arguments are those of `finding`.
+    See `finding` for the arguments.
 
     Raises:
         UsageError: the memory cannot hold the workers.

@@ -47,7 +47,7 @@ def check(settings: degan.settings.Experiment, file: str, out: Path) -> list[Sec
     """Check everything; the first section is this host.
 
     Args:
-        file: the experiment file of the settings.
+        file: the experiment file that the settings were loaded from.
         out: the run folder that will be used.
     """
     source, data = _data(settings)
@@ -73,13 +73,13 @@ def check(settings: degan.settings.Experiment, file: str, out: Path) -> list[Sec
 
 
 def _nodes(settings: degan.settings.Experiment) -> dict[str, tuple[int, ...]]:
-    """The URL of each node, once, with the node's workers; empty where `peers` is a number."""
+    """The URL of each node, once, with the node's workers; empty if `peers` is a number."""
     if isinstance(settings.peers, int):
         return {}
     workers: dict[DatabaseAddress, list[int]] = {}
     urls: dict[DatabaseAddress, str] = {}
     for worker, url in enumerate(settings.peers):
-        # Workers of one node may differ in their login, and in whether they name its socket.
+        # Workers of one node may differ in their login, and in whether they specify its Unix socket.
         node = RedisUrl.of(url)
         workers.setdefault(node.place, []).append(worker)
         if node.near != node.far or node.place not in urls:
@@ -123,7 +123,7 @@ def is_here(url: str) -> bool:
 
 
 def _local_redis() -> Finding:
-    """The server program that the local launcher would start."""
+    """Check for the server program that the local launcher would start."""
     try:
         return Finding("redis", OK, printable(f"the local launcher would use {servers.find('auto').about()}"))
     except UsageError as error:
@@ -142,7 +142,7 @@ def _settings(settings: degan.settings.Experiment, file: str) -> Finding:
 
 
 def _data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
-    """The training data, or None, and the finding. Downloads nothing; image metadata is cached."""
+    """Return the training data (None on failure) and a finding. Downloads nothing; image metadata is cached."""
     is_there = False
     try:
         # The dry run of the launcher checks the other folders of a list.
@@ -163,7 +163,7 @@ def _data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
 
 
 def _learner(settings: degan.settings.Experiment, source: Source | None) -> Learner:
-    """The networks that a worker trains, on the CPU."""
+    """Build the networks that a worker trains, on the CPU."""
     side = settings.image_size
     guessed = WITHOUT_IMAGES.get(settings.data.name) or (CHANNELS.get(settings.data.name, 3), side, side)
     shape, classes = (guessed, CLASSES) if source is None else (source.sample_shape, len(source.classes))
@@ -184,7 +184,7 @@ def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes
     run = settings.run
     kept = 0
     if settings.checkpoint_every:
-        # The best checkpoint stays beside the newest ones.
+        # The best checkpoint is kept in addition to the newest ones.
         kept = run.keep_checkpoints + bool(run.keep_best and run.evaluate_every)
     # One more checkpoint exists while it is written. The last one is written in any case.
     wanted = here * (kept + 1) * saved_bytes

@@ -1,4 +1,4 @@
-"""A worker's log: on standard error dated lines, JSON objects or a bar. `degan.utils.logs` has the kinds of lines."""
+"""A worker's log on standard error: timestamped lines, JSON or a progress bar. See `degan.utils.logs`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BAR_COLUMNS = 24
 
 
 class _Screen(logging.Handler):
-    """A worker's standard error.
+    """The logging handler for a worker's standard error.
 
     Attributes:
         is_log: whether the stream goes to the worker's log.txt.
@@ -104,7 +104,7 @@ class Console(Log):
         super().__init__(self._stderr)
         self._is_json = is_json
         self._seats: list[str] = []
-        # For a script, whose checks cannot run in the launcher.
+        # Whether warnings are also recorded as events; set for a script, whose checks cannot run in the launcher.
         self.records_warnings = False
         self._warnings: list[str] = []
 
@@ -114,7 +114,7 @@ class Console(Log):
         return self._stderr.is_log
 
     def belong_to(self, worker: int, seats: list[str]) -> None:
-        """Name the worker in JSON lines, and name each worker by its seat where seats have names."""
+        """Set the worker number for JSON lines, and the seat names that replace worker numbers in messages."""
         self._stderr.json_lines.worker = worker
         self._seats = seats
 
@@ -140,7 +140,7 @@ class Console(Log):
             self.record("warning", why=warning)
 
     def write(self, kind: Kind, text: str, **fields: object) -> None:
-        """Show and log a text, in which workers have the names of their seats."""
+        """Show and log a message, with worker numbers replaced by seat names."""
         if kind == "warning" and self.records_warnings:
             self._warnings.append(named(text, self._seats))
             self.record("warning", why=self._warnings[-1])
@@ -153,11 +153,11 @@ class Console(Log):
 
     @property
     def has_bar(self) -> bool:
-        """Whether progress is a bar: standard error is a terminal, and shows all lines as text."""
+        """Whether progress is shown as a bar: standard error is a terminal, and neither quiet nor JSON."""
         return self._stderr.has_bar
 
     def draw(self, share: float | None, text: str = "") -> None:
-        """Draw the bar in its new state, or remove it where the share is None."""
+        """Redraw the progress bar at the fraction `share`, or remove it if `share` is None."""
         self._stderr.acquire()
         try:
             if share is None:
@@ -169,7 +169,7 @@ class Console(Log):
 
     @contextlib.contextmanager
     def taking_over(self, is_thread_only: bool = False) -> Iterator[None]:
-        """As `Log.taking_over`. With JSON lines, Python's warnings become lines too."""
+        """Like `Log.taking_over`. With JSON output, Python's warnings are captured too."""
         if self._is_json:
             logging.captureWarnings(True)
         try:

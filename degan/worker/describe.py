@@ -36,10 +36,10 @@ GRID_COLUMNS = 8
 
 
 def write_files(setup: Setup, run: Path, is_first: bool, is_start: bool = False) -> None:
-    """Write the worker's files, and the run folder's shared ones if they are missing or this is the first worker.
+    """Write the worker's files, and the run folder's shared ones if they are missing or `is_first` is set.
 
     Args:
-        is_start: the worker is at step 0.
+        is_start: whether the worker is at step 0.
     """
     settings = setup.settings
     home = run / f"w{setup.worker}"
@@ -75,7 +75,7 @@ def _write_reals(setup: Setup, path: Path, is_start: bool) -> None:
 
 
 def has_class_rows(setup: Setup) -> bool:
-    """Whether the run's grids have one named row for each class: those of a conditional GAN of images."""
+    """Whether the run's grids have one labelled row per class, which is the case for a conditional image GAN."""
     if not setup.settings.conditional:
         return False
     shape = setup.learner.sample_shape
@@ -106,7 +106,7 @@ def start_json(settings: Experiment, worker: int, command_line: Sequence[str]) -
     Args:
         command_line: the command that started this worker.
 
-    The version of the Redis is null where no server answers: the local mode needs none.
+    The Redis version is null if no server answers: the local mode needs none.
     """
     urls = settings.peers if isinstance(settings.peers, list) else []
     kind = version = None

@@ -19,12 +19,12 @@ from degan.training.random_generators import seeded
 from peers.bus.redis.diagnosis import printable
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 
-# The samples to which the networks adapt; all would take minutes.
+# The number of samples for `adapt_to`; the whole dataset would take minutes.
 MOST_SAMPLES = 256
 
 
 def finding(settings: Experiment, source: Source | None) -> Finding:
-    """Which device the first worker of this host takes, and whether a step runs there.
+    """Report the device of this host's first worker, and whether a training step runs on it.
 
     Args:
         source: the training data; None if it is missing, or if a script trains.
@@ -71,7 +71,7 @@ def _fix(device: torch.device) -> str:
 
 @device_memory.in_training
 def _step(settings: Experiment, source: Source, device: torch.device) -> tuple[float, bool]:
-    """The time of a gradient and an optimiser step, and whether the gradient is finite."""
+    """Run one training step; returns its time in seconds, and whether the gradient is finite."""
     make_current(device)
     learner = build.of_source(settings, source, 0, device)
     size = settings.data.batch_size

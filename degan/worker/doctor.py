@@ -1,6 +1,6 @@
 """`python -m degan.worker.doctor EXPERIMENT`: checks every node and this host, before or during a run.
 
-    settings -> this host: data, networks (and with them the bytes that a node needs), device, memory, disk
+    settings -> this host: data, networks (which determine the memory that a node needs), device, memory, disk
              -> every node, in parallel (`peers.doctor.checkup`)
              -> a table, or one JSON document; exit code 2 if anything failed, else 0
 
@@ -43,12 +43,12 @@ def _parser() -> console.Parser:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Check an experiment; returns 0 if nothing failed, else 2. Invalid settings are one line on stderr."""
+    """Check an experiment; returns 0 if nothing failed, else 2. A usage error is one line on stderr."""
     return console.run("degan doctor", lambda: command(**vars(_parser().parse_args(argv))))
 
 
 def command(file: str | None, overrides: Sequence[str], code: str | None, is_json: bool, out: str | None) -> int:
-    """As `main`, with the options by their names. Raises UsageError."""
+    """Like `main`, with the options as keyword arguments. Raises UsageError."""
     if code_option.is_script(code):
         raise UsageError(
             "the doctor needs the networks, which only a running script has; check a site by degan join --check, or a "

@@ -1,6 +1,6 @@
 """Estimates a run's duration on this machine from a few timed batches, and the steps that fit a time budget.
 
-`python -m degan.worker.duration SETTINGS WORKERS MINUTES` prints the `DurationPlan` of an experiment's text as JSON,
+`python -m degan.worker.duration SETTINGS WORKERS MINUTES` prints the `DurationPlan` for the given YAML text as JSON,
 for `launch new`. The estimate covers the computation of all workers, but neither communication nor data loading.
 """
 
@@ -40,9 +40,9 @@ MINUTES = 10.0
 TIMED_CALLS, TIMED_IMAGES = 3, 16
 # Fixed costs: importing torch, starting a worker and writing its report; and a step's exchange and bookkeeping.
 START_S, STEP_S = 6.0, 0.004
-# A run takes a snapshot about every minute, up to this limit, and evaluates at every fifth.
+# A run takes a snapshot about every minute, up to this limit, and evaluates at every fifth snapshot.
 MOST_SNAPSHOTS, SNAPSHOTS_AN_EVALUATION = 30, 5
-# Drawing a sample costs about this share of training on one.
+# Generating a sample costs about this fraction of training on one.
 DRAWING = 0.15
 
 
@@ -50,7 +50,7 @@ class Machine(NamedTuple):
     """This machine, shared by a number of workers.
 
     Attributes:
-        cores: of each worker.
+        cores: the CPU cores per worker.
         slowdown: how many times longer a computation takes when all workers do it at once.
     """
 
@@ -106,14 +106,14 @@ class DurationPlan(NamedTuple):
 
 
 def image_s(settings: Pretrained, machine: Machine) -> float:
-    """The seconds in which one worker computes the features of an image. They do not depend on the weights."""
+    """Time the feature extraction of one image on one worker, in seconds. The weights do not affect it."""
     backbone = PretrainedNetwork(2, fine_tune=False).backbone.to(machine.device)
     images = torch.rand(TIMED_IMAGES, 3, settings.image_size, settings.image_size, device=machine.device)
     return machine.seconds_of(lambda: backbone(images).cpu()) / TIMED_IMAGES
 
 
 def of_discriminant(one_image_s: float, training: int, held_out: int, machine: Machine) -> DurationPlan:
-    """The plan of a pretrained classifier: the workers share the training images, and take turns at the others."""
+    """Plan a pretrained classifier: training images are processed in parallel, held-out images in turn."""
     seconds = (START_S + one_image_s * training / machine.workers) * machine.slowdown + one_image_s * held_out
     what = f"for the features of {training + held_out:,} images"
     return DurationPlan({"steps": 1}, 0, seconds, f"the run takes about {duration(seconds)} on this machine, {what}")
@@ -166,14 +166,14 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
 def planned(
     settings: Experiment, costs: Costs, machine: Machine, minutes: float, most_steps: int | None = None
 ) -> DurationPlan:
-    """A run of about `minutes`. At least half of that time is training, however long the rest takes."""
+    """Plan a run of about `minutes`. At least half of that time is training, however long the rest takes."""
     mode = settings.mode
     run = settings.run
     batches = mode.batches if isinstance(mode, Cellular) else msgspec.structs.asdict(mode).get("local_steps") or 1
     # Only the cohort shares the cores.
     busy = max(mode.fraction, 1 / machine.slowdown) if isinstance(mode, Federated) else 1.0
     step_s = batches * costs.batch_s * busy + STEP_S * machine.slowdown
-    # The verdict of a task trains once more.
+    # A classifier's verdict trains a second model.
     step_s += batches * costs.batch_s * (settings.classifier is not None and run.has_verdict)
 
     snapshots = min(max(round(minutes / SNAPSHOTS_AN_EVALUATION), 1) * SNAPSHOTS_AN_EVALUATION, MOST_SNAPSHOTS)
@@ -197,7 +197,7 @@ def planned(
 
 
 def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> DurationPlan:
-    """The plan for `workers` on this machine; without `minutes`, no longer than the settings' run.
+    """Plan a run of `workers` on this machine; without `minutes`, it has at most `run.steps` steps.
 
     Raises:
         UsageError: the data cannot be read, or does not fit the networks.

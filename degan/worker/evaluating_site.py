@@ -1,7 +1,8 @@
 """A worker that only tests: a seat of `run.test_sites`, or any seat with `run.evaluate_only`.
 
-The training workers do not count or follow a test site, so it cannot delay a round or change a choice. It holds a lease
-only to be visible to the organiser. It waits for the final model, saves it as a checkpoint, and tests it.
+The training workers neither count a test site nor read its streams, so it cannot delay a round or change the best
+round. It holds a lease only to be visible to the organiser. It waits for the final model, saves it as a checkpoint, and
+tests it.
 """
 
 from __future__ import annotations
@@ -37,16 +38,16 @@ from peers.bus.interface import Bus
 from peers.errors import BusError
 from peers.session.lease import LeaseKeeper
 
-# Among a checkpoint's values: `run.steps` of the run whose final model it is; None for the best model.
+# A key in `Checkpoint.values`: `run.steps` of the run that ended with this model; None for the best model.
 OF_STEPS = "final_of_steps"
-# The interval between attempts to fetch a model that the marks name.
+# The interval between attempts to fetch a model that the finish marks announce.
 RETRY_S = 30.0
 NO_HELLO = msgpack.packb({"agreed": {}, "checkpoints": [], "peer_info": {}})
 
 
 @dataclasses.dataclass
 class EvaluatingSite:
-    """One incarnation of such a worker.
+    """One incarnation of a worker that only tests.
 
     Attributes:
         run: the run folder.
@@ -69,11 +70,11 @@ class EvaluatingSite:
         return Checkpoints(self._home / "checkpoints", keep=2)
 
     def test(self, may_take_over: bool = False) -> int:
-        """Get the models, test them, and leave the mark; returns the step of the final model.
+        """Get the models, test them, and write the finish mark; returns the step of the final model.
 
         Raises:
             StopRequestedError: the worker was stopped, or the training ended without a final model.
-            UsageError, peers.errors.PeersError: the model does not fit, or the relay is away.
+            UsageError, peers.errors.PeersError: the model does not fit, or the relay is unreachable.
         """
         settings = self.setup.settings
         stored = self._stored_final()
@@ -124,10 +125,10 @@ class EvaluatingSite:
         """Load the final model and save it with the best one; returns its step. Raises as `test`.
 
         Args:
-            stored: as of `_stored_final`; that model is tested again if the others no longer offer one.
+            stored: the result of `_stored_final`; that model is tested again if the others no longer offer one.
         """
         settings = self.setup.settings
-        # Workers that do not come and go start together, and do not return once all are gone.
+        # Unless workers may join and leave, they start together, and do not return once all are gone.
         deadline = time.monotonic() + settings.connect_timeout_s + settings.bus.stall_timeout_s
         poll_s = FIRST_POLL_S
         retry_at = 0.0
@@ -137,7 +138,7 @@ class EvaluatingSite:
             if self.is_stopped() or bus.is_asked_to_stop:
                 raise StopRequestedError("this site was asked to stop")
 
-            # The leases first: a worker leaves its marks before it releases its lease.
+            # Read the leases first: a worker writes its finish mark before it releases its lease.
             phases = {one.phase for one in leases_of(bus).values()}
             marks = {
                 number: one for number, one in final_model.marks(bus, settings).items() if number < settings.workers
@@ -163,7 +164,7 @@ class EvaluatingSite:
             poll_s = min(1.5 * poll_s, LAST_POLL_S)
 
     def _stored_final(self) -> int | None:
-        """The step of the final model of an earlier start. Raises UsageError: the folder holds another experiment."""
+        """The step of a final model saved by an earlier start. Raises UsageError: it is from another run."""
         steps = self._checkpoints.whole_steps()
         settings = self.setup.settings
         if not steps:
@@ -200,7 +201,7 @@ class EvaluatingSite:
         return step
 
     def _explain_missing(self, bus: Bus, marks: dict[int, str], is_news: bool) -> None:
-        """Raises UsageError: the finished workers offer a model, but for other data or code than this site's."""
+        """Log that the model is unavailable. Raises UsageError if it was trained with different data or code."""
         setup = self.setup
         ours = fingerprint(agreement(setup.settings, setup.learner, setup.facts))
         offered = set()
@@ -229,7 +230,7 @@ class EvaluatingSite:
         self._checkpoints.save(self.setup.checkpoint(step, ({}, {}), **values))
 
     def _measured(self, learner: Learner, model: Tested, step: int, best: int | None = None) -> ModelTest:
-        """Test a model, and append its metrics to the run's."""
+        """Test a model, and append its metrics to the run's metrics.jsonl."""
         evaluator = self.setup.evaluator
         journal = Journal(self.run, self.setup.worker, self.console.log)
         assert isinstance(evaluator, TaskEvaluator), "the settings refuse a GAN"
@@ -244,6 +245,6 @@ class EvaluatingSite:
         return model_testing.measured(self.setup, learner, model, step)
 
     def _mark(self, bus: Bus, test: ModelTest) -> None:
-        """A taken model has no vote on the result."""
+        """Write the finish mark. The model came from other workers, so it does not count in the vote."""
         models = {RESULT: Model(test.step, test.weights)}
         final_model.mark(bus, self.setup.settings, self.setup.facts, models, is_taken=True)

@@ -18,7 +18,7 @@ FIXES = {
 
 
 def explain(error: Exception) -> str | None:
-    """The line for an error; None for a bug in degan."""
+    """Return the one-line message for an error; None for a bug in degan."""
     text = str(error)
     if isinstance(error, UsageError):
         return text

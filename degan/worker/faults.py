@@ -1,7 +1,7 @@
 """`DEGAN_FAULTS` in a worker: the points of a step at which the fault injector acts, outside of the bus.
 
 Without the variable nothing is injected. `peers.chaos.faults` has the grammar, `peers.chaos.faulty_bus` the faults of
-publishing. An attack acts where the message is made.
+publishing. Attacks are applied where the message is built.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from peers.errors import SetupError
 
 # The learner's methods that first apply received data: parameters, a model or network, and discriminator feedback.
 LOADS = ("load_parameters", "load", "generator_gradient")
-# The gradients that a worker sends, and those of its own discriminator.
+# The learner's methods that compute gradients: the ones that a worker sends, and its local discriminator's.
 OWN = ("gradients", "feedback", "discriminator_gradient")
 
 
 def script(environment: Mapping[str, str], settings: Experiment) -> Faults:
-    """The faults in `DEGAN_FAULTS`; empty where the variable is not set.
+    """Parse the fault script in `DEGAN_FAULTS`; empty if the variable is not set.
 
     Raises:
-        UsageError: the script cannot be read; names the item.
+        UsageError: the script is invalid; the message quotes the bad item.
     """
     try:
         return Faults.parse(environment.get(VARIABLE, ""), settings.places)

@@ -33,7 +33,7 @@ from degan.utils.atomic import write_atomically
 from peers.bus.interface import Bus
 from peers.errors import PeersError
 
-# In the checkpoint of a mixture: the sites whose generators it has.
+# A key in the values of a mixture's checkpoint: the sites whose generators it contains.
 MEMBERS = "members"
 OFFER_AGAIN = (
     "a site that has finished offers its result again when it repeats `degan join`, or, under `degan serve`, after "
@@ -42,13 +42,13 @@ OFFER_AGAIN = (
 
 
 def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RESULT) -> None:
-    """Save the model on which the sites agree in the organiser's folder, as that of worker 0.
+    """Save the model on which the sites agree in the organiser's folder, as worker 0's checkpoint.
 
-    The votes come from the folder's `sites.json`, so the model matches the table beside it. If the relay has no model,
-    the folder keeps the one that it has.
+    The votes come from the folder's `sites.json`, so the model matches the table of results. If the relay has no model,
+    the folder keeps its current model.
 
     Raises:
-        UsageError: neither has the model.
+        UsageError: neither the relay nor the folder has the model.
         PeersError: the relay does not answer, or its models are damaged.
     """
 
@@ -116,7 +116,7 @@ def _save(
     if form.blueprint:
         values[FROZEN] = Layout.unpacked(form.blueprint).frozen
     checkpoints.save(Checkpoint(step, learner.model_tensors(), {}, values, degan.settings.agreed(settings)))
-    # Names that the study does not declare stay at the sites.
+    # Class names that the study does not declare stay at the sites.
     write_atomically(
         checkpoints.folder.parents[1] / SHARDS, json.dumps({"classes": settings.data.classes, "counts": []})
     )

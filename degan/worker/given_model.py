@@ -1,4 +1,7 @@
-"""The model of `run.evaluate_only`. Unlike a warm start it must fit exactly: nothing is reinitialised or reordered."""
+"""Loads the model for `run.evaluate_only`.
+
+Unlike a warm start, it must match exactly: nothing is reinitialised or reordered.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from degan.training.frozen import frozen_in
 from degan.training.names import CLASSIFIER
 from degan.training.protocol import Learner
 
-# The settings of the data that change what a network receives.
+# The data settings that change a network's input.
 PREPROCESSING = "data.size", "data.window", "data.plane"
 
 
@@ -107,7 +110,7 @@ def _check_settings(settings: Experiment, trained: dict[str, Any], shape: tuple[
 
 
 def _check_scales(settings: Experiment, found: DatasetSummary, trained: dict[str, str]) -> None:
-    """With declared data each site scales by its own bit depth, as in the training."""
+    """Check the intensity scaling. With declared data, each site scales by its own bit depth, as in training."""
     for kind, scale in () if settings.data.is_declared else found.scales.items():
         if trained.get(kind) != scale:
             raise UsageError(

@@ -2,10 +2,11 @@
 
 | mode | a worker publishes | a late worker |
 | --- | --- | --- |
-| partial exchange, a graph, rounds | the joint model, and that of the best round | takes both |
-| one_shot | its student | trains its own from the bundles |
-| cellular | its networks, of which the organiser mixes the generators | continues training |
+| partial exchange, a graph, rounds | the joint model, and that of the best round | fetches both |
+| one_shot | its student model | trains a student from the bundles |
+| cellular | its networks, whose generators the organiser combines into a mixture | continues training |
 
+A worker that has finished writes a finish mark to its node, with the digests of its models.
 `degan.runtime.final_model` is the protocol at the nodes, and `degan.worker.fetch_result` the organiser's side.
 """
 
@@ -65,7 +66,7 @@ class HandOver:
         self._log = log
         self._alone_steps = alone_steps
 
-    # --- giving -------------------------------------------------------------------------------
+    # --- publishing ---------------------------------------------------------------------------
 
     def give_final(self, step: int) -> None:
         """After the last step, publish this worker's part of the result and its finish mark."""
@@ -83,10 +84,10 @@ class HandOver:
                 self._give_own(mode.bus)
 
     def give_best(self, step: int, is_needed: bool = False, is_taken: bool = False) -> None:
-        """Publish the best round's model, unless it is the final one, and name both in the finish mark.
+        """Publish the best round's model, unless it is the final one, and list both in the finish mark.
 
         Args:
-            step: the last one.
+            step: the last step of the run.
             is_needed: publish it even if another worker publishes the same model.
             is_taken: whether the models came from another worker.
         """
@@ -103,7 +104,7 @@ class HandOver:
                 final_model.mark(bus, self._settings, self._setup.facts, self._models(step, {}) | named, is_taken)
 
     def _give_final(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
-        """Arguments as of `give_best`; `saved` as of `degan.runtime.final_model.give`."""
+        """Publish the final model. See `give_best` for the flags, and `final_model.give` for `saved`."""
         bus = self._mode.bus
         settings = self._settings
         if bus is None:
@@ -114,7 +115,7 @@ class HandOver:
             final_model.mark(bus, settings, self._setup.facts, self._models(step, saved), is_taken)
 
     def _give_own(self, bus: Bus) -> None:
-        """Publish this site's model, in a mode whose sites end with different ones."""
+        """Publish this site's model, in a mode in which each site ends with a different model."""
         if self._settings.mode.traits.evolves:
             self._give(bus, self._setup.learner, {}, RESULT)
             final_model.mark(bus, self._settings, self._setup.facts)
@@ -145,7 +146,8 @@ class HandOver:
         """Publish the models again when a finished worker restarts; its learner holds the final one.
 
         Args:
-            take: finishes the worker with the others' model, if any; called if it had taken a different one.
+            take: finishes the worker with the others' model, if any; called if this worker had fetched a different
+                model.
 
         Returns:
             False if `take` has finished the worker.
@@ -168,13 +170,14 @@ class HandOver:
             self._log("nothing is left to train; workers that were away can get the final model now")
         return True
 
-    # --- taking -------------------------------------------------------------------------------
+    # --- fetching -----------------------------------------------------------------------------
 
     def take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin, int] | None:
-        """Load the final model of the others; returns its origin and its step, or None where they have not finished.
+        """Load the others' final model; returns its origin and its step, or None if they have not finished.
 
         Args:
-            restore: loads this worker's newest checkpoint, so that its local tensors stay; None without one.
+            restore: loads this worker's newest checkpoint, so that its local tensors are kept; None if it has no
+                checkpoint.
         """
         settings = self._settings
         setup = self._setup

@@ -1,4 +1,4 @@
-"""A worker's folder `wN` in the run folder. A lock on its file `pid` admits one process at a time."""
+"""A worker's folder `wN` in the run folder. A lock on its file `pid` allows one process at a time."""
 
 from __future__ import annotations
 

@@ -106,7 +106,7 @@ class _Thread(threading.Thread):
         self._outcome = ""
 
     def state(self, seen: bool) -> str:
-        """As `launch.local.fleet.WorkerProcess.state`."""
+        """Like `launch.local.fleet.WorkerProcess.state`."""
         return self._outcome or ("training" if seen else "starting")
 
     def stage(self) -> str:
@@ -146,7 +146,7 @@ class _Thread(threading.Thread):
 
 
 def _wait(workers: Sequence[_Thread], signals: Signals, tick: Callable[[], None]) -> bool:
-    """Wait for the end of the workers; returns whether the user has interrupted them."""
+    """Wait for the workers to exit; returns whether the user has interrupted them."""
     is_interrupted = False
     while alive := [worker for worker in workers if worker.is_alive()]:
         if signals.is_leaving and not any(worker.signals.has_begun for worker in alive):
@@ -168,7 +168,7 @@ def _work(worker: int, file: Path, folder: Path, resume: bool, origin: ProcessCo
 
 
 def has_checkpoint(folder: Path, worker: int | None = None) -> bool:
-    """Whether a worker of a run folder has saved; any worker for None."""
+    """Whether a worker of a run folder has a checkpoint; with None, whether any worker has one."""
     return any(folder.glob(f"w{'*' if worker is None else worker}/checkpoints/*"))
 
 
@@ -194,7 +194,7 @@ def _ending(lines: Sequence[str]) -> str:
 
 @contextlib.contextmanager
 def file_of(settings: Experiment) -> Iterator[Path]:
-    """The settings in a temporary file, from which the workers read them."""
+    """Write the settings to a temporary file, from which the workers read them."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         file = Path(temporary, FILE)
         file.write_text(degan.settings.dump(settings), encoding="utf-8")

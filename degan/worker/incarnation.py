@@ -93,7 +93,7 @@ class Incarnation:
         return code
 
     def live(self) -> int | None:
-        """Train; returns the exit code, or None where the worker must begin another incarnation.
+        """Train; returns the exit code, or None if the worker must begin another incarnation.
 
         Raises:
             UsageError, OSError, MemoryError: the user must fix something; see `degan.worker.failures`.
@@ -178,7 +178,7 @@ class Incarnation:
             return 0
 
     def _test_only(self, setup: Setup) -> int | None:
-        """As `live`, for a worker that does not train."""
+        """Like `live`, for a worker that does not train."""
         if self.may_take_over:
             home.take_over(self.folder, self.worker, self.console.log)
         if self.resume is None:
@@ -203,7 +203,7 @@ class Incarnation:
             return 0
 
     def _test_setup(self) -> Setup:
-        """Reads the data itself: the launcher's reading may be a training worker's, and precedes their records."""
+        """Reload the data: the launcher's copy may be a training worker's, and predates the training records."""
         setup = Setup.build(self.settings, self.worker, origin=self.origin._replace(data=None))
         if self.settings.has_epsilon:
             # This loads scipy, which other runs do not need.
@@ -227,7 +227,7 @@ class Incarnation:
             raise
 
     def _set_up(self) -> tuple[Setup, FaultPlan]:
-        """The worker's data and networks, and the faults that it is to inject."""
+        """Build the worker's data and networks, and parse the faults that it is to inject."""
         trackers.check(self.settings)
         faults = script(os.environ, self.settings).for_worker(self.worker)
         if self.settings.data.is_test_only:
@@ -246,7 +246,7 @@ class Incarnation:
         return setup, faults
 
     def _private_site(self, setup: Setup, is_dry: bool = False) -> object:
-        """As `Context.site`. Raises UsageError: the budget is not enough for a new run, or as `PrivateSite`."""
+        """Build `Context.site`. Raises UsageError: the privacy budget is too small, or as `PrivateSite` does."""
         if not self.settings.has_epsilon or self.settings.data.is_test_only:
             return None
         # These load scipy, which other runs do not need.
@@ -282,7 +282,7 @@ class Incarnation:
         )
 
     def _after_losing_peers(self, error: PeersError | AwaitedError) -> int | None:
-        """Log the consequence of a communication error; returns as `live`."""
+        """Log the consequence of a communication error; the return value is as for `live`."""
         is_leaving = self.signals.is_leaving
         may_wait = isinstance(error, BusError | AwaitedError) and self.settings.bus.on_isolation == "wait"
         if isinstance(error, LeaseExpiredError):

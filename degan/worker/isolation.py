@@ -1,17 +1,17 @@
-"""Isolation: a worker that has lost all of its peers trains alone, which its settings do not ask for.
+"""Handles isolation: a worker has lost all of its peers, and trains alone although its mode expects peers.
 
     the last peer is lost     -> the worker continues, and logs since which step it is alone
     a peer is back            -> the worker logs the steps that it trained alone
-    a peer has finished       -> the same: the messages of its last steps have come meanwhile
+    a peer has finished       -> the same: the messages of its last steps have arrived by now
     `stop`, and nobody is back within connect_timeout_s -> the worker saves a checkpoint and ends with an error
-    the last step comes alone -> the worker ends with an error
+    the run ends while alone  -> the worker ends with an error
     the user stops the worker -> the worker logs the steps that it trained alone
 
-With `on_isolation: wait` the loop begins no step without a peer, so only the step in which the last one is lost is
+With `on_isolation: wait` the loop begins no step without a peer, so only the step in which the last peer is lost is
 trained alone.
 
 Peers that said goodbye are not lost: they have finished, or the user has stopped them. A worker that ends alone says no
-goodbye, so a peer to which only one direction was cut counts it as lost.
+goodbye, so a peer that still receives its messages also counts it as lost.
 
 While a worker with `stop` is alone it deletes no checkpoint, because a run can resume only from a step that all workers
 have.
@@ -38,7 +38,7 @@ class Isolation:
     """Tracks the steps that a worker has trained alone. Its only side effect is the log.
 
     Attributes:
-        alone_steps: their number in this incarnation.
+        alone_steps: the number of such steps in this incarnation.
         must_stop: whether the worker has been alone for as long as its settings allow.
     """
 
@@ -63,11 +63,11 @@ class Isolation:
         return self._since is None or not self._stops
 
     def note(self, step: int, company: MembershipView, now_s: float) -> None:
-        """Note a step that has been trained.
+        """Record a completed step.
 
         Args:
             company: the peers after this step.
-            now_s: seconds, monotonic.
+            now_s: the monotonic time in seconds.
         """
         is_still_alone = self._since is not None and not company.live and not company.has_finished
         if company.is_isolated or is_still_alone:
@@ -87,13 +87,13 @@ class Isolation:
         self._step = step
 
     def end(self, is_requested: bool) -> None:
-        """The end of the run: log the steps that were trained alone.
+        """At the end of the run, log the steps that were trained alone.
 
         Args:
             is_requested: whether the user has requested the stop.
 
         Raises:
-            IsolatedError: the worker is alone, and nobody has asked for its end.
+            IsolatedError: the worker is alone, and no stop was requested.
         """
         if self._since is None:
             if self._stretches:

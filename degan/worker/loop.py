@@ -88,7 +88,7 @@ class Loop:
         self._trained_s = 0.0
         # Whether the worker has left the run before its end.
         self.has_left = False
-        # Whether the run had finished before its data changed, so that nothing is trained on the new data.
+        # Whether the data changed after the run had finished, so that nothing is trained on the new data.
         self.is_outdated = False
 
     def run(self, may_be_late: bool = False) -> int:
@@ -189,7 +189,7 @@ class Loop:
             if step == steps:
                 break
 
-            # Evaluate, draw and save.
+            # Evaluate, save sample images and checkpoint.
             monitor.draw_early(step, self._trained_s)
             if has_model:
                 monitor.show(step)
@@ -225,9 +225,9 @@ class Loop:
     # --- start and early stop -----------------------------------------------------------------
 
     def _begin(self) -> int:
-        """Meet the peers and load the newest checkpoint that all have; returns its step."""
+        """Rendezvous with the peers and load the newest checkpoint that all have; returns its step."""
         if self._newest_values().get("is_taken"):
-            # The run was extended after its end. A final model taken from a peer lacks the mode's state.
+            # The run was extended after its end. A final model fetched from a peer lacks the mode's state.
             self._resume_from = self._resume_from[:-1]
 
         step = self._mode.begin(self._resume_from, self._newest_values().get("mode", {}), self._load)
@@ -237,7 +237,7 @@ class Loop:
         self._stop.begin(step)
         self._best.begin(step)
 
-        # Only after the rendezvous: a refused start must not leave its settings to the next one.
+        # Only after the rendezvous: a refused start must not write settings that the next start would inherit.
         describe.write_files(self._setup, self._run_folder, self._mode.is_first(), is_start=step == 0)
         if self._setup.privacy is not None:
             has_joined = step not in (self._resume_from or [0])
@@ -316,7 +316,7 @@ class Loop:
         """The values of the newest usable checkpoint; empty at a fresh start."""
         return self._checkpoints.values(self._resume_from[-1]) if self._resume_from else {}
 
-    # --- a worker that was away at the end, or is started again after it -----------------------
+    # --- a worker that was absent at the end, or is started again after it ---------------------
 
     def _offer_result(self, bus: Bus, step: int) -> int:
         """Offer the final model again. A finished worker skips the rendezvous."""

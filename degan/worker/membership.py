@@ -1,4 +1,4 @@
-"""A worker whose peers may be absent: it waits instead of training alone, and records its attendance."""
+"""For runs in which peers may be absent: waits instead of training alone, and records the worker's attendance."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class AdmitsJoiners(Protocol):
 
 
 class Membership:
-    """One incarnation's wait for peers, and its `degan.storage.runs.attendance`. Not thread-safe.
+    """Waits for peers, and records in which steps the worker took part (`attendance`). Not thread-safe.
 
     Args:
         home: the worker's folder.
@@ -63,7 +63,7 @@ class Membership:
             self._watch = final_model.FinishWatch(bus, self._settings)
 
     def wait(self, step: int, save: Callable[[int], None], is_stopped: Callable[[], bool]) -> bool:
-        """Between two steps: wait for a peer where the worker must not train alone; False if the user stops it.
+        """Between steps, wait for a peer if the worker must not train alone; returns False if the user stops it.
 
         Args:
             save: called with the step, once before the wait.
@@ -105,7 +105,7 @@ class Membership:
         return True
 
     def note(self, step: int, company: MembershipView, has_trained: bool) -> None:
-        """Note a step, and the peers after it."""
+        """Record a step; `company` is the membership after it."""
         if not self._is_kept:
             return
         is_alone = not company.live and not company.has_finished and self._settings.workers > 1
@@ -119,7 +119,7 @@ class Membership:
             self._is_changed = True
 
     def note_taken(self, taken: final_model.ModelOrigin) -> None:
-        """Note that the worker ends with the final model of another."""
+        """Record that the worker ends with a final model fetched from another worker."""
         self._record.giver, self._record.giver_alone_steps = taken
         self._is_changed = True
         self.write()

@@ -1,4 +1,7 @@
-"""A worker's tests of named models on its own test data: the joint model, and with `run.cross_test` the lone ones."""
+"""Tests models on a worker's own test data: the joint model, and with `run.cross_test` the lone models.
+
+A lone model is one that a site has trained on its own data only, for its verdict.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ from peers.errors import PeersError
 
 
 def measured(setup: Setup, learner: Learner, model: Tested, step: int, owner: str = "") -> ModelTest:
-    """The learner's model on the worker's test cases, of which there is at least one. Raises UsageError."""
+    """Test the learner's model on the worker's test set, which must not be empty. Raises UsageError."""
     evaluator = setup.evaluator
     assert isinstance(evaluator, TaskEvaluator), "the settings refuse a GAN"
     cases = evaluator.test
@@ -38,7 +41,7 @@ def measured(setup: Setup, learner: Learner, model: Tested, step: int, owner: st
     def estimates(network: Model) -> dict[str, Estimate]:
         found: dict[str, Estimate] = {}
         for name, statistic in evaluator.rows(network, cases, for_interval=True).statistics.items():
-            # Resampling is slow, and the matrix shows only the metric that ranks.
+            # Resampling is slow, and the matrix shows only the primary metric.
             with evaluator.isolated(network):
                 bounds = None if owner and found else intervals.of(statistic, cases.patients)
             value, low, high = map(_finite, (statistic.value, *(bounds or (math.nan, math.nan))))
@@ -57,7 +60,7 @@ def measured(setup: Setup, learner: Learner, model: Tested, step: int, owner: st
 
 
 def scratch_learner(setup: Setup) -> Learner:
-    """A second learner on the worker's device, for models that the worker only tests."""
+    """Build a second learner on the worker's device, for models that the worker only tests."""
     settings = msgspec.structs.replace(setup.settings, init_from=None)
     learner = setup.learner
     return build.build(settings, learner.sample_shape, len(setup.classes), setup.worker, learner.device)
@@ -73,8 +76,8 @@ class CrossTest:
     """One worker's part in `run.cross_test`.
 
     Args:
-        bus: follows all other training workers.
-        step: of the joint model.
+        bus: reads from all other training workers.
+        step: the step of the joint model.
     """
 
     def __init__(self, setup: Setup, bus: Bus, home: Path, step: int, console: Console):
@@ -102,7 +105,7 @@ class CrossTest:
         return self._tested(setup.worker)
 
     def test_others(self, own: list[ModelTest], is_stopped: Callable[[], bool]) -> list[ModelTest]:
-        """`own`, and the tests of the others' lone models; the earlier test of a model that is no longer available."""
+        """Return `own` plus tests of the others' lone models. An unavailable model keeps its earlier test."""
         if not own:
             return []
         self._console.write("stage", "testing the lone models of the other sites")
@@ -124,7 +127,7 @@ class CrossTest:
 def around_verdict(
     setup: Setup, home: Path, step: int, console: Console, is_stopped: Callable[[], bool]
 ) -> Iterator[None]:
-    """The context in which a training worker computes its verdict; afterwards it exchanges and tests the lone models.
+    """Wrap the computation of a training worker's verdict; on exit, exchange and test the lone models.
 
     The training is saved by then, so a failure here is a warning.
     """
@@ -149,7 +152,7 @@ def around_verdict(
 
 
 def open_bus(setup: Setup, home: Path, console: Console, may_take_over: bool = False) -> Bus:
-    """A bus that follows the training workers. Raises as `degan.runtime.connect.open_bus`."""
+    """Open a bus that reads from the training workers. Raises as `degan.runtime.connect.open_bus`."""
     workers = 0 if setup.settings.run.evaluate_only else setup.settings.workers
     peers = [worker for worker in range(workers) if worker != setup.worker]
     return connect.open_bus(setup.settings, setup.worker, console.log, may_take_over, peers=peers, home=home)

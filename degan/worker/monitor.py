@@ -43,18 +43,18 @@ from degan.worker.site_details import SiteDetails
 from degan.worker.trackers import Trackers
 from peers.types import MembershipView
 
-# Until the first snapshot, samples are drawn after this training time, and again whenever it has doubled.
+# Until the first snapshot, sample images are saved after this training time, and again whenever it has doubled.
 FIRST_GRID_S = 40.0
 # Skipped at step 0, where they would spend a long time on noise.
 SLOW_METRICS = frozenset({"fd_dinov2", "utility"})
 # At most this many workers evaluate the same model on the same test samples.
 MOST_REPLICAS = 16
-# A mode's cumulative timers: waiting for peers, and the main thread's share of the exchange.
+# A mode's cumulative timers: waiting for peers, and the main thread's time in the exchange.
 SPENT = ("wait_s", "exchange_s")
 
 
 class Monitor:
-    """The records of one incarnation. Not thread-safe.
+    """Records the statistics, metrics and images of one incarnation. Not thread-safe.
 
     Args:
         best: updates the best round after each evaluation.
@@ -87,10 +87,10 @@ class Monitor:
         self._next_grid_s = FIRST_GRID_S
         # The newest finite score, by step; lower is better.
         self._score: dict[int, float] = {}
-        # The newest line of statistics, and the newest metrics by name, for the progress.
+        # The latest statistics record, and the latest metrics by name, for the progress display.
         self._line: dict[str, Any] = {}
         self._metrics: dict[str, float] = {}
-        # The step and timers at which the next line's interval begins, and the losses since then.
+        # The step and timers at which the next record's interval begins, and the losses since then.
         self._since = 0
         self._since_s: dict[str, float] = {}
         self._losses: dict[str, list[float]] = defaultdict(list)
@@ -128,7 +128,7 @@ class Monitor:
         self._report(StepReport(step, losses, len(company.live), self._line, self._metrics))
 
     def write_line(self, step: int, trained_s: float, alone_steps: int) -> None:
-        """Write a line of statistics. Its losses and seconds are means over the steps since the line before."""
+        """Write a statistics record. Its losses and times are means over the steps since the previous record."""
         stats = self._mode.stats()
         seconds = self._seconds(trained_s, stats)
         line = {"step": step, "time_s": round(trained_s, 3), "images": self._setup.shard.drawn}
@@ -148,11 +148,11 @@ class Monitor:
         self._losses.clear()
 
     def _seconds(self, trained_s: float, stats: dict[str, Any]) -> dict[str, float]:
-        """The seconds since the start, by their names in a line of statistics."""
+        """The cumulative timers in seconds, by their keys in a statistics record."""
         return {"step_s": trained_s, "data_s": self._setup.shard.wait_s} | {name: stats[name] for name in SPENT}
 
     def _advice(self, trained_s: float) -> dict[str, int]:
-        """The advised `data.num_workers` for a line of statistics, if data loading is the bottleneck. Logs it once."""
+        """The advised `data.num_workers` for a statistics record, if data loading is the bottleneck. Logs it once."""
         shard = self._setup.shard
         data = self._settings.data
         took_s = trained_s - self._began[0]
@@ -180,7 +180,7 @@ class Monitor:
             self._best.judge(step, None)
 
     def show(self, step: int) -> None:
-        """At a sync point: draw and evaluate where that is due, and call the user's `at_sync`."""
+        """At a sync point, save sample images and evaluate if they are due, and call the user's `at_sync`."""
         run = self._settings.run
         if not self._evaluates():
             self.skip(step)
@@ -203,7 +203,7 @@ class Monitor:
                 )
 
     def show_early_end(self, step: int) -> None:
-        """Draw and evaluate the final model of a run that `run.patience` has ended."""
+        """Sample from and evaluate the final model of a run that `run.patience` has ended."""
         if self._evaluates():
             with self._setup.learner.observed(self._setup.origin.is_thread):
                 if self._settings.run.snapshot_every:
@@ -211,7 +211,7 @@ class Monitor:
                 self.evaluate(step)
 
     def _evaluates(self) -> bool:
-        """Whether this worker evaluates and draws. If many share one model and one test part, a few suffice."""
+        """Whether this worker evaluates and saves samples. If many share a model and a test set, a few suffice."""
         is_replica = self._mode.is_shared and self._settings.deals_samples and not self._mode.is_first()
         return not is_replica or self._setup.worker < MOST_REPLICAS
 
@@ -257,7 +257,7 @@ class Monitor:
             self._save_confusion(step, evaluator.newest_confusion)
 
     def record(self, step: int, metrics: list[Metric]) -> None:
-        """Write metrics that a script has measured, also after `tracking`. They choose no checkpoint."""
+        """Write metrics that a script has measured, also after `tracking`. They do not select a checkpoint."""
         with contextlib.nullcontext() if self._is_tracking else self.tracking(step):
             self._write_metrics(step, metrics)
 
@@ -285,7 +285,7 @@ class Monitor:
             self._log(f"cannot write {path}: {error.strerror or error}; continuing without it")
 
     def score_at(self, step: int) -> float | None:
-        """The score for the checkpoint of a step; None where this step has not been evaluated."""
+        """The score for the checkpoint of a step; None if this step has not been evaluated."""
         return self._score.get(step)
 
     # --- images -------------------------------------------------------------------------------

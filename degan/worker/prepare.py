@@ -71,7 +71,7 @@ def prepare(
         apart: runs work that trains or starts threads; the fork server runs it in a child process.
 
     Returns:
-        The settings, and the data: one for each worker where `data.root` is a list, else one for all.
+        The settings, and the data: one entry per worker if `data.root` is a list, else one entry for all.
 
     Raises:
         UsageError: the data is missing, one of the workers could not train with it, or the memory is too small.
@@ -100,7 +100,7 @@ def prepare(
 
 
 def dry_run(file: str, code: str | None, run: Path | None) -> None:
-    """Make the checks with which a run begins, and print what was found. Raises as `prepare`.
+    """Run the startup checks of a run, and print what was found. Raises as `prepare`.
 
     Args:
         run: the folder of the run that would be resumed.
@@ -134,7 +134,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
 
 
 def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) -> list[LoadedData]:
-    """The data as of `prepare`, after a check that all workers can train with it. Raises as `prepare`."""
+    """Load the data, and check that all workers can train with it. Raises as `prepare`."""
     trackers.check(settings)
     user_code.use(code)
     user_code.check_used(settings)

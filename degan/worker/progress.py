@@ -28,11 +28,10 @@ class StepReport(NamedTuple):
     """The state of a worker after a step.
 
     Attributes:
-        step: the step.
-        losses: of this step; empty where the worker had no part in it.
-        live_peers: how many peers are here.
-        line: the newest line of statistics; empty before the first.
-        metrics: the newest value of each metric and floor; a new map after each evaluation.
+        losses: the losses of this step; empty if the worker did not train in it.
+        live_peers: the number of live peers.
+        line: the latest statistics record; empty if there is none yet.
+        metrics: the newest value of each metric and baseline; a new dict after each evaluation.
     """
 
     step: int
@@ -53,7 +52,7 @@ class SymptomWatch:
         self._reported: set[str] = set()
 
     def add(self, moment: StepReport) -> None:
-        """Note a new line of statistics, or new metrics."""
+        """Add a new statistics record, or new metrics."""
         if moment.line.get("step") != self._worker.step:
             self._worker.add(moment.line)
         if moment.metrics is not self._metrics:
@@ -75,7 +74,7 @@ class WorkerProgress:
     Args:
         console: where the lines go.
         settings: the experiment.
-        now: seconds, monotonic.
+        now: a monotonic clock, in seconds.
     """
 
     def __init__(self, console: Console, settings: Experiment, now: Callable[[], float] = time.monotonic):
@@ -88,7 +87,7 @@ class WorkerProgress:
         self._has_peers = not settings.mode.traits.trains_alone and settings.workers > 1
         self._lock = threading.Lock()
         self._moment: StepReport | None = None
-        # What the worker does after its last step, where that takes long.
+        # What the worker does after its last step, if that takes long.
         self._stage = ""
         self._is_evaluating = False
         # Since the last line: the sum of each loss, and over how many steps.
@@ -97,7 +96,7 @@ class WorkerProgress:
         # (step, time) of this incarnation's first step, of the last line, and of the newest step.
         self._first = self._last = self._newest = (0, 0.0)
         self._watch = SymptomWatch(settings)
-        # The moments with a new line or new metrics that the watch has not seen.
+        # The step reports with new statistics or metrics that `_watch` has not seen yet.
         self._unseen: list[StepReport] = []
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="degan-progress", daemon=True)
@@ -106,7 +105,7 @@ class WorkerProgress:
         self._thread.start()
 
     def note(self, moment: StepReport) -> None:
-        """Note a step; called by the main thread after each."""
+        """Record a step's report; called by the main thread after each step."""
         now = self._now()
         with self._lock:
             before = self._moment
@@ -123,12 +122,12 @@ class WorkerProgress:
                     self._sums[name] = self._sums.get(name, 0.0) + value
 
     def tell(self, stage: str) -> None:
-        """Note what the worker does after its last step."""
+        """Set the text that says what the worker does after its last step."""
         self._stage = stage
 
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
-        """The context of an evaluation, in which the progress and the launcher say so instead of a remaining time."""
+        """Wrap an evaluation, so that the progress line and the launcher show it instead of the remaining time."""
         self._is_evaluating = True
         self._console.record_activity("evaluation")
         try:
@@ -171,7 +170,7 @@ class WorkerProgress:
         """The values of a progress line; empty before the first step.
 
         Args:
-            is_line: whether the next line's rate and losses begin after this one.
+            is_line: whether the values go into a log line, which resets the averages of the rate and the losses.
         """
         with self._lock:
             moment = self._moment
@@ -204,14 +203,14 @@ class WorkerProgress:
 
 
 def metric_fields(values: dict[str, float]) -> dict[str, Any]:
-    """The metrics by their families, and the name and the floor of the one that ranks models."""
+    """The metrics by family, plus the name and the baseline (`floor`) of the primary metric."""
     names = {name: metrics.parse(name) for name in values}
     fields: dict[str, Any] = {
         parts.family: values[name]
         for name, parts in names.items()
         if not parts.is_floor and not metrics.is_custom(name)
     }
-    # Nested, because a custom metric's name may equal that of another field.
+    # Nested, because a custom metric's name may equal another field's name.
     if custom := {metrics.plain(name): values[name] for name in metrics.shown(values) if metrics.is_custom(name)}:
         fields["custom_metrics"] = custom
     if (name := metrics.deciding(values)) and not metrics.is_custom(name):

@@ -1,7 +1,8 @@
 """`python -m degan.worker.recipe DATA WORKERS MODE MAY_MIX MINUTES CLASSIFY EPSILON`: suitable settings, as JSON.
 
-`launch new` calls it, because the launcher loads no torch. Photos with classes get the recipe of the experiment `blood`
-(docs/together.md), and others that of `photos` (docs/gans.md); these pages have the measurements behind each choice.
+`launch new` calls it, because the launcher loads no torch. Photos with classes get the settings of the experiment
+`blood` (docs/together.md), and other photos the settings of `photos` (docs/gans.md); these pages have the measurements
+behind each choice.
 With `--classify` any images get the pretrained classifier (docs/classifiers.md).
 """
 
@@ -45,7 +46,7 @@ MANY_CORES = 4
 FEW = 1000
 # A conditional GAN needs this many images in the median class; a smaller class gets a warning.
 LEAST_OF_CLASS = 5
-# With fewer images of a class at each site, the mixture of lone generators was ahead of joint training.
+# With fewer images of a class at each site, the mixture of lone generators did better than joint training.
 FEW_AT_A_SITE = 20
 # The observed quality of generated photos, by the number of batches.
 STAGES = {0: "colours and rough shapes", 1000: "barely recognisable objects", 3000: "recognisable objects"}
@@ -56,9 +57,9 @@ STAGES_WITH_CLASSES = {
 }
 # Smaller images are enlarged: the backbone halves them five times.
 CLASSIFIER_SIZES = 64, 96, 128, 160, 224
-# More classes than these are not written into the file.
+# With more classes than this, their names are not written into the experiment file.
 MOST_DECLARED = 100
-# The patients of a class times mu / sqrt(workers), below which `new` warns. A rule of thumb: 450 blood cells of a
+# `new` warns if (patients of a class) * mu / sqrt(workers) is below this. A rule of thumb: 450 blood cells of a
 # class at four sites and epsilon 1 give 60, and there the classifier loses 11 points.
 LEAST_SIGNAL = {"classifier": 60, "generator": 120}
 
@@ -74,7 +75,7 @@ STAGES_OF_DRAWINGS = {
     1000: "barely recognisable shapes",
     3500: "recognisable shapes, with rough edges",
 }
-# In drawings more than this share of the pixels has the colour of its neighbour, within one level of 255.
+# In drawings more than the fraction FLAT of the pixels match their neighbour's colour, within one level of 255.
 FLAT, LEVEL = 0.6, 2.5 / 255
 SAMPLED_IMAGES = 64
 
@@ -94,7 +95,7 @@ def _experiment(name: str) -> dict[str, Any]:
 def blocks_for(
     found: DatasetSummary, workers: int, cores: float, has_gpu: bool, is_drawn: bool = False, mode: Mode | None = None
 ) -> dict[str, Any]:
-    """The blocks of an experiment that depend on the images, on the cores of each worker, and on the mode."""
+    """The sections of an experiment that depend on the images, on the cores of each worker, and on the mode."""
     photos = _experiment("photos")
     affordable = 256 if has_gpu else 64 if cores >= MANY_CORES else 32
     size = max(size for size in SIZES if size <= max(SIZES[0], min(_side(found), affordable)))
@@ -115,7 +116,7 @@ def blocks_for(
 
 
 def _with_classes(blocks: dict[str, Any], images: int, workers: int, mode: Mode | None) -> dict[str, Any]:
-    """The blocks with the recipe for sites whose classes may differ."""
+    """Add the settings for sites whose classes may differ."""
     blood = _experiment("blood")
     blocks = blocks | {key: blood[key] for key in ("class_statistics", "keep_local", "regularisation", "optimiser")}
     blocks["model"] = blood["model"] | blocks["model"]
@@ -166,14 +167,14 @@ def recipe(
     classify: bool = False,
     epsilon: float | None = None,
 ) -> dict[str, Any]:
-    """The `mode` and `blocks` of settings for a run of about `minutes`, and `lines` and `warnings` for the user.
+    """Choose the `mode` and settings (`blocks`) for a run of about `minutes`, with `lines` and `warnings` to show.
 
-    Without the pretrained weights that a GAN needs, the blocks declare the data alone. `proposed` has the settings
+    Without the pretrained weights that a GAN needs, the blocks declare only the data. `proposed` has the settings
     of the data that replace the guesses about this folder.
 
     Args:
         given: the settings of the data, with its root.
-        may_mix: whether the mixture may take the place of `mode`.
+        may_mix: whether the mode `mixture` may replace `mode`.
 
     Raises:
         UsageError: a run would stop, because the images cannot be read, or do not fit the workers or the networks.
@@ -223,7 +224,7 @@ def recipe(
 
 
 def _data_of(plain: dict[str, Any], epsilon: float | None) -> Data:
-    """The data as the run reads it: an epsilon changes which patients are held out."""
+    """The data as the run reads it: differential privacy changes which patients are held out."""
     data = degan.settings.build(plain, False).data
     return data if epsilon is None else RunData(**msgspec.structs.asdict(data) | {"private": True})
 
@@ -234,7 +235,7 @@ def _side(found: DatasetSummary) -> float:
 
 
 def _classifier(plain: dict[str, Any], found: DatasetSummary, whole: DataSet, minutes: float) -> dict[str, Any]:
-    """The blocks and lines of a pretrained classifier, at the largest size that the images and the minutes allow."""
+    """Choose the settings of a pretrained classifier, at the largest size that the images and `minutes` allow."""
     machine = Machine.for_workers(plain["peers"])
     classes = len(found.classes)
     if classes < 2:
@@ -263,7 +264,7 @@ def _classifier(plain: dict[str, Any], found: DatasetSummary, whole: DataSet, mi
 def _private(
     data: Data, found: DatasetSummary, source: Source, workers: int, classify: bool, epsilon: float
 ) -> dict[str, Any]:
-    """The blocks, lines and warnings of a private recipe. All that the blocks take from the images becomes public."""
+    """Choose the settings for differential privacy. Every setting derived from the images becomes public."""
     classes = len(found.classes)
     if classify and classes < 2:
         raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
@@ -293,7 +294,7 @@ def _private(
 
 
 def _gan(plain: dict[str, Any], found: DatasetSummary, mode: str, may_mix: bool, minutes: float) -> dict[str, Any]:
-    """The recipe for the experiment `plain`, without its warnings. Raises WeightsError."""
+    """Choose the GAN settings for the base experiment `plain`; like `recipe`, without warnings. Raises WeightsError."""
     folder = degan.settings.build(plain, False).data
     machine = Machine.for_workers(plain["peers"])
     is_drawn = are_drawings(load(folder, SIZES[0], "train"))

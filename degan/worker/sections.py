@@ -1,4 +1,4 @@
-"""The doctor's findings by place, as a table or as JSON."""
+"""Formats the doctor's findings for this host and each node, as a table or as JSON."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def as_json(sections: Sequence[Section]) -> str:
 
 
 def as_text(sections: Sequence[Section]) -> str:
-    """The table: a block for each place, a line for each check and one for its fix."""
+    """The table: a block for this host and for each node, a line for each check and one for its fix."""
     lines = []
     for section in sections:
         if section.workers:

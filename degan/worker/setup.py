@@ -62,18 +62,18 @@ from degan.worker.process.origin import OWN_PROCESS, ProcessContext
 
 log = logging.getLogger(__name__)
 
-# The number of leading weights by which workers check that custom networks are initialised alike.
+# The number of leading weights by which workers check that custom networks are initialised identically.
 COMPARED = 1000
 
 
 class LoadedData(NamedTuple):
-    """One reading of the dataset.
+    """The loaded dataset.
 
     Attributes:
         found: the dataset's summary.
-        source: the training part; the test part of a worker that only tests.
+        source: the training set; the test set for a worker that only tests.
         generators: the process's random generators, if it has run user code.
-        history, changes, valid: as of `degan.data.data_set.DataSet`.
+        history, changes, valid: see `degan.data.data_set.DataSet`.
     """
 
     found: DatasetSummary
@@ -124,7 +124,7 @@ def learner_of(
     device: torch.device,
     log: Callable[[str], None],
 ) -> GradientLearner:
-    """The learner with its initial weights, or with the model of `run.evaluate_only`. Raises UsageError."""
+    """Build the learner with its initial weights, or with the model of `run.evaluate_only`. Raises UsageError."""
     if not settings.run.evaluate_only:
         return build.of_source(settings, source, worker, device, log)
     learner = build.of_source(msgspec.structs.replace(settings, init_from=None), source, worker, device, log)
@@ -140,12 +140,12 @@ class Setup:
         counts: each worker's samples per class; empty for a worker whose data is on another host.
         facts: values other than settings on which all workers must agree.
         found: the dataset's summary.
-        sample_reals: k training samples for reals.png, float32 (k, *sample_shape); equal where the data is equal. None
-            for samples that cannot be drawn, such as ratings.
+        sample_reals: returns k training samples for reals.png, float32 (k, *sample_shape); the same ones for the same
+            data. None for samples that cannot be plotted, such as ratings.
         origin: what the worker inherits from its process.
         privacy: the privacy guarantee, if this worker is the one that records it.
-        generators: those of `LoadedData` that this worker seeds; None where it seeds none.
-        history, changes: as of `degan.data.data_set.DataSet`.
+        generators: the random generators of `LoadedData` that this worker seeds; None if it seeds none.
+        history, changes: see `degan.data.data_set.DataSet`.
     """
 
     settings: Experiment
@@ -291,7 +291,7 @@ class Setup:
         """Receive the function that records a step's metrics. Only a script's setup uses it."""
 
     def finish(self, step: int | None) -> None:
-        """A hook after the loop; `step` is that of the final model, or None if the worker left early."""
+        """A hook after the loop; `step` is the final model's step, or None if the worker left early."""
 
     def _has_the_samples_of(self, checkpoint: Checkpoint) -> bool:
         before = checkpoint.agreed.get(SEATS, self.settings.workers)
@@ -307,13 +307,14 @@ class Setup:
             counters = checkpoint.values["counters"]
             model = checkpoint.completed(next(iter(self.learner.modules.values())))
             learner_state.load(self.learner, model, checkpoint.optimiser, counters)
-            # After a change of the data or the number of workers, the shard has other samples and a new order.
+            # After a change of the data or the number of workers, the shard has different samples and a new order.
             if checkpoint.values.get("data_digest", self.found.digest) != self.found.digest:
                 self.shard.continue_after(checkpoint.values["data"])
             elif self._has_the_samples_of(checkpoint):
                 self.shard.load_state(checkpoint.values["data"])
             if self.generators is not None:
-                # The checkpoint restores torch's generator; the others would repeat the first steps' numbers.
+                # The checkpoint restores torch's generator; without reseeding, the other generators would repeat the
+                # first steps' numbers.
                 seed = spawn_seed(self.settings.seed, "global", self.worker, checkpoint.step)
                 with TURN:
                     seed_libraries(seed, self.generators)
@@ -336,7 +337,7 @@ def _has_own_networks(settings: Experiment) -> bool:
 
 
 def _data_facts(settings: Experiment, found: DatasetSummary, source: Source, classes: Sequence[str]) -> dict[str, Any]:
-    """What the data of all workers must have in common. A value that may differ names the setting that fixes it."""
+    """The data properties that must match across workers. Each value names the setting that fixes a mismatch."""
     names = list(classes)
     digest = hashlib.sha256("\n".join(names).encode()).hexdigest()
     if not isinstance(settings.data.split, Own):

@@ -1,4 +1,4 @@
-"""What `degan join --check` adds to a dry run: the flags that replace the guesses, and whether enough data is left."""
+"""The extra checks of `degan join --check`: flags that replace guessed settings, and whether enough data is left."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from degan.worker.setup import Setup
 
 
 def conclude(found: DatasetSummary, log: Callable[[str], None]) -> None:
-    """Propose the site's settings; nothing for a worker without an invitation.
+    """Propose the site's settings; does nothing for a worker without an invitation.
 
     Raises:
         DataError: most images are left out, although no setting asks for that.
@@ -33,10 +33,10 @@ def conclude(found: DatasetSummary, log: Callable[[str], None]) -> None:
 
 
 def check_patients(setup: Setup, out: Path) -> None:
-    """Enforce `min_patients` of a site's policy before anything is sent. Without named patients, samples count.
+    """Enforce `min_patients` of a site's policy before anything is sent. Without patient IDs, each sample counts.
 
     Raises:
-        DataError: the site has fewer.
+        DataError: the site has too few patients.
     """
     if not (least := service_terms.min_patients()):
         return

@@ -18,14 +18,14 @@ from degan.storage.runs.records import Records, as_count
 from degan.storage.runs.site_details import ByClass, ClassResult, History, Versions, withheld
 from degan.storage.runs.verdict import Verdict
 
-# Per curve. The curves are sent with every renewal of the lease.
+# The most points per curve. The curves are sent with every renewal of the lease.
 MAX_POINTS = 200
 
 
 class SiteDetails:
-    """Follows one site's metrics.jsonl, and returns only what the site has agreed to send.
+    """Tails one site's metrics.jsonl, and returns only what the site has agreed to send.
 
-    A resumed run may have lines of steps that it has not reached again, so each method takes the current step.
+    A resumed run may have records of steps that it has not reached again, so each method takes the current step.
     """
 
     def __init__(self, settings: Experiment, worker: int, run: Path) -> None:
@@ -38,7 +38,7 @@ class SiteDetails:
         self._records = Records()
 
     def added_to(self, news: bytes, step: int) -> bytes:
-        """`degan.storage.runs.journal.Journal.newest` with the details of a site that is training."""
+        """Add a training site's details to `news`, which is `degan.storage.runs.journal.Journal.newest`."""
         if not (self._shares_curves or self._shares_classes):
             return news
         history = self.history(step)
@@ -66,7 +66,7 @@ class SiteDetails:
         )
 
     def by_class(self, step: int, verdict: Verdict | None = None) -> ByClass | None:
-        """The results of the verdict if the site shares one, or else those of its newest evaluation."""
+        """The per-class results of the verdict if the site shares one, or else of its latest evaluation."""
         if not self._shares_classes:
             return None
         if verdict is not None and verdict.classes:
@@ -78,7 +78,7 @@ class SiteDetails:
             name = metric + metrics.BY_CLASS
             line = self._records.details.get(name, {}).get(self._worker, {})
             measured = as_count(line.get("step"))
-            # Step 0 is the untrained model. The lines of earlier releases have no counts.
+            # Step 0 is the untrained model. Records from earlier releases have no counts.
             if measured and measured <= step and line.get("counts") and line.get("classes"):
                 values = self._records.lists[name][self._worker][measured]
                 results = [ClassResult(*row) for row in zip(line["classes"], line["counts"], values, strict=True)]

@@ -1,4 +1,4 @@
-"""The report that a site leaves at the relay for the organiser, after it has left the other sites."""
+"""The report that a site stores at the relay for the organiser, after it has disconnected from its peers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def leave(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]
     """Send the report, if this run sends one. The model is saved, so a failure is only a warning.
 
     Args:
-        step: of the site's model; None where an error has ended the site.
+        step: the step of the site's model; None if the site has failed.
     """
     if not outgoing.is_sent(setup.settings, "report"):
         return
@@ -36,7 +36,7 @@ def leave(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]
 
 
 def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
-    """As `leave`, on a bus. Raises PeersError."""
+    """Like `leave`, on an open bus. Raises PeersError."""
     settings = setup.settings
     marked = final_model.own_provenance(bus, settings)
     if step is None:
@@ -50,7 +50,7 @@ def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
             # This seat has trained in another folder, and that report describes the model.
             return
         report = _report(setup, run, step)
-        # The metrics belong to the current weights, even if the finish mark names others.
+        # The metrics belong to the current weights, even if the finish mark lists different weights.
         has_model = marked is not None and final_model.BOARD in marked.models
         models = final_model.models_of(settings, setup.learner, {}, step) if has_model else {}
         models = {**marked.models, **models} if marked is not None and has_model else models
@@ -70,7 +70,7 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
     settings = setup.settings
     home = run / f"w{setup.worker}"
     lines = read_lines(run / METRICS) if (run / METRICS).is_file() else []
-    # A resumed run may have lines of steps that it has not reached again.
+    # A resumed run may have records of steps that it has not reached again.
     reached = [line for line in lines if line.get("worker") == setup.worker and (number(line.get("step")) or 0) <= step]
     figures = [line for line in reached if number(line.get("value")) is not None]
     record = choice.read(home)

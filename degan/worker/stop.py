@@ -1,6 +1,6 @@
 """Decides whether a worker continues after a step.
 
-| what has happened | answer |
+| event | decision |
 | --- | --- |
 | nothing | continue |
 | SIGUSR2, or `launch stop` at this worker's node | continue; the workers agree on a last step |
@@ -76,12 +76,12 @@ class Stop:
             self._has_asked_peers = True
 
     def note_step(self, step: int, company: MembershipView, now_s: float) -> None:
-        """Note a trained step, the peers after it, and the monotonic time."""
+        """Record a completed step, the membership after it, and the monotonic time."""
         self.isolation.note(step, company, now_s)
         self.is_agreed = self._mode.is_stopping(step)
 
     def answer(self, step: int) -> StopDecision:
-        """The answer after the step that was noted last."""
+        """The decision after the step that was last passed to `note_step`."""
         if step == self._steps:
             return StopDecision.CONTINUE
         if self.isolation.must_stop:
@@ -91,6 +91,6 @@ class Stop:
         return StopDecision.STOP_TOGETHER if self.is_agreed else StopDecision.CONTINUE
 
     def end(self, step: int) -> None:
-        """Check the end after `step`. Raises IsolatedError if the worker is alone and no stop was requested."""
+        """Check the run's end after `step`. Raises IsolatedError if the worker is alone and no stop was requested."""
         is_requested = step < self._steps and (self.is_agreed or self.is_requested)
         self.isolation.end(is_requested)

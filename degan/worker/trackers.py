@@ -9,7 +9,7 @@
 | mlflow | RUN/wN/mlflow.db | `mlflow ui --backend-store-uri sqlite:///RUN/wN/mlflow.db` |
 
 A metric keeps its stored name, and the tracker gets its label and direction once. Nothing leaves the machine.
-A tracker that fails is left out from then on, and the training continues.
+A tracker that fails is disabled from then on, and the training continues.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The final model that a site of degan 0.1 has left at the relay, for an upgraded site that was away at the end.
+"""Fetches the final model that a degan 0.1 site left at the relay, for an upgraded site that missed the end.
 
 Those sites wrote no finish mark, and their fingerprint describes the data in an earlier format.
 """
@@ -24,7 +24,7 @@ from peers.wire.header import VERSION
 
 
 def take(bus: Bus, setup: Setup, prepare: Callable[[], object] | None) -> final_model.ModelOrigin | None:
-    """As `degan.runtime.final_model.take`; always None in a study that a later version created."""
+    """Like `degan.runtime.final_model.take`; always None in a study that a later version created."""
     if not (setup.settings.security.study or "").startswith(STORED_STUDY):
         return None
 

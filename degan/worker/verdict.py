@@ -72,7 +72,7 @@ def _judge(setup: Setup, home: Path, step: int, progress: Callable[[float], None
     evaluator = setup.evaluator
     if reason := baseline.why_not(setup.settings, len(setup.classes), learner.sample_shape):
         return Verdict(step=step, why_not=reason)
-    # Forks and threads share one reading of the data; separate processes may each have their own.
+    # Forks and threads share one loaded copy of the data; separate processes may each have their own.
     if held_out.has_one_shard(setup.settings) and (setup.origin.data is not None or setup.origin.is_thread):
         return Verdict(step=step, why_not=held_out.ONE_SHARD)
 

@@ -25,10 +25,10 @@ CGROUPS = Path("/sys/fs/cgroup")
 
 
 class Cores:
-    """The threads of this worker's computations. Must be used on the thread that computes.
+    """Sets this worker's number of compute threads. Must be used on the thread that computes.
 
     Args:
-        environment: of this process.
+        environment: the environment variables of this process.
         pool_threads: `bus.threads`; None for `default_pool_threads`.
     """
 
@@ -37,13 +37,13 @@ class Cores:
     ):
         self._log = log
         self._is_free = not any(environment.get(name) for name in VARIABLES)
-        # As of the newest call.
+        # The number of workers in the latest call of `share`.
         self._workers = 0
         self._pool_threads = pool_threads
         POOL.resize(pool_threads or 1)
 
     def share(self, workers: int) -> None:
-        """Take the share of one of `workers` workers on this host."""
+        """Limit this worker's threads to an equal share of the cores, given `workers` workers on this host."""
         if workers == self._workers:
             return
         self._workers = workers
@@ -62,7 +62,7 @@ def default_pool_threads(cores: int) -> int:
 
 
 def usable_cores(cgroups: Path = CGROUPS, own: Path = Path("/proc/self/cgroup")) -> int:
-    """The cores that this process may use: those of its affinity, within the quota of its container or job."""
+    """The cores that this process may use: its CPU affinity, capped by the quota of its container or job."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return max(1, min([cores, *_quotas(cgroups, own)]))
 

@@ -11,7 +11,7 @@ codes. Messages are JSON objects:
                                           <-    {"id", "pid"} for each call
                                           <-    {"id", "code"} at its end
 
-A call is a worker. Several calls of one process are threads (`degan.worker.group`).
+A call is a request for one worker. Several calls in one process run as threads (`degan.worker.group`).
 
 Invariants:
 
@@ -47,7 +47,7 @@ class WorkerRequest(NamedTuple):
     """A request to start one worker.
 
     Attributes:
-        id: names the call in the answers.
+        id: identifies the request in the server's replies.
         words: the command line after `python -m degan.worker`.
         log: the file of its standard output and standard error.
     """
@@ -70,8 +70,8 @@ def serve(
     """Fork the requested processes and report their exits, until the client closes the connection.
 
     Args:
-        run: called in each fork with its calls; returns the exit code of those that it has not reported itself.
-        is_apart: whether each call gets a process of its own, also where the client asks for fewer processes.
+        run: called in each fork with its calls; returns the exit code of any calls that it has not reported itself.
+        is_apart: whether each call gets a process of its own, even if the client asks for fewer processes.
     """
     # The calls of each process, by its pid.
     forks: dict[int, Sequence[WorkerRequest]] = {}
@@ -111,7 +111,7 @@ def serve(
 def _pass(gate: tuple[int, int]) -> None:
     """Wait until all processes of a request are forked; the first ones would otherwise starve the server.
 
-    The gate is a pipe that nobody writes to. It opens when the server and every fork have closed the write end.
+    `gate` is a pipe that nobody writes to. It opens when the server and every fork have closed the write end.
     """
     reader, writer = gate
     os.close(writer)
@@ -120,7 +120,7 @@ def _pass(gate: tuple[int, int]) -> None:
 
 
 def _send(connection: Connection, **message: int) -> None:
-    # A short message is written atomically, so those of several processes do not interleave.
+    # A short message is written atomically, so messages of several processes do not interleave.
     connection.send_bytes(json.dumps(message).encode())
 
 
@@ -163,7 +163,7 @@ def _serve_run(argv: list[str]) -> int:
     before = descriptors()
 
     def apart(work: Callable[[], object]) -> None:
-        """Run work that trains in a fork; in this process if the workers will not be forks."""
+        """Run training work in a fork, or in this process if the workers will not be forks."""
         if words.code and why_not_forked(before):
             work()
         else:
@@ -176,7 +176,7 @@ def _serve_run(argv: list[str]) -> int:
             f"your code {reason}, so each worker loads the libraries and the data itself, as with --isolated",
             flush=True,
         )
-    # The versions of the packages are looked up once.
+    # Cache the package versions, so that the forks do not look them up again.
     environment.describe([], {})
 
     def run(calls: Sequence[WorkerRequest], report_exit: ReportExit) -> int:

@@ -16,7 +16,7 @@ from degan.data.generators import reachable
 
 
 def generators(*roots: object) -> list[Any]:
-    """All random generators in this process but torch's global ones, such as `np.random.default_rng()` in a dataset.
+    """Find all random generators in this process except torch's global ones, e.g. a dataset's `default_rng()`.
 
     A generator's seed depends on its index, and the garbage collector's order changes from run to run. So those that
     `roots` refer to come first, in the order of the references.
@@ -24,7 +24,7 @@ def generators(*roots: object) -> list[Any]:
     import torch
 
     kinds = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
-    # The collector itself does not know those of torch, only the objects that have them.
+    # The collector itself does not track torch's generators, only the objects that refer to them.
     # `starmap` runs both calls without a switch of threads. Another thread fails with a SystemError if it finishes a
     # tuple while the list of all objects refers to that.
     (referents,) = starmap(gc.get_referents, starmap(gc.get_objects, [()]))
@@ -32,6 +32,6 @@ def generators(*roots: object) -> list[Any]:
     kind = torch.accelerator.current_accelerator()
     module = torch.get_device_module(kind) if kind else None
     of_devices = reachable(getattr(module, "default_generators", module))
-    # Checkpoints have the states of these.
+    # Checkpoints save the states of torch's global generators.
     own = {id(one) for one in (torch.default_generator, torch.mps._default_mps_generator, *of_devices)}
     return [one for key, one in held.items() if key not in own]

@@ -15,11 +15,11 @@ class ProcessContext(NamedTuple):
 
     Attributes:
         command_line: the command that starts this worker, for its record.
-        signals: a `degan.worker.process.signals.ThreadSignals` for a worker that is a thread; None for signals of its
-            own.
-        stream: the standard error of a worker that is a thread; None for that of the process.
-        settings: the experiment, where the process has read the file already.
-        data: the data, a `degan.worker.setup.LoadedData`, where the process has read it already.
+        signals: a `degan.worker.process.signals.ThreadSignals` for a worker that is a thread; None if it handles
+            signals itself.
+        stream: the standard error of a worker that is a thread; None for `sys.stderr`.
+        settings: the experiment, if the process has read the file already.
+        data: the data, a `degan.worker.setup.LoadedData`, if the process has read it already.
     """
 
     command_line: Sequence[str] = tuple(sys.orig_argv)

@@ -1,7 +1,8 @@
 """The fork server of a site's service: it imports torch once for a series of experiments, and forks a worker for each.
 
 It never reads data or runs an experiment's code, so nothing passes from one experiment to the next. The protocol is
-that of `degan.worker.process.fork_server`. A call's words are its environment as JSON, its module, and the arguments.
+that of `degan.worker.process.fork_server`. A request's `words` are its environment as JSON, its module, and the
+arguments.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ class Signals:
     interrupts any wait.
 
     Args:
-        now: seconds, monotonic.
+        now: a monotonic clock, in seconds.
 
     Attributes:
         has_begun: set by the loop when training begins.
@@ -35,7 +35,7 @@ class Signals:
     def install(self, is_site: bool = False) -> None:
         """Install the handlers. A site of a study stops nobody else, so SIGUSR2 only makes it leave."""
         if threading.current_thread() is not threading.main_thread():
-            # A script has the main thread, in which they were installed before it began.
+            # A script has the main thread, in which the handlers were installed before it began.
             return
         for name in ("SIGINT", "SIGTERM", "SIGUSR1", "SIGHUP"):
             if not hasattr(signal, name):
@@ -61,7 +61,7 @@ class Signals:
             raise KeyboardInterrupt
 
     def _leave_gently(self, number: int, frame: Any) -> None:
-        # `join` passes each signal on as this one, and the original may reach the worker a moment later.
+        # `join` forwards every signal as SIGUSR2, and the original may reach the worker a moment later.
         if not self.is_leaving:
             self._was_gentle = True
             self._leave(number, frame)

@@ -1,7 +1,8 @@
 """The privacy accountants among a script's `keep`, which a resume must not roll back.
 
-A resume repeats the passes after the checkpoint, but their updates have left the site and count towards epsilon. So the
-accountants are saved before each update is sent, and that state overrides the checkpoint's. Rank 0 counts for all.
+A resume repeats the passes after the checkpoint, but their updates have been sent and count towards epsilon. So the
+accountants are saved before each update is sent, and that state overrides the checkpoint's. Rank 0's accountants stand
+for all ranks.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Accountants:
 
     Args:
         kept: the objects of `keep`.
-        home: the worker's folder; None at other ranks than 0.
+        home: the worker's folder; None on ranks other than 0.
     """
 
     def __init__(self, kept: Iterable[Any], home: Path | None):
@@ -40,7 +41,7 @@ class Accountants:
         self._folder = home / FOLDER if home is not None and self._accountants else None
 
     def save(self) -> None:
-        """Write their state durably. Raises UsageError: it cannot be written."""
+        """Write the accountants' state durably. Raises UsageError: it cannot be written."""
         if self._folder is None:
             return
         data = safetensors.torch.save(state_tree.flatten([one.state_dict() for one in self._accountants]))
@@ -54,7 +55,7 @@ class Accountants:
             ) from None
 
     def read(self) -> list[Any] | None:
-        """Their state when the newest update was sent; None before the first. Raises UsageError: it is unreadable."""
+        """Read the state saved with the latest update; None if there is none. Raises UsageError if unreadable."""
         if self._folder is None:
             return None
         try:
@@ -69,7 +70,7 @@ class Accountants:
         return states
 
     def load(self, states: list[Any] | None) -> None:
-        """Load a result of `read`. Raises UsageError: it is of other accountants."""
+        """Load a result of `read`. Raises UsageError: it belongs to different accountants."""
         if states is None:
             return
         try:

@@ -57,7 +57,7 @@ class _Passes:
         return UsageError(f"{self._name}: {why}")
 
     def start(self, model: Any, loader: Any, kept: Sequence[Any], epochs: float | None, steps: float | None) -> None:
-        """Meet the peers, and open the first pass. `epochs` and `steps` are the Trainer's limits, or None."""
+        """Join the peers, and open the first pass. `epochs` and `steps` are the Trainer's limits, or None."""
         planned = epochs if self.steps is None else None if steps is None else steps / self.steps
         planned = None if planned is None else math.ceil(planned)
         self._model = model
@@ -99,7 +99,7 @@ class _Passes:
             self.loop.end()
 
     def end_step(self, step: int) -> None:
-        """After a batch; `step` counts the optimiser's steps, and stays the same while gradients accumulate."""
+        """Called after each batch; `step` counts optimiser steps, and stays the same while gradients accumulate."""
         if self.steps is not None and self.loop.is_open and step // self.steps > self._ended_at_step // self.steps:
             self._ended_at_step = step
             self.loop.end()
@@ -109,7 +109,7 @@ class _Passes:
         self._ended_at_step = step
 
     def finish(self, is_stopped_early: bool) -> None:
-        """The Trainer is done. After an early stop the site leaves; otherwise it gets the final weights."""
+        """Called when the Trainer ends. After an early stop the site leaves; otherwise it gets the final weights."""
         if self._final is not None:
             self._model.load_state_dict(self._final)
         if self.loop.is_open:
@@ -147,7 +147,7 @@ class _Lightning:
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         passes, epoch_loop = self._passes, trainer.fit_loop.epoch_loop
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        # These two count `trainer.global_step`.
+        # These two counters make up `trainer.global_step`.
         counters = epoch_loop.automatic_optimization.optim_progress, epoch_loop.manual_optimization.optim_step_progress
         epochs = None if trainer.max_epochs in (None, -1) else trainer.max_epochs
         steps = trainer.estimated_stepping_batches if passes.steps or trainer.max_steps != -1 else None

@@ -48,7 +48,7 @@ def of_site(settings: Experiment, worker: int) -> dict[str, str]:
 
 
 def alone(folder: Path) -> dict[str, str]:
-    """The environment in which this worker's script trains alone, by the plan in `folder`."""
+    """The environment for rerunning this worker's script without peers; `folder` holds the `RerunPlan`."""
     of_worker = (WORKER_PID, *OF_RANKS)
     found = {name: one for name, one in os.environ.items() if name not in of_worker and "TORCHELASTIC" not in name}
     # The script gets another working folder.
@@ -82,12 +82,12 @@ def start(command: Sequence[str], environment: Mapping[str, str], cwd: Path | No
     # With this variable a script would not find the modules beside it.
     environment = {name: value for name, value in environment.items() if name != "PYTHONSAFEPATH"}
     wrapper = [sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid())]
-    # In a session of its own, so that Ctrl-C reaches the worker alone.
+    # In a new session, so that Ctrl-C reaches only the worker.
     return subprocess.Popen([*wrapper, sys.executable, *command], env=environment, cwd=cwd, start_new_session=True)
 
 
 def start_ranks(
     command: Sequence[str], ranks: int, environment: Mapping[str, str], cwd: Path | None = None
 ) -> list[subprocess.Popen[bytes]]:
-    """As `start`, once for each rank."""
+    """Call `start` once for each rank."""
     return [start(command, {**environment, **own}, cwd) for own in (of_ranks(ranks) if ranks > 1 else [{}])]

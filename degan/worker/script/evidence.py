@@ -55,7 +55,7 @@ class _LastRun:
         weakref.finalize(self, nn.modules.module.register_module_forward_pre_hook(note).remove)
 
     def is_of_copy(self) -> bool:
-        """Whether the last network that ran with the model's architecture has other weights; resets the record."""
+        """Whether the last network that ran with the model's architecture has different weights; resets the record."""
         ran = [module for one in reversed(self._ran.values()) if (module := one()) is not None]
         self._ran.clear()
         for network in self._networks.values():
@@ -74,17 +74,18 @@ class _LastRun:
 
 
 class ScoreTracker:
-    """The scores of one loop.
+    """Tracks the `degan.score` results of one loop.
 
     Attributes:
-        names: of the tensors that training may change.
+        names: the names of the tensors that training may change.
         is_closed: whether the script has left its loop.
-        test: of the final model; None while there is none.
-        why_no_test: the reason, for the user.
-        is_validating: whether a Trainer validates now, so that a score is not a test even after the loop.
-        may_repeat: whether the Trainer does not report that, so that a repeat of `validation` counts as validation.
-        has_repeated: whether that has happened.
-        validation: the most recent one.
+        test: the scores of the final model; None until it is tested.
+        why_no_test: why `test` is None, for the user.
+        is_validating: whether a Trainer is validating, so that a score is not a test even after the loop.
+        may_repeat: whether scores that repeat `validation` count as validation; for a Trainer that does not report when
+            it validates.
+        has_repeated: whether such a repeat has occurred.
+        validation: the latest validation scores.
     """
 
     def __init__(self, networks: Mapping[str, nn.Module]):
@@ -100,12 +101,12 @@ class ScoreTracker:
         self._newest: tuple[Digest, bool] | None = None
 
     def tensors(self) -> Tensors:
-        """Those of `names` that the networks still have; no copies."""
+        """The tensors in `names` that the networks still have; not copied."""
         tensors = tensors_of(self._networks)
         return {name: tensors[name] for name in self.names if name in tensors and not tensors[name].is_meta}
 
     def close(self, is_final: bool) -> None:
-        """The script leaves its loop, with the final weights or without."""
+        """Record that the script has left its loop; `is_final` says whether it has the final weights."""
         if not self.is_closed:
             self.is_closed = True
             self._final = digest_of(self.tensors()) if is_final else None
@@ -122,7 +123,7 @@ class ScoreTracker:
         return self.is_closed and self.is_validating
 
     def add(self, scores: Scores) -> Digest:
-        """Note the scores of the current weights; returns their digest. Raises UsageError: these were scored before."""
+        """Record the scores of the current weights; returns their digest. Raises UsageError if already scored."""
         digest = digest_of(self.tensors())
         if self._last_run is not None and self._last_run.is_of_copy():
             self.why_no_test = OF_COPY

@@ -1,4 +1,4 @@
-"""Keeps the files of a script's second run apart from those of its first.
+"""Keeps the files of a script's second run apart from its first run's files.
 
     python -m degan.worker.script.own_files OUTPUT train.py ARGUMENTS       in a folder that `mirror` has made
 
@@ -103,7 +103,7 @@ class FileGuard:
         )
 
     def install(self) -> None:
-        """For the rest of the process."""
+        """Patch the file functions for the rest of the process."""
         builtins.open = io.open = self._opening(io.open)
         for module, name, keyword in (
             (torch, "save", "f"),
@@ -151,7 +151,7 @@ class FileGuard:
         return opening
 
     def _writing(self, original: Callable[..., Any], keyword: str) -> Callable[..., Any]:
-        """For a function whose second parameter is the file that it replaces."""
+        """Wrap a function whose second parameter is the file that it replaces."""
 
         @functools.wraps(original)
         def writing(*given: Any, **named: Any) -> Any:

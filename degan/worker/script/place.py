@@ -15,7 +15,7 @@ from degan.training.script_tensors import unwrapped
 
 
 def at_line(frames: traceback.StackSummary, text: str, script: str = "") -> UsageError:
-    """An error with the innermost of the user's lines; without one, with the name of the script."""
+    """Build an error that cites the innermost line of user code, or the script's name if there is none."""
     text = " ".join(text.split())
     if (place := place_of(frames)) is None:
         return UsageError(f"{script}: {text}" if script else text)
@@ -71,11 +71,11 @@ class RoundsCall:
             )
 
     def _is_other(self, found: nn.Module | None, network: nn.Module | None) -> bool:
-        # A loop over the networks, or a wrapper of the script's own, replaces nothing.
+        # A loop over the networks, or a custom wrapper around one, replaces nothing.
         return found is not None and found not in self._networks and all(one is not network for one in found.modules())
 
     def refusal(self, error: UsageError) -> UsageError:
-        """The error with the line of this call."""
+        """Add the source line of this call to an error."""
         return at_line(self._frames, str(error))
 
 

@@ -1,6 +1,6 @@
 """The processes of one script, as under torchrun: rank 0 is the worker, and the others get everything from it.
 
-They communicate in a Gloo group of their own, on the CPU and without the script's timeout, because a round may take
+They communicate in a separate Gloo group, on the CPU and without the script's timeout, because a round may take
 hours.
 """
 
@@ -71,7 +71,7 @@ class Ranks:
                 tensors[name].copy_(values)
 
     def gather(self, kept: Kept) -> list[Kept]:
-        """The state of each rank. A state that equals rank 0's, as that of most optimisers does, is left empty."""
+        """Gather each rank's state. A state that equals rank 0's, as most optimiser states do, is left empty."""
         if self.count == 1:
             return [kept]
         digests = [hashlib.sha256(_packed(one)).hexdigest() for one in kept]

@@ -38,14 +38,16 @@ MOST_IDLE_PASSES = 2
 
 
 class Rounds:
-    """The loop of a script that trains alone, and the base of the other loops. Iterate over it, or call its methods.
+    """The loop of a script that trains alone, and the base class of the other loops.
+
+    Iterate over it, or call its methods.
 
     Attributes:
         networks: by name, without wrappers such as DistributedDataParallel; a single one is `classifier`.
-        index: of the open pass, from 0; between passes, of the next one.
+        index: the index of the current pass, from 0; between passes, that of the next pass.
         is_open: whether a pass is in progress.
         is_finished: whether the model has the final weights.
-        rank: of this process.
+        rank: this process's rank.
         site: the worker of this process; None for a script that trains alone, and on ranks other than 0.
         evidence: the results of `degan.score`.
     """
@@ -128,7 +130,7 @@ class Rounds:
 
 
 class WorkerRounds(Rounds):
-    """The passes of one process of a worker.
+    """The loop of a script that runs in a worker, on any rank.
 
     Raises:
         UsageError: the networks or `keep` cannot be used.
@@ -177,7 +179,7 @@ class WorkerRounds(Rounds):
             if restored or not has_trained:
                 self._accountants.load(self._ranks.tell(self._accountants.read()))
                 if self._is_secure:
-                    # With a known order of batches a resume would repeat an update, in a sum with other sites.
+                    # With a reproducible batch order, a resume would repeat an update in a sum with different sites.
                     secret = self._ranks.tell(secrets.randbits(63))
                     self._kept.reseed(secret)
                     reseed_samplers(secret)
@@ -190,7 +192,11 @@ class WorkerRounds(Rounds):
         self._sums = self._changing_sums()
 
     def _ask(self, site: ScriptSite, kept: Any) -> tuple[str, int, Any]:
-        """Hand the result of a pass, if any, to the worker, and load the next weights; returns what all ranks do."""
+        """Give the worker the result of a pass, if any, and load the next weights.
+
+        Returns:
+            What to broadcast to all ranks: the next action, the pass index, and any restored state.
+        """
         if kept is None:
             # The script may have loaded weights since it called `rounds`.
             site.learner.pull()
@@ -217,7 +223,7 @@ class WorkerRounds(Rounds):
         return sums_of([tensors[name] for name in self._changing]) if self.site else []
 
     def _check_trained(self, site: ScriptSite) -> None:
-        """Refuse a loop that trains another model than the shared one. Raises UsageError."""
+        """Refuse a loop that trains a model other than the shared one. Raises UsageError."""
         is_idle = self._changing_sums() == self._sums
         self._call.check_kept(is_idle)
         if not is_idle:
@@ -260,10 +266,11 @@ def rounds(
         model: a network, or several by name. It may be compiled or wrapped in DistributedDataParallel.
         samples: the number of this site's training samples, which is its weight in the mean.
         rounds: the number of passes, unless `run.steps` is set.
-        keep: what a resume needs beside the model: the optimiser, the scheduler, anything with a `state_dict`.
+        keep: what a resume needs besides the model: the optimiser, the scheduler, anything with a `state_dict`.
 
     Raises:
-        UsageError: an argument cannot be used. In a worker the script ends instead, and the worker shows the line.
+        UsageError: an argument cannot be used. In a worker the script ends instead, and the worker shows its source
+            line.
     """
     call = RoundsCall(model)
     is_in_worker = environment.WORKER_PID in os.environ

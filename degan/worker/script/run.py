@@ -100,7 +100,7 @@ def _announcing_failure(here: ScriptSite) -> Iterator[None]:
 def _announce_failure(here: ScriptSite) -> None:
     if not connect.skips_failed_workers(here.settings):
         return
-    # A launcher's Redis ends with the run. On any other, a lasting notice would mislead the next attempt.
+    # A launcher's Redis ends with the run. On any other Redis, a lasting notice would mislead the next attempt.
     is_launched = here.console.is_launched or environment.LAUNCHED in os.environ
     seconds = int(LONGEST_PASS_S) if is_launched else None
     with (
@@ -126,7 +126,7 @@ def _execute(command: Sequence[str]) -> BaseException | None:
 
 
 def _error_of(ending: BaseException | None, script: str) -> UsageError | None:
-    """The one-line error for the exception that ended a script. Prints the traceback from the user's code down."""
+    """Turn the exception that ended a script into a one-line error. Prints the traceback from user code down."""
     if ending is None or isinstance(ending, StopScript) or isinstance(ending, SystemExit) and not ending.code:
         return None
     frames = traceback.extract_tb(ending.__traceback__)

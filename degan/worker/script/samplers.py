@@ -1,7 +1,7 @@
-"""A secret order of batches for a script's data loaders, as `privacy.secure_sum` requires.
+"""Gives a script's data loaders a secret batch order, as `privacy.secure_sum` requires.
 
 degan is not given the loaders, so it finds the live ones through the garbage collector. A loader or sampler that the
-script builds inside its loop, with a seed of its own, is out of reach.
+script builds inside its loop, with its own seed, is not reseeded.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import hashlib
 import torch
 from torch.utils.data import DataLoader, Sampler
 
-# Of DistributedSampler and its subclasses, and of the sampler of Hugging Face's Trainer. Both add the epoch.
+# The seed attributes of DistributedSampler (and subclasses) and of Hugging Face's sampler. Both add the epoch.
 SEEDS = ("seed", "initial_seed")
 
 

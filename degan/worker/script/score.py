@@ -23,7 +23,7 @@ def score(
         degan.score(logits, labels, metrics="auroc", patients=ids)
         degan.score({"dice": dice_of_each_scan}, patients=ids)
 
-    The first metric ranks models, and decides the verdict. Nothing is recorded before the loop, on other ranks than 0,
+    The first metric ranks models, and decides the verdict. Nothing is recorded before the loop, on ranks other than 0,
     or in a plain `python train.py`.
 
     Args:
@@ -32,7 +32,7 @@ def score(
         targets: with a row for each case.
         metrics: "accuracy", "auroc" or "loss" of logits; a function of outputs and targets; an object of torchmetrics;
             or a list or dict of these. A function returns a number, a value for each case, or a dict of such.
-        patients: the name or number of each case's patient; by default each case is a patient of its own.
+        patients: the name or number of each case's patient; by default each case is a separate patient.
         better: "higher" or "lower" by metric, for names that degan does not know.
 
     Returns:

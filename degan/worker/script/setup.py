@@ -53,7 +53,7 @@ class ScriptShard(Shard):
 
 
 class ScriptData(DatasetSummary, frozen=True):
-    """The record of a script's data."""
+    """The dataset summary of a script."""
 
     def summary(self) -> str:
         return f"{sum(self.train):,} training samples, which the script reads{f' in {self.root}' if self.root else ''}"
@@ -64,7 +64,7 @@ class ScriptData(DatasetSummary, frozen=True):
 
 @dataclass(kw_only=True)
 class ScriptSetup(Setup):
-    """See `Setup`.
+    """The `Setup` of a worker that runs a script.
 
     Attributes:
         record: writes metrics of a step; set by the loop.

@@ -1,4 +1,4 @@
-"""A worker as its script sees it. The script has the main thread, and the worker gets one when the loop begins.
+"""A worker as its script sees it. The script has the main thread; the worker's thread starts with the loop.
 
     script   ... degan.rounds | pass 1 |          | pass 2 |      | code after the loop |
     worker                    meet     exchange, save      ... end                      report, verdict
@@ -43,19 +43,19 @@ class ScriptSite:
     Args:
         first: the worker's first incarnation.
         command: the script with its arguments; also an attribute.
-        starting: ends when the loop begins.
+        starting: the startup lock, which is released when the loop begins.
         is_dry: whether the worker only checks the script's networks.
 
     Attributes:
-        settings, worker, console: of the worker.
-        home: its folder.
+        settings, worker, console: the worker's settings, number and log.
+        home: the worker's folder.
         folder, began_s: where the script was started, and when (seconds since 1970).
-        step: of the open pass, or of the final model.
+        step: the step of the current pass, or of the final model.
         learner: set by `prepare`.
         failure: the usage error that has ended the script's loop.
         kept: the state of each rank after the latest pass.
-        is_restored: whether that comes from a checkpoint, and the script has yet to load it.
-        passes: how many the script has run, including those before a resume.
+        is_restored: whether `kept` comes from a checkpoint, and the script has yet to load it.
+        passes: the number of passes that the script has run, including any before a resume.
         next_step: the step that the worker has begun.
     """
 
@@ -79,7 +79,7 @@ class ScriptSite:
     # --- from the script's thread -------------------------------------------------------------
 
     def agree_on_steps(self, rounds: int | None) -> int:
-        """The number of passes: `run.steps`, else the script's own. Raises UsageError: there is neither."""
+        """The number of passes: `run.steps`, else the script's `rounds`. Raises UsageError: there is neither."""
         if not self.settings.script.sets_steps:
             if rounds is not None and rounds != self.settings.run.steps:
                 self.console.warn(
@@ -144,7 +144,7 @@ class ScriptSite:
             self._setup.record(self.step, list(metrics))
 
     def exit(self, error: BaseException | None) -> int:
-        """After the script: let the worker end; returns its exit code, or raises its error, or the script's."""
+        """Let the worker finish after the script; returns its exit code. Raises the worker's or script's error."""
         self.leave()
         while self._newest is not None and not isinstance(self._newest, Ended):
             self.answer(Exited(error))
@@ -186,7 +186,7 @@ class ScriptSite:
         return answer.figures
 
     def await_exit(self, step: int | None) -> None:
-        """Let the script run to its end, with the final model of this step or none. Raises the script's error."""
+        """Let the script run to its end; `step` is the final model's, or None. Raises the script's error."""
         answer = self._turns.to_script(Stopped() if step is None else Finished(step))
         if isinstance(answer, Exited) and answer.error is not None:
             raise answer.error

@@ -1,7 +1,7 @@
 """Workers that share a run folder wait until each script has reached its loop, or has ended.
 
-A script may read its data for an hour first. The rendezvous cannot tell it from one that has failed, and would begin
-without it. A lock can: the system frees it however the process ends.
+A script may read its data for an hour first. The rendezvous cannot distinguish it from a script that has failed, and
+would begin without it. A lock can: the system frees it however the process ends.
 """
 
 from __future__ import annotations

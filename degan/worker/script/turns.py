@@ -10,13 +10,13 @@ WAKE_S = 0.2
 
 
 class Train(NamedTuple):
-    """To the script: take the pass of this step."""
+    """To the script: run the pass of this step."""
 
     step: int
 
 
 class Finished(NamedTuple):
-    """To the script: the learner has the final model, which is that of this step."""
+    """To the script: the learner has the final model, from this step."""
 
     step: int
 
@@ -42,7 +42,7 @@ class Left(NamedTuple):
 
 
 class Exited(NamedTuple):
-    """To the worker: the script has ended, with an error or without."""
+    """To the worker: the script has ended, with or without an error."""
 
     error: BaseException | None
 

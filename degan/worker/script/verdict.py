@@ -1,4 +1,4 @@
-"""The verdict and the personal model of a script, from running it again without peers.
+"""Computes a script's verdict and personal model by running it again without peers.
 
 Each such run works in `wN/without-peers/NAME/files`, and leaves its output in `wN/without-peers/NAME.txt`.
 `degan.worker.script.without_peers` is its loop, and `degan.worker.script.own_files` protects the first run's files.
@@ -80,7 +80,7 @@ def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> N
 
 
 def _stored(site: ScriptSite, step: int, test: Scores | None) -> Verdict | None:
-    """The verdict of an earlier start with the same result, which avoids training again."""
+    """Return the saved verdict if an earlier start had the same test result, to avoid training again."""
     found = record.read(site.home)
     if found is None or found.overall is None or test is None or found.step != step:
         return None
@@ -109,7 +109,7 @@ def _judge(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[
         again = _Reruns(site, step, Path(folder), together, evidence.has_repeated, tick)
         alone = again.run("alone", step)
         done = again.progress()
-        # Where the last pass was the best one, the choice has given the lone model no advantage.
+        # If the last pass was the best one, selection on the validation cases gave the lone model no advantage.
         if done.is_tested_on_validation and (site.settings.run.personal or done.best_at != done.passes):
             return Verdict(step=step, why_not=SAME_CASES)
         found = comparison.compared(alone.rows, together.rows, tick) if isinstance(alone, Scores) else alone
@@ -124,7 +124,7 @@ class _Reruns:
 
     Args:
         folder: for the files that it exchanges with these runs.
-        together: the test of the final model.
+        together: the test scores of the jointly trained final model.
         has_repeated: see `RerunPlan`.
     """
 
@@ -138,7 +138,7 @@ class _Reruns:
         shutil.rmtree(self._home, ignore_errors=True)
 
     def personal(self, alone: Scores) -> Personal:
-        """Choose, save and test the personal model, after the run alone."""
+        """Choose, save and test the personal model, after the run `alone`."""
         tested: Scores | str = without_peers.NO_VALIDATION
         if self.progress().validated_at is not None:
             names = safetensors.torch.load_file(self._folder / f"{ALONE}{WEIGHTS}").keys()
@@ -162,7 +162,7 @@ class _Reruns:
         return msgspec.structs.replace(chosen, gain=found[0], joint=value, of_joint=found[1])
 
     def run(self, name: Name, passes: int) -> Scores | str:
-        """The test of the run's model, or why there is none; `passes` is its expected length."""
+        """Rerun the script for about `passes` passes; returns its test scores, or why there are none."""
         site = self._site
         work = self._home / name / "files"
         output = self._home / f"{name}.txt"
@@ -184,7 +184,7 @@ class _Reruns:
         if not (path := self._folder / f"{name}{TEST}").exists():
             lines = output.read_text(errors="replace").strip().splitlines() if output.exists() else []
             site.console.warn(f"the run without peers has ended before its test: {''.join(lines[-1:])}; see {output}")
-            # The verdict may leave the site, and the script's output must not.
+            # The verdict may be sent to others, so it must not contain the script's output.
             return f"the script has failed without peers; see {WITHOUT_PEERS}/{output.name} in the worker's folder"
         test = stored.read(path)
         if not test.is_like(self._together):
@@ -194,7 +194,7 @@ class _Reruns:
         return test
 
     def _wait(self, work: Path, output: Path, purpose: str, passes: int) -> None:
-        """Start the ranks, and wait for the end of the first one, or for an error of any."""
+        """Start the ranks, and wait until rank 0 exits or any rank fails."""
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE", 1)) if environment.is_under_torchrun() else 1
         command = ["-m", own_files.__name__, str(output), *self._site.command]
         first, *others = children = environment.start_ranks(command, ranks, environment.alone(self._folder), cwd=work)

@@ -5,8 +5,8 @@
 | `alone` | as many as the run has, from the script's own initial weights | the best on the validation cases |
 | `personal` | a short fine-tuning of the joint model, then one for each other candidate | the chosen candidate |
 
-Only the script can validate a model. So a candidate gets a pass in which its weights are put back after each step of an
-optimiser; a score counts for it only if the weights are bitwise the candidate's. The script ends at its test.
+Only the script can validate a model. So a candidate gets a pass in which its weights are restored after each optimiser
+step; a score counts for it only if the weights are bitwise the candidate's. The script ends at its test.
 
 The worker and this process communicate through files in one folder. Rank 0 decides, and broadcasts its weights.
 """
@@ -50,7 +50,7 @@ class RerunPlan(msgspec.Struct):
     """What the worker asks for.
 
     Attributes:
-        passes, samples: of the first run.
+        passes, samples: the first run's numbers of passes and samples.
         validated_at: the index of a pass in which the script validates.
         has_repeated: whether the first run has repeated its validation after the loop.
     """
@@ -67,7 +67,7 @@ class RerunProgress(msgspec.Struct):
 
     Attributes:
         validated_at: the index of the newest pass with a validation.
-        best_at: the number of the pass with the best one.
+        best_at: the number of the pass with the best validation.
         is_tested_on_validation: whether the test has repeated the validation that the model was chosen on.
     """
 
@@ -96,7 +96,7 @@ class _Candidate:
 
 
 class _Best:
-    """The best weights of a training, by their validation; the later of two equal ones."""
+    """Keeps the weights with the best validation score; on a tie, the later ones."""
 
     def __init__(self) -> None:
         self._best: _Candidate | None = None
@@ -112,14 +112,14 @@ class _Best:
         return self._is_newest
 
     def result(self, last: Tensors) -> _Candidate:
-        """The last weights count also without a validation of their own, if the newest validation was the best."""
+        """Return the best weights, or the unvalidated `last` ones if the latest validation was the best."""
         if self._best is None or self._is_newest and digest_of(last) != self._best.digest:
             return _Candidate.of(last)
         return self._best
 
 
 class RoundsWithoutPeers(Rounds):
-    """Raises UsageError: the script has other data than in its first run."""
+    """Raises UsageError: the script has different data than in its first run."""
 
     def __init__(self, networks: dict[str, nn.Module], samples: int):
         self._folder = Path(os.environ[environment.WITHOUT_PEERS])
@@ -186,7 +186,7 @@ class RoundsWithoutPeers(Rounds):
 
     def _load(self, weights: Tensors) -> None:
         for name, tensor in self.evidence.tensors().items():
-            # By `data`, because the graph of another optimiser's step may hold the tensor.
+            # Through `.data`, because the graph of another optimiser's step may hold the tensor.
             tensor.data.copy_(weights[name])
 
     def _share(self, weights: Tensors) -> None:
@@ -203,7 +203,7 @@ class RoundsWithoutPeers(Rounds):
         super().leave()
 
     def _settle(self) -> None:
-        """Give the model the weights that count, and save them."""
+        """Load the selected weights into the model, and save them."""
         chosen = self._best.result(self.evidence.tensors()) if self._plan.name == ALONE else self._choose()
         self._chosen_on = self.evidence.validation = chosen.validation
         self.evidence.may_repeat = self._plan.has_repeated

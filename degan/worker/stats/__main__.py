@@ -64,10 +64,10 @@ class RelayBoard:
     def wait(self, awaited: Callable[[Answers], Collection[str]]) -> Answers:
         deadline_s = time.monotonic() + self._timeout_s
         while True:
-            # A site that has answered and ended counts as absent, so the answers are read second.
+            # A site that has answered and ended counts as absent, so read the absent seats before the answers.
             absent = {seat for worker, seat in enumerate(self._seats) if worker in self._absent()}
             answers = self.read()
-            # No answers at all: the relay is away, since this site has posted one.
+            # No answers at all: the relay is unreachable, since this site has posted one.
             if answers and set(awaited(answers)) <= absent or time.monotonic() > deadline_s:
                 return answers
             time.sleep(POLL_S)
@@ -79,7 +79,7 @@ def answer(
     """Answer one request. Raises UsageError, PeersError."""
     before = board.read().get(seats_of(settings)[worker], StatsAnswer())
     if before.is_final or before.masked:
-        # A second term could be masked for another cohort.
+        # Never answer twice: a second term could be masked for a different cohort.
         board.post(before if before.is_final else msgspec.structs.replace(before, refusal=Refusal.INCOMPLETE))
         return
 
@@ -120,7 +120,7 @@ def _fingerprints(text: str) -> tuple[str, ...]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Returns the exit code: 0 once this site has answered, also with a refusal."""
+    """Returns the exit code: 0 once this site has answered, even with a refusal."""
     return console.run("degan", lambda: _run(argv))
 
 

@@ -1,12 +1,12 @@
 """The sum of several sites' summaries, with the pair masks of `degan.runtime.secure_sum`.
 
     offer   each site posts its card, and waits until every other seat has answered or is absent
-    mask    the first of the cohort posts the cohort and its masked term; the others adopt that cohort
+    mask    the cohort's first site posts the cohort and its masked term; the others adopt that cohort
     total   each site adds all terms, and posts the sum for the organiser
 
 Invariants:
 
-1. Only sites that share nothing but a sum are in it. A term that the organiser knows would hide no other.
+1. The sum includes only sites that share nothing else. A term that the organiser knows would not hide the others.
 2. A process masks its term once. Terms that were masked for different cohorts do not cancel.
 3. A site is only ever in sums over the same sites, because the difference of two sums would reveal the others.
 """
@@ -53,11 +53,11 @@ class AnswerBoard(Protocol):
         """Replace this site's answer."""
 
     def wait(self, awaited: Callable[[Answers], Collection[str]]) -> Answers:
-        """The answers, once no seat that may still answer is `awaited`, or after a timeout."""
+        """Wait until no `awaited` seat can still answer, or until a timeout; returns the answers."""
 
 
 def to_vector(summary: Summary) -> np.ndarray:
-    """The terms whose sums give a summary again; their number depends on the layout alone."""
+    """Flatten a summary into values that can be summed across sites; their number depends only on the layout."""
     values: list[float] = [summary.patients, summary.names_patients, *summary.left_out, *summary.sizes]
     values += [summary.samples * share for row in summary.histograms for share in row]
     for one in summary.classes:
@@ -70,7 +70,7 @@ def to_vector(summary: Summary) -> np.ndarray:
 
 
 def from_vector(vector: np.ndarray, like: Summary, sites: int, min_count: int) -> Summary:
-    """The summary of a sum of `to_vector` over so many sites."""
+    """Rebuild a summary from the sum of the `to_vector` results of `sites` sites."""
     lengths = [2, len(Omission), *([len(SIZE_EDGES), CHANNELS * BINS] if like.has_images else [0, 0])]
     (patients, naming), left_out, sizes, pixels, rows = np.split(vector, np.cumsum(lengths))
     classes = []
@@ -113,8 +113,8 @@ class MaskedSum:
     """One site's part in the sum.
 
     Args:
-        request: its name; the masks depend on it.
-        folder: the site's, which outlives the request.
+        request: the name of the request; the masks depend on it.
+        folder: the site's folder, which outlives the request.
     """
 
     def __init__(
@@ -156,7 +156,7 @@ class MaskedSum:
                 return StatsAnswer(refusal=Refusal.INCOMPLETE)
 
         if refusal := self._check(cohort, offers):
-            # The offer stays, so that the others find the same reason.
+            # Keep the offer, so that the others find the same reason.
             return StatsAnswer(offer=self._offer, refusal=refusal)
         try:
             cards = [msgspec.msgpack.decode(card, type=Card) for card in cohort.values()]
@@ -175,7 +175,7 @@ class MaskedSum:
         return msgspec.structs.replace(mine, total=total, refusal=None if total else Refusal.INCOMPLETE)
 
     def _check(self, cohort: Mapping[str, bytes], offers: Mapping[str, SumOffer]) -> Refusal | None:
-        """Why this site stays out of a cohort."""
+        """The reason why this site cannot join a cohort; None if it can."""
         mine = self._offer
         is_member = cohort.get(self._seat) == mine.card
         if is_member and len(cohort) >= mine.min_sites and set(mine.earlier) in (set(), set(cohort)):

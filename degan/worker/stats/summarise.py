@@ -1,7 +1,7 @@
-"""A site's data as a `Summary`, with the suppression that `degan.storage.runs.statistics` specifies.
+"""Summarises a site's data as a `Summary`, with the suppression that `degan.storage.runs.statistics` specifies.
 
-All parts count together. Where the split divides one dataset, only this site's shard counts. Intensities are those
-that the model gets: after the window, the crop and the resize, on a scale of 0 to 255.
+The train, test and validation sets count together. If `data.split` divides one dataset, only this site's shard counts.
+Intensities are measured on the model's input: after the window, the crop and the resize, on a scale of 0 to 255.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from degan.storage.runs.statistics import (
 
 BATCH = 256
 USUAL_SHARE = 0.75
-# By the readers' reason; all others are `Omission.OTHER`.
+# Maps the readers' reasons for skipping a file to categories; any other reason is `Omission.OTHER`.
 OMISSIONS = {
     **dict.fromkeys((dataset_summary.UNDECLARED, declared.DROPPED, parts.OTHER_CLASS), Omission.OTHER_LABEL),
     **dict.fromkeys((dataset_summary.UNLISTED, dataset_summary.OUTSIDE, dataset_summary.NO_PART), Omission.NO_LABEL),
@@ -47,12 +47,12 @@ OMISSIONS = {
 
 
 class SiteSamples(NamedTuple):
-    """The samples of all parts.
+    """The samples of the train, test and validation sets.
 
     Attributes:
-        parts, indices: the source of each sample, and its index there.
-        patients: numbered across the parts.
-        is_named: whether the data names that patient.
+        parts, indices: the position of each sample's source in `sources`, and its index there.
+        patients: each sample's patient, numbered across all sources.
+        is_named: whether the data has an ID for that patient.
     """
 
     sources: Sequence[Source]
@@ -70,7 +70,7 @@ class SiteSamples(NamedTuple):
 
 
 def summarise(settings: Experiment, worker: int, min_count: int) -> Summary | None:
-    """None if no class has `min_count` patients. Raises UsageError: the data cannot be read."""
+    """Summarise the data; None if no class has `min_count` patients. Raises UsageError if it is unreadable."""
     data = settings.data
     dataset = DATA_SETS[data.name](data)
     sources = [*map(dataset.read, PARTS), *([] if dataset.valid is None else [dataset.valid])]
@@ -139,7 +139,7 @@ def _samples_of(sources: Sequence[Source]) -> SiteSamples:
 
 
 def _patients(part: int, source: Source) -> list[tuple[Hashable, bool]]:
-    """For each sample a key that is the same in all parts, and whether the data names that patient."""
+    """For each sample, a patient key that is the same in all sources, and whether the data has a patient ID."""
     if source.patient_keys is not None:
         return [(key, key.startswith(b"\0")) for key in source.patient_keys]
     if source.groups is not None:
@@ -203,7 +203,7 @@ def _intensities(
         contributes[samples.patients[number]] |= counts > 0
 
     pixels[contributes.sum(axis=0) < min_count] = 0
-    # Shares of the shown bins, so that the remainder to 1 reveals nothing.
+    # Fractions of the unsuppressed bins, so that the remainder to 1 reveals nothing.
     shares = pixels / np.maximum(1, pixels.sum(axis=1, keepdims=True))
     return features, tuple(map(tuple, shares.round(5).tolist()))
 
