@@ -10,7 +10,7 @@ from typing import NamedTuple
 from degan.errors import UsageError
 from degan.reports import text
 
-# The kinds of work, by their attributes in `Work`: the label, and the formatter.
+# The label and the formatter of each field of `Work`.
 AXES: dict[str, tuple[str, Callable[[float], str]]] = {
     "batches": ("batches", text.whole_or_short),
     "received_bytes": ("bytes", text.octets),
@@ -25,9 +25,9 @@ class Work(NamedTuple):
     """Work that is done, or that a budget allows.
 
     Attributes:
-        batches: processed per worker, on average. A second gradient on a batch counts again.
+        batches: the batches processed per worker, on average. A second gradient on a batch counts again.
         received_bytes: the payload received per worker, on average.
-        time_s: simulated.
+        time_s: the simulated time.
     """
 
     batches: float = math.inf
@@ -50,7 +50,7 @@ class Work(NamedTuple):
 
 
 def read_bytes(given: str) -> float:
-    """The value of `--bytes`, such as `500kB`, `1.5 MB` or `2e6`. Raises UsageError."""
+    """Parse the value of `--bytes`, such as `500kB`, `1.5 MB` or `2e6`. Raises UsageError."""
     parts = re.fullmatch(r"(\d+\.?\d*(?:e\+?\d{1,2})?) *([kmgt]i?)?b?", given.strip().lower())
     if parts is None or not float(parts[1]):
         raise UsageError(f"--bytes {given}: expected a size above 0, as 500kB or 1.5MB")

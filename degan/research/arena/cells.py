@@ -1,4 +1,4 @@
-"""A cell is one simulated run: an algorithm, its settings, a seed. Its file is named by all that it depends on."""
+"""A cell is one simulated run: an algorithm, its settings and a seed. Its file name has a hash of all its inputs."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from degan.research.arena.conditions import Conditions
 from degan.settings import Experiment
 from degan.utils.atomic import write_atomically
 
-# What is measured of every algorithm, by the values of `--by`.
+# The measures: which models are scored on which data (see `scores`). These are the values of `--by`.
 MEAN, WORST, AVERAGED, OWN = "mean", "worst", "averaged", "own"
 MEASURES = {MEAN: "mean worker", WORST: "worst worker", AVERAGED: "averaged model", OWN: "own test data"}
-# Among a measure's scores while they are computed: the cost of the ranking metric on the validation part.
+# A temporary key among a measure's scores: the ranking metric's cost on the validation set.
 VALIDATION = "validation cost"
 
-# By name; None, as in JSON, for a value that is not finite.
+# Values by name; None (JSON null) for a value that is not finite.
 Values = dict[str, float | None]
 
 
 class Point(msgspec.Struct, frozen=True):
-    """A run after a step.
+    """The measurements of a run after a step.
 
     Attributes:
-        work: done so far.
-        workers: how many are alive.
+        work: the work done so far.
+        workers: the number of live workers.
         scores: the metrics, for each of `MEASURES` that the task has.
-        notes: the values of `Algorithm.note`: the mean of the workers' latest ones.
-        valid: by measure, the cost on the validation part, where the data has one; lower is better.
+        notes: the values of `Algorithm.note`: each worker's latest value, averaged over the workers.
+        valid: by measure, the cost on the validation set, if there is one; lower is better.
     """
 
     step: int
@@ -72,10 +72,10 @@ class ArenaCell(NamedTuple):
     """One run.
 
     Attributes:
-        settings: with as many steps as the budget's batches allow.
+        settings: the experiment, with as many steps as the budget's batches allow.
         points: how often it is measured.
         sources: the digest of the data and the code.
-        rate: the learning rate; of a GAN the generator's.
+        rate: the learning rate; for a GAN, the generator's.
     """
 
     label: str
@@ -93,13 +93,13 @@ class ArenaCell(NamedTuple):
         return folder / f"{self.settings.mode.algorithm}-{hashlib.sha256(depends_on.encode()).hexdigest()[:16]}.json"
 
     def read(self, folder: Path) -> CellResult | None:
-        """The result; None where it is missing or damaged."""
+        """Read the result; None if it is missing or damaged."""
         try:
             return msgspec.json.decode(self.path(folder).read_bytes(), type=CellResult)
         except (FileNotFoundError, msgspec.DecodeError):
             return None
 
     def write(self, folder: Path, result: CellResult) -> None:
-        """Store the result, with the settings for a reader."""
+        """Store the result, with the settings for reference."""
         record = {"settings": degan.settings.agreed(self.settings), **msgspec.to_builtins(result)}
         write_atomically(self.path(folder), msgspec.json.encode(record))

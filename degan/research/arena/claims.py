@@ -1,8 +1,9 @@
 """Claims that one algorithm beats another, and whether a comparison supports them.
 
-A seed gives all algorithms the same split, initial weights and deaths, so they are compared seed by seed. A claim holds
-where its algorithm is ahead with every seed, and fails where it is ahead with none. The rival of the user's algorithm
-is the best of the tuned baselines and of their controls, so no choice of settings alone earns a claim.
+A seed gives all algorithms the same split, initial weights and worker failures, so they are compared seed by seed. A
+claim holds if its algorithm is ahead with every seed, and fails if it is ahead with none. The rival of the user's
+algorithm is the best of the tuned baselines and their controls (baselines rerun with that algorithm's settings), so
+settings alone cannot earn a claim.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from degan.research.arena.standings import Standing, Standings, value_text
 from degan.settings.graph import kind_of
 
 HOLDS, FAILS, OPEN = "Holds", "Fails", "Open"
-# The algorithm of the library, what its paper compares it with, and by what; None for the ranking measure.
+# (library algorithm, the baseline in its paper, the measure or cost compared); None stands for the ranking measure.
 PUBLISHED = (
     ("scaffold", "fedavg", "batches"),
     ("fedprox", "fedavg", None),
@@ -42,13 +43,13 @@ OVERDRAWN = 0.05
 
 
 class Claim(NamedTuple):
-    """A claim.
+    """A claim that one algorithm beats a rival, with its outcome.
 
     Attributes:
         outcome: `HOLDS`, `FAILS` or `OPEN`.
         sentence: the finding, with its numbers.
         terms: the budget, the work that both sides have done, and the settings in which they differ.
-        rival: its label.
+        rival: the rival's label.
     """
 
     outcome: str
@@ -58,14 +59,14 @@ class Claim(NamedTuple):
 
 
 def claims_of(standings: Standings) -> list[Claim]:
-    """The user's algorithms against the best rival by each kind of cost, then the claims of the papers."""
+    """Compare the user's algorithms with the best rival by each kind of cost, then check the papers' claims."""
     baselines = [row for row in standings.rows if not row.cell.settings.mode.is_own and not row.control_of]
     claims = []
     for row in standings.rows:
         if row.cell.settings.mode.is_own and baselines:
             controls = [one for one in standings.rows if one.control_of == row.cell.label]
             claims += _of_own(standings, row, baselines, controls)
-    # Of several settings of an algorithm the best one counts.
+    # If an algorithm is entered with several settings, the best entry counts.
     by_name = {kind_of(row.cell.settings.mode): row for row in reversed(baselines)}
     for name, other, by in PUBLISHED:
         if name not in by_name or other not in by_name or (by == OWN and OWN not in standings.measures):
@@ -96,7 +97,7 @@ def _of_own(standings: Standings, row: Standing, baselines: list[Standing], cont
 
     ranked = standings.measure
     if not any(math.isfinite(cost) for one in (row, *baselines, *controls) for cost in standings.costs(one, "batches")):
-        # A target that this algorithm reaches.
+        # No run reaches the target, so use one that this algorithm reaches.
         standings = Standings(standings.rows, ranked, Standings([row], ranked, None).target)
     claims = [
         _weighed(standings, row, best(baselines + controls, by), by, "the best baseline at that")
@@ -104,7 +105,7 @@ def _of_own(standings: Standings, row: Standing, baselines: list[Standing], cont
     ]
     family = variants.family(row.cell.settings)
     relatives = [one for one in baselines if variants.family(one.cell.settings) is family] + controls
-    # A baseline has no control where its own settings are those of the user's algorithm.
+    # A baseline has no control if it already has the settings of the user's algorithm.
     labels = {one.cell.label for one in controls}
     alike = [one for one in relatives if f"{one.cell.label}@{row.cell.label}" not in labels]
     for rivals, why in ((relatives, "the best baseline of its class"), (alike, "the best one with its settings")):
@@ -115,7 +116,7 @@ def _of_own(standings: Standings, row: Standing, baselines: list[Standing], cont
 
 def _weighed(standings: Standings, row: Standing, rival: Standing, by: str, why: str) -> Claim:
     ours, theirs = standings.costs(row, by), standings.costs(rival, by)
-    # The rival may have arrived at any step since its previous point.
+    # The rival may have reached the target at any step since its previous measurement.
     soonest = [standings.arrival(result, by)[0] for result in rival.results] if by in AXES else theirs
     ahead, maybe = sum(map(_is_ahead, ours, soonest)), sum(map(_is_ahead, ours, theirs))
 
@@ -174,7 +175,8 @@ def _terms(row: Standing, rival: Standing) -> str:
         if key in theirs and ours[key] != theirs[key]
     ]
     for one, own, others in ((row, ours, theirs), (rival, theirs, ours)):
-        # A setting that only one side has matters where it is the algorithm's own, or says whom it talks to.
+        # A setting that only one side has is listed if it is specific to the algorithm, tuned or given, or the graph's
+        # kind.
         base = variants.family(one.cell.settings).__struct_fields__
         for key in own:
             if key not in others and (key.partition(".")[0] not in base or key in (*one.shown, "graph.kind")):

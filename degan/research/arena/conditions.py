@@ -1,6 +1,6 @@
 """The conditions of a simulated world: each worker's speed, bandwidth and delay, and its outages.
 
-Invariants: the seed alone decides what is drawn, so all algorithms meet the same workers and the same deaths.
+Invariants: all random draws depend only on the seed, so all algorithms get the same machines and the same failures.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class SimulatedMachine(NamedTuple):
         speed: batches per second.
         bandwidth: Mbit/s, in each direction.
         delay: milliseconds until its messages arrive.
-        up: 0 while it is away.
+        up: 0 during an outage, else 1.
     """
 
     speed: float
@@ -71,8 +71,8 @@ class Conditions(NamedTuple):
 
     Attributes:
         speed, bandwidth, delay: see `SimulatedMachine`.
-        deaths: the share of the workers that die.
-        away: the share of the run after which a dead worker returns; 1 for never.
+        deaths: the fraction of the workers that die.
+        away: the fraction of the run after which a dead worker returns; 1 for never.
         trace: changes in the order of their times.
     """
 
@@ -93,11 +93,11 @@ class MachineTimeline:
 
     def __init__(self, machine: SimulatedMachine):
         self._times_s, self._machines = [0.0], [machine]
-        # The shares of the run between which the worker is dead.
+        # The fractions of the run between which the worker is dead.
         self.dead = math.inf, math.inf
 
     def add(self, change: Change) -> None:
-        """Note the next change."""
+        """Append the next change."""
         self._times_s.append(change.time_s)
         self._machines.append(self._machines[-1]._replace(**change.values))
 
@@ -106,17 +106,17 @@ class MachineTimeline:
         return self._machines[bisect.bisect_right(self._times_s, time_s) - 1]
 
     def is_up(self, time_s: float, done: float) -> bool:
-        """Whether the worker is there at a time, at which this share of the run is done."""
+        """Whether the worker is up at `time_s`, when the fraction `done` of the run is complete."""
         return bool(self.at(time_s).up) and not self.dead[0] <= done < self.dead[1]
 
     @property
     def is_mortal(self) -> bool:
-        """Whether the worker is ever away."""
+        """Whether the worker is ever down."""
         return math.isfinite(self.dead[0]) or not all(machine.up for machine in self._machines)
 
 
 def fates(conditions: Conditions, workers: int, seed: int) -> list[MachineTimeline]:
-    """The fate of each worker."""
+    """Sample each worker's machine and outages."""
     random = np.random.default_rng(spawn_seed(seed, "arena"))
     drawn = [
         MachineTimeline(
@@ -133,7 +133,7 @@ def fates(conditions: Conditions, workers: int, seed: int) -> list[MachineTimeli
 
 
 def read_range(name: str, given: str) -> Range:
-    """The value of an option such as `--speed 10..100`. Raises UsageError."""
+    """Parse the value of an option such as `--speed 10..100`. Raises UsageError."""
     ends = [_number(name, part, f"--{name} {given}") for part in given.split("..", 1)]
     if ends[0] > ends[-1] or ends[0] < ends[-1] == math.inf:
         raise UsageError(f"--{name} {given}: expected two finite numbers, the lower one first, as 10..100")
@@ -141,7 +141,7 @@ def read_range(name: str, given: str) -> Range:
 
 
 def read_trace(path: Path, workers: int) -> tuple[Change, ...]:
-    """The rows of a table with a header line; an empty cell changes nothing. Raises UsageError."""
+    """Read a trace from a table with a header line; an empty cell changes nothing. Raises UsageError."""
     content = text_files.read(path, str(path))
     rows = [(line, cells) for line, cells in text_files.rows(content, str(path)) if cells]
     titles = [title.lower() for title in rows[0][1]] if rows else []
@@ -179,7 +179,7 @@ def _decimal_mark(cell: str) -> str:
 
 
 def _plain(cell: str, marks: set[str], has_commas: bool, where: str) -> str:
-    """A cell as Python reads a number, in a file with these decimal points. Raises UsageError: it is ambiguous."""
+    """Normalise a cell for `float`, given the file's decimal `marks`. Raises UsageError if it is ambiguous."""
     if GROUPED.fullmatch(cell):
         return re.sub(r"[\s'’]", "", cell).replace(",", ".")
     point = _decimal_mark(cell) or "."

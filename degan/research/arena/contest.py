@@ -1,6 +1,6 @@
-"""The runs of a comparison: the same budget and as many trials for each entry, then its best settings on all seeds.
+"""Runs a comparison: tunes each entry with the same budget and trials, then runs its best settings on all seeds.
 
-The trials have a seed of their own, so that selection bias enters no result. Then come the controls: for each of
+The trials use a separate seed, so that the results have no selection bias. Then come the controls: for each of
 the user's algorithms, each baseline of its family runs once more, with that algorithm's rate and settings. A copy of a
 baseline equals its control, whatever its name and its defaults are.
 """
@@ -55,9 +55,9 @@ class ContestPlan(NamedTuple):
     """How a comparison is run.
 
     Attributes:
-        factors: of the task's learning rates, ascending.
+        factors: the multipliers of the task's learning rates, ascending.
         trials: the maximum number of tuning runs of an entry.
-        measure: by which the entries are tuned and ranked.
+        measure: the measure by which the entries are tuned and ranked.
         at_once: the number of parallel runs.
     """
 
@@ -69,10 +69,10 @@ class ContestPlan(NamedTuple):
 
 
 class Contest:
-    """The cells of some entries on one task.
+    """Runs the cells of several entries on one task.
 
     Args:
-        budget: of each run.
+        budget: the budget of each run.
         points: how often a run is measured; None for the default.
         words: the command line, from which a new process builds the same contest.
 
@@ -94,7 +94,7 @@ class Contest:
         torch.set_num_threads(1)
         settings = entries[0].settings
         self._points = points or (GAN_POINTS if settings.classifier is None else POINTS)
-        # By `--code`, the files that it depends on.
+        # For each `--code` file, the files that it depends on.
         self._files: dict[str | None, set[Path]] = {entry.code: set() for entry in entries}
         self._code: str | None = None
         self._use(entries[0].code)
@@ -114,7 +114,7 @@ class Contest:
                 load(settings.data, settings.image_size, "test").digest(),
             )
             data += () if valid is None else (valid.digest(),)
-        # Such as the pretrained weights that the user's networks load.
+        # Record the files that building the networks reads, such as pretrained weights.
         with provenance.recording(self._files[self._code] if self._code else set()):
             self._simulator = Simulator(settings, self._source, valid)
         weights = provenance.of_weights(self._simulator.learner.modules.values())
@@ -181,7 +181,7 @@ class Contest:
         return space
 
     def _template(self, number: int, choice: TrialSettings) -> ArenaCell:
-        """The cell of an entry with a choice, without its seed and its sources. Raises UsageError."""
+        """Build an entry's cell for the settings `choice`, without seed and source digests. Raises UsageError."""
         if (number, choice) in self._built:
             return self._built[number, choice]
         entry = self._entries[number]
@@ -254,7 +254,7 @@ class Contest:
         return searches
 
     def _controls(self, rows: list[Standing], searches: list[Search]) -> Iterator[tuple[int, str, TrialSettings]]:
-        """For each control the number of its baseline, the label of its challenger, and its choice."""
+        """Yield for each control its baseline's index, the label of the user's algorithm, and its settings."""
         for challenger, its_search in zip(rows, searches, strict=True):
             theirs = challenger.cell.settings
             for number, (row, search) in enumerate(zip(rows, searches, strict=True)) if theirs.mode.is_own else ():
@@ -269,7 +269,7 @@ class Contest:
                     yield number, challenger.cell.label, choice
 
     def _batches_an_exchange(self, cell: ArenaCell) -> int:
-        """The local steps that an algorithm really takes; it may have a loop of its own instead of `train`."""
+        """The batches per exchange that an algorithm actually uses; it may have a custom loop instead of `train`."""
         self._use(cell.code)
         learner = self._simulator.learner
         with CustomState(self._files[cell.code]).untouched():
@@ -279,7 +279,7 @@ class Contest:
     def _on_all_seeds(
         self, folder: Path, plan: ContestPlan, stage: str, choices: list[tuple[int, TrialSettings]], log: Log
     ) -> list[Standing]:
-        """A row for each entry's number and choice."""
+        """Run each (entry index, settings) pair on all seeds; returns one row per pair."""
         first = self._entries[0].settings.seed
         seeds = range(first, first + plan.seeds)
         jobs = [Job(number, choice.factor, seed, "", choice.changes) for number, choice in choices for seed in seeds]
@@ -301,7 +301,7 @@ class Contest:
         cell.write(folder, self._simulator.run(cell, self._files[cell.code]))
 
     def _fill(self, folder: Path, jobs: list[Job], stage: str, at_once: int, log: Log) -> list[CellResult]:
-        """The results of some jobs, which have no paths yet."""
+        """Run the jobs that have no valid stored result, and return all results. The jobs have no paths yet."""
         jobs = [job._replace(path=str(self._cell_of(job).path(folder))) for job in jobs]
         distinct = list({job.path: job for job in jobs}.values())
         stored = [(job, self._cell_of(job).read(folder)) for job in distinct]
@@ -331,7 +331,7 @@ class Contest:
             yield from processes.in_forks(self.work, jobs, at_once)
 
     def _prepare_forks(self) -> str:
-        """Load what all forks will share; returns why there can be none, or ""."""
+        """Load what all forks will share; returns why forking is unsafe, or ""."""
         if not sys.platform.startswith("linux"):
             return "only Linux can fork safely"
         if not forking.why_not_forked(self._descriptors):

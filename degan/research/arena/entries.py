@@ -24,7 +24,7 @@ class Contestant(NamedTuple):
     """One algorithm with its settings.
 
     Attributes:
-        label: for display.
+        label: the name to display.
         code: as given to `--code`; None without a file.
         given: the keys within `mode` that the command line sets; they are not tuned.
     """
@@ -45,10 +45,10 @@ def task_file(task: str) -> Path:
 
 
 def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> list[Contestant]:
-    """The algorithms of the files, and the named ones; all baselines if no argument names one.
+    """Collect the algorithms in the files and the named algorithms; add all baselines if none is named.
 
     Args:
-        overrides: as given to `--set`. One of `mode` is for each algorithm that has this setting.
+        overrides: as given to `--set`. An override within `mode` applies to each algorithm that has the setting.
 
     Raises:
         UsageError: a file, a name or a setting cannot be used.
@@ -65,7 +65,7 @@ def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> li
     mentioned = {algorithms.plain(name) for _, name, _ in named}
     own_names = {algorithms.plain(name): file for name, file in homes.items()}
     wanted = [(name, name, list[str]()) for name in homes if algorithms.plain(name) not in mentioned] + named
-    # The networks, data, loss, metrics and optimiser of a file are for the baselines too.
+    # The networks, data, loss, metrics and optimiser of a file apply to the baselines too.
     common = next((file for file in files if _has_parts(file) or _has_task(file)), None)
     entries = []
     for label, name, settings in wanted:
@@ -106,7 +106,7 @@ def _has_task(file: str) -> bool:
 
 
 def _mode_key(override: str) -> str | None:
-    """`graph` of `mode.graph.kind=ring`; None for another block's setting."""
+    """The first key under `mode`, such as `graph` for `mode.graph.kind=ring`; None for a setting outside `mode`."""
     block, _, rest = override.partition("=")[0].strip().partition(".")
     return rest.partition(".")[0] if block == "mode" else None
 
@@ -114,7 +114,7 @@ def _mode_key(override: str) -> str | None:
 def _entry(
     label: str, task: Path, name: str, overrides: Sequence[str], own: Sequence[str], code: str | None
 ) -> Contestant:
-    """One entry, whose own settings come last."""
+    """Build one entry; the settings in `own` take precedence over `overrides`."""
     mode = type(degan.settings.load(task, [f"mode.name={name}"], is_start=False, code=code).mode)
     if issubclass(mode, Cellular | OneShot):
         raise UsageError(

@@ -24,7 +24,8 @@ from degan.utils.atomic import write_atomically
 
 PAGE, CSV, LATEX, MARKDOWN = "arena.html", "arena.csv", "arena.tex", "arena.md"
 AXIS_TITLES = {"batches": "batches of a worker", "received_bytes": "bytes to a worker", "time_s": "simulated time"}
-# The columns of the ranking metric; the mean's is named after the metric. Other metrics add their name as a prefix.
+# The columns of the ranking metric; the column of the mean is named after the metric. Other metrics add their name as a
+# prefix.
 COLUMNS = {WORST: "worst_worker", AVERAGED: "averaged_model", OWN: "own_data"}
 ESCAPES = str.maketrans(
     {sign: f"\\{sign}" for sign in "%&#_${}"}
@@ -121,7 +122,7 @@ def _chart(
     is_share: bool = False,
     target: float | None = None,
 ) -> Markup:
-    """The median and the range of the seeds, for each row that has the value."""
+    """Chart the median and the range over the seeds, for each row that has the value."""
     curves, bands = [], []
     for index, row in enumerate(rows):
         curve, band = [], []

@@ -1,4 +1,4 @@
-"""Jobs in several processes, none of which outlives this one.
+"""Runs jobs in several processes, none of which outlives this one.
 
 A fork shares this process's libraries and data, and does one job. A new process (`degan.cli.arena_child`) loads
 them itself, which takes seconds, so it is reused for several jobs. Both get a job as JSON and answer with an error or
@@ -24,11 +24,11 @@ COMMAND = "degan arena"
 
 
 class Job(NamedTuple):
-    """A cell as any process of the contest can find it: an entry's number, what is varied, and the result's file.
+    """Identifies a cell across processes: the entry's index, the varied settings, and the result's file.
 
     Attributes:
         factor, changes: see `degan.research.arena.tuning.TrialSettings`.
-        is_trial: whether only the end is measured.
+        is_trial: whether this is a tuning run, which is measured only at its end.
     """
 
     entry: int
@@ -40,12 +40,12 @@ class Job(NamedTuple):
 
 
 def in_forks(work: Callable[[Job], None], jobs: Sequence[Job], at_once: int) -> Iterator[Job]:
-    """Do each job in a fork; yields it when it is done. Raises UsageError: of the first job that fails."""
+    """Do each job in a fork; yields it when it is done. Raises the UsageError of the first job that fails."""
     return _distribute(lambda end: forking.fork(lambda: serve(end, work)), jobs, at_once, is_reused=False)
 
 
 def in_new_processes(words: Sequence[str], jobs: Sequence[Job], at_once: int) -> Iterator[Job]:
-    """As `in_forks`, in new processes that build the contest from its command line."""
+    """Like `in_forks`, in new processes that build the contest from its command line."""
 
     def start(end: Connection) -> int:
         os.set_inheritable(end.fileno(), True)
@@ -108,7 +108,7 @@ def _distribute(
                     with theirs:
                         pids[connection] = start(theirs)
                 running[connection] = waiting.pop(0)
-                # A process that has died shows in its answer.
+                # A dead process is detected when its answer is read.
                 with contextlib.suppress(ConnectionError):
                     connection.send_bytes(json.dumps(running[connection]).encode())
             for connection in wait(list(running)):

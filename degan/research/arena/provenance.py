@@ -1,8 +1,8 @@
 """The code and the files that a stored result depends on, as digests.
 
-The user's code depends on the modules that it imports, found in its text, so that an import inside a rare branch counts
-too; on the files that it opens while it is loaded and rehearsed; and on the environment variables that it names. A file
-that it first opens during a run is not known before, so the result stores that file's digest.
+The user's code depends on the modules that it imports, found in its source, so that an import inside a rare branch
+counts too; on the files that it opens while it is loaded and rehearsed; and on the environment variables that it names.
+A file that it first opens during a run is not known before, so the result stores that file's digest.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from degan import HOME
 # A larger file is identified by its size and modification time.
 MOST_HASHED_BYTES = 64 * 1024**2
 PACKAGES = "degan", "peers"
-# No results depend on files there, or version numbers cover them.
+# Folders whose files either affect no result or are covered by version numbers.
 FOREIGN: tuple[str | Path, ...] = (
     *(HOME / name for name in (*PACKAGES, "launch", "config")),
     *(Path(sys.prefix, "lib"), Path(sys.base_prefix, "lib")),
@@ -98,7 +98,8 @@ def recording(files: set[Path], by: Collection[Path] | None = None) -> Iterator[
     """A context that adds to a set the local files that Python opens for reading.
 
     Args:
-        by: the user's code, if only its own reads count. Those of its dataset never do: the data has a digest.
+        by: if set, only reads by the code in these files count. Dataset reads then do not, because the data has a
+            digest.
     """
     opened: set[str] = set()
 
@@ -132,17 +133,17 @@ def _caller(name: str) -> Path | None:
 
 
 def written_since(files: Iterable[Path], time_ns: int) -> list[Path]:
-    """Those of some files that were written between a time and now."""
+    """The files among `files` that were written between `time_ns` and now."""
     return sorted(file for file in files if file.exists() and time_ns <= file.stat().st_mtime_ns <= time.time_ns())
 
 
 def as_text(file: Path) -> str:
-    """A path for JSON, whatever its bytes are."""
+    """Percent-encode a path for JSON, because it may not be valid UTF-8."""
     return urllib.parse.quote(os.fsencode(file))
 
 
 def are_unchanged(digests: Mapping[str, str]) -> bool:
-    """Whether some files, named `as_text`, still have these results of `of_code`."""
+    """Whether the files still have these `of_code` digests; the keys are paths encoded by `as_text`."""
     files = {name: Path(os.fsdecode(urllib.parse.unquote_to_bytes(name))) for name in digests}
     return all(of_code([files[name]]) == digest for name, digest in digests.items())
 
@@ -155,7 +156,7 @@ def recorded() -> set[Path]:
 
 @functools.cache
 def _recorders() -> list[Callable[[str], None]]:
-    """The functions that take the names of opened files. An audit hook cannot be removed, so there is one."""
+    """The stack of callbacks for opened files. An audit hook cannot be removed, so one hook serves them all."""
     recorders: list[Callable[[str], None]] = []
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
@@ -175,7 +176,7 @@ def _foreign() -> list[Path]:
 
 
 def _nodes(file: Path) -> list[ast.AST]:
-    """All nodes of a Python file; none of any other."""
+    """All AST nodes of a Python file; empty for any other file."""
     try:
         return list(ast.walk(ast.parse(file.read_bytes()))) if file.suffix == ".py" else []
     except (OSError, SyntaxError, ValueError):
@@ -183,7 +184,7 @@ def _nodes(file: Path) -> list[ast.AST]:
 
 
 def _imported(nodes: list[ast.AST]) -> list[str]:
-    """The first parts of the names in absolute imports. Relative ones stay in a package, which is hashed entirely."""
+    """The top-level names of absolute imports. Relative imports stay in a package, which is hashed entirely."""
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     names += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom) and not node.level]
     return sorted({name.partition(".")[0] for name in names} - {*PACKAGES, "__main__"})

@@ -1,12 +1,12 @@
-"""The same measures for every algorithm, of the models that its workers hold after a step.
+"""Scores the models that the workers hold after a step, by the same measures for every algorithm.
 
 | measure | model | test data |
 | --- | --- | --- |
-| mean, worst | each measured worker's own | all |
+| mean, worst | each measured worker's model | all |
 | averaged | the plain mean of all live workers' models, local tensors included | all |
-| own | each measured worker's own; the mean of their scores | that of the worker (`own_test_samples`) |
+| own | each measured worker's model; the mean of their scores | matched to the worker's data (`own_test_samples`) |
 
-With a validation part each measure also has the cost of the ranking metric on it, by which the settings are tuned.
+With a validation set, each measure also has the cost of the ranking metric on it, by which the settings are tuned.
 
 Measuring costs no simulated time and no bytes, and changes no worker.
 """
@@ -43,7 +43,7 @@ Parts = tuple[Cases, Cases | None]
 
 
 def metrics_of(learner: GradientLearner, evaluator: Evaluator | TaskEvaluator) -> list[Metric]:
-    """The metrics of the networks in a learner."""
+    """Compute the metrics of the networks in a learner."""
     return utility_of(learner, evaluator, None) or learner.measure(evaluator.evaluate)
 
 
@@ -55,7 +55,7 @@ def own_test_samples(train: Source, held: np.ndarray, test: Source, pool: np.nda
         pool: the samples of `test` to choose from.
 
     Returns:
-        As many as the pool allows, ascending. Empty where it has none of the worker's classes.
+        As many indices as the pool allows, ascending. Empty if the pool has none of the worker's classes.
     """
     if train.people is not None and test.people is not None:
         theirs: np.ndarray = pool[np.isin(test.people[pool], train.people[held])]
@@ -123,7 +123,7 @@ class Scorer:
         for step, common in self._common.items():
             count, sums = self._sums[step]
             for tensor, total in zip(_tensors(learner), sums, strict=True):
-                # A flag, such as whether a class has been seen, is set where any worker has set it.
+                # A flag, such as whether a class has been seen, is set if any worker has set it.
                 tensor.copy_(total / count if tensor.is_floating_point() else (total / count).ceil())
             found[step] = {
                 MEAN: _combined(common, lambda name, values: statistics.fmean(values)),
@@ -159,7 +159,7 @@ def _scores(learner: GradientLearner, evaluator: Evaluator | TaskEvaluator, part
 
 
 def _tensors(learner: GradientLearner) -> list[torch.Tensor]:
-    """All that training changes in the networks, as the tensors themselves."""
+    """All tensors of the networks that training changes; not copied."""
     found = []
     for name, module in learner.modules.items():
         trained = (one for one in module.parameters() if one.requires_grad or name == AVERAGE)
@@ -168,7 +168,7 @@ def _tensors(learner: GradientLearner) -> list[torch.Tensor]:
 
 
 def _combined(workers: list[Scores], combine: Callable[[str, list[float]], float]) -> Values:
-    """One value of each metric; None where any worker's is not finite."""
+    """Combine the workers' scores into one value per metric; None if any worker's value is not finite."""
     found: Values = {}
     for name in dict.fromkeys(name for scores in workers for name in scores):
         values = [scores[name] for scores in workers if name in scores]

@@ -1,4 +1,4 @@
-"""One cell, from its settings to its result, within its budget.
+"""Simulates one cell within its budget.
 
 The batches of a step are known from the rehearsal, and bytes and time only from a run. A run that exceeds its budget
 ends there, and is repeated with the steps that did fit, so that a learning rate schedule has the right length.
@@ -35,7 +35,8 @@ from degan.training.learner import GradientLearner
 
 # How many workers' own models are measured; a GAN's metric costs far more.
 MEASURED, GAN_MEASURED = 16, 2
-# Deaths are at fractions of a run, so a shorter run may exceed its time again. `OnEnd` sends as much at any length.
+# The reruns are limited: failures occur at fractions of a run, so a shorter run may exceed its time again, and `OnEnd`
+# sends the same bytes at any length.
 MOST_ATTEMPTS = 4
 
 
@@ -43,11 +44,11 @@ class Simulator:
     """Simulates cells of one task.
 
     Args:
-        settings, source: of any entry, and the training data.
-        valid: the validation part; None without one.
+        settings, source: the settings of any entry, and the training data.
+        valid: the validation set; None without one.
 
     Attributes:
-        learner: on the CPU, only for its sizes.
+        learner: a learner on the CPU, only for its sizes.
     """
 
     def __init__(self, settings: Experiment, source: Source, valid: Source | None = None):
@@ -57,7 +58,7 @@ class Simulator:
         self._evaluator = evaluator_of(settings, None, self.device, source, valid)
         self._measured = GAN_MEASURED if settings.classifier is None else MEASURED
         self.learner = build.on_cpu(settings, source)
-        # By `--code`, the digests of the files that any run has opened: a later one may find them in memory.
+        # Per `--code`, the digests of the files that any run has opened: a later run may use them from memory.
         self._reads: dict[str | None, dict[Path, str]] = defaultdict(dict)
 
     @cached_property
@@ -70,7 +71,7 @@ class Simulator:
         return metric.name
 
     def run(self, cell: ArenaCell, files: Collection[Path]) -> CellResult:
-        """The result of a cell, whose code is in use and has these files. Raises UsageError."""
+        """Simulate a cell whose code is already loaded and depends on `files`. Raises UsageError."""
         if not files:
             return self._within_budget(cell, files)
         reads = self._reads[cell.code]
@@ -112,7 +113,7 @@ class Simulator:
                 with custom.untouched():
                     result = self._play(cell, steps, files)
             except OverBudget as over:
-                # Where the last step exceeds the budget again, the end has a cost of its own, as in `OnEnd.finish`.
+                # If the last step exceeds the budget again, finishing has an extra cost, as in `OnEnd.finish`.
                 is_last = over.step == steps
                 steps = over.step - (over.excess_steps if is_last and has_costly_end else 1)
                 has_costly_end = is_last

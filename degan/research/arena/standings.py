@@ -17,7 +17,7 @@ SHORT_OF = 0.1
 
 
 def sign(metric: str) -> int:
-    """The factor between a value of a metric and its cost."""
+    """The factor that turns a metric's value into a cost: 1 if lower is better, else -1."""
     return 1 if is_lower_better(metric) else -1
 
 
@@ -29,7 +29,7 @@ def final(result: CellResult, measure: str) -> float:
 
 
 def tuned(result: CellResult, measure: str) -> float:
-    """The cost of a trial: on the validation part, and as `final` where the data has none."""
+    """The cost of a trial: on the validation set, or `final` if there is no validation set."""
     if result.failure or measure not in result.points[-1].valid:
         return final(result, measure)
     cost = result.points[-1].valid[measure]
@@ -47,12 +47,12 @@ class Standing(NamedTuple):
     """The runs of one entry.
 
     Attributes:
-        cell: of the first seed.
-        results: by seed.
+        cell: the cell of the first seed.
+        results: one result per seed.
         is_at_edge: whether its best learning rate is the lowest or the highest that was tried.
         shown: the keys of the settings that were tuned or given, within `mode`.
-        trials: how many runs have tuned it.
-        untried: the key settings for some of whose values no trial was left.
+        trials: the number of tuning runs.
+        untried: the tunable settings that still had untried values when the trials ran out.
         control_of: the label of the user's algorithm whose settings this baseline has; "" for an entry.
     """
 
@@ -75,11 +75,12 @@ class Standings:
     """All entries and controls, the best one first.
 
     Args:
-        measure: the one of `MEASURES` that ranks.
-        target: the value whose costs are compared; None for one that most entries reach.
+        measure: the key of `MEASURES` to rank by.
+        target: the metric value that runs must reach when their work is compared; None for a value that most entries
+            reach.
 
     Attributes:
-        measures: those of `MEASURES` that the task has.
+        measures: the keys of `MEASURES` that the task has.
     """
 
     def __init__(self, rows: Sequence[Standing], measure: str, target: float | None):
@@ -100,7 +101,7 @@ class Standings:
         return [self.arrival(result, by)[1] for result in row.results]
 
     def arrival(self, result: CellResult, axis: str) -> tuple[float, float]:
-        """Bounds on the work to the target: one step after the previous point, and the first point that reaches it."""
+        """Bound the work to reach the target: from one step after the last point that misses it, to the next point."""
         step, before = 0, 0.0
         for point in result.points:
             work = getattr(point.work, axis)
@@ -116,7 +117,7 @@ class Standings:
         return AXES[by][1](cost) if math.isfinite(cost) else "never"
 
     def spread(self, costs: Sequence[float], by: str) -> str:
-        """The median of the seeds, with their range where they differ."""
+        """The median of the seeds, with their range if they differ."""
         middle, best, worst = (self.cost_text(of(costs), by) for of in (statistics.median, min, max))
         if best == worst:
             return middle

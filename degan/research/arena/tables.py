@@ -34,7 +34,7 @@ def scores(standings: Standings) -> Lines:
 
 
 def costs(standings: Standings) -> Lines:
-    """The work of a whole run, and that to the target."""
+    """The work of a whole run, and the work to reach the target."""
     target = value_text(standings.metric, standings.target)
     words = [word for word, _ in AXES.values()]
     lines = [["algorithm", "trials", *words, *(f"{word} to {target}" for word in words)]]
@@ -80,7 +80,7 @@ def points_of(rows: Sequence[Standing]) -> list[Point]:
 
 
 def metric_names(rows: Sequence[Standing]) -> list[str]:
-    """In the evaluator's order."""
+    """The names of all metrics, in the evaluator's order."""
     return list(dict.fromkeys(name for point in points_of(rows) for values in point.scores.values() for name in values))
 
 

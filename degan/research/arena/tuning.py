@@ -1,8 +1,8 @@
 """The search for an algorithm's best settings, by coordinate descent. No I/O.
 
-It begins with the algorithm's defaults, and tries all learning rates. With the best one it tries the values of the
-first key setting, then those of the next, and then the rates again. It ends when its trials are used up, or when a
-whole pass finds nothing new to try. Every algorithm has the same number of trials.
+It begins with the algorithm's defaults, and tries all learning rates. With the best rate it tries the values of the
+first setting in the search space, then the values of the next, and then the rates again. It ends when its trials are
+used up, or when a whole pass finds nothing new to try. Every algorithm has the same number of trials.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 
 class TrialSettings(NamedTuple):
-    """The settings of a run, as far as they differ from those of its entry.
+    """The settings of a run, as differences from its entry's settings.
 
     Attributes:
-        factor: of the task's learning rates.
+        factor: the multiplier of the task's learning rates.
         changes: JSON of the values by their keys, such as `mode.share.step_size`.
     """
 
@@ -29,7 +29,7 @@ class TrialSettings(NamedTuple):
         return values
 
     def with_values(self, values: Mapping[str, Any]) -> TrialSettings:
-        """With more values; a block, such as `mode.share`, replaces the earlier values within it."""
+        """Return a copy with more values; a block, such as `mode.share`, replaces the earlier values within it."""
         blocks = tuple(f"{key}." for key in values)
         kept = {key: value for key, value in self.values.items() if not key.startswith(blocks)}
         return self._replace(changes=json.dumps(kept | dict(values), sort_keys=True))
@@ -39,15 +39,15 @@ class Search:
     """The search of one entry.
 
     Args:
-        factors: of the learning rates.
-        first: the defaults of the key settings, by key.
+        factors: the multipliers of the learning rates.
+        first: the defaults of the tuned settings, by key.
         space: the values to try, by key.
         trials: the maximum number of runs.
         is_valid: whether the settings of a choice fit together.
 
     Attributes:
-        best: so far. Of equally good choices the one that was tried first.
-        costs: of the choices that were tried; lower is better.
+        best: the best choice so far; on a tie, the one that was tried first.
+        costs: the cost of each choice that was tried; lower is better.
     """
 
     def __init__(
@@ -80,13 +80,13 @@ class Search:
         return []
 
     def tell(self, choice: TrialSettings, cost: float) -> None:
-        """Note the result of a trial."""
+        """Record the result of a trial."""
         self.costs[choice] = cost
         self.best = min(self.costs, key=self.costs.__getitem__)
 
     @property
     def untried(self) -> list[str]:
-        """The key settings with a value for which no trial was left."""
+        """The tuned settings that still had an untried value when the trials ran out."""
         tried = [choice.values for choice in self.costs]
 
         def is_untried(key: str, value: Any) -> bool:

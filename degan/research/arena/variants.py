@@ -1,4 +1,4 @@
-"""Experiments that differ from an entry's: by tuning, in their length, or as the control of another algorithm."""
+"""Variants of an entry's experiment: for tuning, with a different length, or as another algorithm's control."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def value_at(settings: Experiment, key: str) -> Any:
 
 
 def chosen(settings: Experiment, choice: TrialSettings) -> Experiment:
-    """The experiment with the rates and the values of a choice. Raises SettingsError."""
+    """Apply a trial's learning-rate factor and values to the experiment. Raises SettingsError."""
     blocks: dict[str, Any] = {}
     for key, value in choice.values.items():
         *path, last = key.split(".")
@@ -35,7 +35,7 @@ def chosen(settings: Experiment, choice: TrialSettings) -> Experiment:
 
 
 def with_steps(settings: Experiment, steps: int) -> Experiment:
-    """The experiment with another number of steps, of which the warm-up takes the same share."""
+    """Change the number of steps, and scale the warm-up in proportion."""
     warm_up = settings.optimiser.warm_up * steps // settings.run.steps
     return msgspec.structs.replace(
         settings,

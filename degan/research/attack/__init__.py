@@ -1,7 +1,7 @@
-"""Attacks on what the neighbours of a run were sent: one module per attack, named after its kind.
+"""Attacks on the vectors that workers sent to their neighbours: one module per attack, named after its kind.
 
-To add an attack: a module of its name here with a function `attack(evidence)` that yields findings, a line in `KINDS`,
-and a function `refusal(settings)` where the attack does not fit every run.
+To add an attack: add a module of that name here with a function `attack(evidence)` that yields findings, an entry in
+`KINDS`, and a function `refusal(settings)` if the attack does not apply to every run.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from types import ModuleType
 
 from degan.settings.schema.experiment import Experiment
 
-# The kinds, and whether a command without `--kind` tries them: not where an attack trains networks for minutes.
+# Each attack, and whether it runs without `--kind`; an attack that trains networks for minutes does not.
 KINDS = {
     "threshold": True,
     "precision": True,
@@ -31,7 +31,7 @@ def module_of(kind: str) -> ModuleType:
 
 
 def refusal(kind: str, settings: Experiment) -> str:
-    """The reason why an attack does not fit a run; "" where it does."""
+    """The reason why an attack does not apply to a run; "" if it does."""
     return getattr(module_of(kind), "refusal", lambda settings: "")(settings)
 
 

@@ -1,7 +1,7 @@
 """Membership inference from the mean of a worker's vectors over time: noise that is fresh in each step averages out.
 
 One neighbour is enough for this. The weights of several steps are averaged, from the newest step back, and the mean is
-attacked as one vector. The mean has a small part of the noise, and an older model.
+attacked as one vector. The mean has much less noise, but is an older model.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ COUNTS = (1, 2, 5, 10, 20, 50, 100)
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
-    """The AUC by the number of steps that are averaged; the neighbour is drawn for each sender."""
+    """Report the AUC by the number of averaged steps; the attacking neighbour is chosen at random per sender."""
     random = evidence.random("averaging")
     rounds = evidence.rounds[::-1]
     recipients: dict[int, int] = {}

@@ -1,7 +1,7 @@
 """Membership inference by colluding neighbours, each of which gets a worker's vector with different noise.
 
-The noises of `zip` cancel in the mean of the network. All neighbours of a worker together therefore have its weights
-without noise, unless `own_noise` keeps a part of the noise at the worker.
+The noise terms of `zip` cancel in the mean over all workers. All neighbours of a worker together therefore have its
+weights without noise, unless `own_noise` keeps a part of the noise at the worker.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ def refusal(settings: Experiment) -> str:
     if not isinstance(settings.mode, Gossip):
         return "all workers get the same vector in this mode"
     if not is_gossip(settings):
-        return ""  # An algorithm may give each neighbour a vector of its own.
+        return ""  # An algorithm may give each neighbour a different vector.
     kind = kind_of(settings.mode.noise)
     return "" if kind == "zip" else f"all neighbours get the same vector with mode.noise.kind: {kind}, unlike with zip"
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
-    """The AUC by the number of neighbours; they are drawn for each sender."""
+    """Report the AUC by the number of colluding neighbours, which are chosen at random per sender."""
     graph = graph_of(evidence.settings)
     round = evidence.rounds[-1]
     found = evidence.seen(round)
@@ -38,7 +38,7 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
         trials = []
         for sender, vectors in found.items():
             order = evidence.random("collusion", sender).permutation(len(vectors))[:count]
-            # In the mean of the network each vector has the weight that its recipient gives it.
+            # In the mean over all workers, each vector has the weight that its recipient gives it.
             weights = {at: graph.weights(vectors[at].recipients[0], round)[sender] for at in order}
             mean = functools.reduce(total, [scaled(vectors[at], weights[at] / sum(weights.values())) for at in order])
             trials.append(evidence.fits(sender, [mean]))

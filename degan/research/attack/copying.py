@@ -1,8 +1,8 @@
 """Copying: whether a GAN's samples are nearer to the data that it was trained on than to held-out data.
 
-The distance is that of the pixels. A real sample with a generated one close by looks like a member. `copied` is the
-share of the generated samples whose nearest real sample is a member; chance is 0.5. A generator with few different
-samples has few nearest ones, so the interval of `copied` is found by resampling the real samples.
+Distances are in pixel space. A real sample with a generated one close by looks like a member. `copied` is the fraction
+of the generated samples whose nearest real sample is a member; chance is 0.5. A generator with few different samples
+has few distinct nearest neighbours, so the interval of `copied` is found by resampling the real samples.
 
 Source: Chen et al., "GAN-Leaks", CCS 2020, the attack without the discriminator.
 """
@@ -26,12 +26,12 @@ COUNT, _BATCH = 1000, 250
 
 
 def refusal(settings: Experiment) -> str:
-    """Why there are no generated samples."""
+    """Why this attack does not apply to a run; "" if it does."""
     return "" if settings.classifier is None else "a classifier generates nothing"
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
-    """The AUC by the distance to the nearest generated sample, and the share of copies."""
+    """Report the AUC of the distance to the nearest generated sample, and the fraction of copies."""
     random = evidence.random("copying")
     round = evidence.rounds[-1]
     trials, copied, drawn = [], [], []
@@ -53,7 +53,7 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
 
 
 def share_nearer(members: torch.Tensor, held_out: torch.Tensor) -> float:
-    """The share of the generated samples that are nearer to a member than to all held-out samples; equal counts half.
+    """The fraction of generated samples that are nearer to a member than to any held-out sample; ties count half.
 
     Args:
         members, held_out: distances, float32 (real samples, generated samples).
@@ -64,7 +64,7 @@ def share_nearer(members: torch.Tensor, held_out: torch.Tensor) -> float:
 
 @torch.no_grad()
 def generated(evidence: Evidence, seen: ObservedVector) -> torch.Tensor:
-    """Samples of a vector's generator, float32 (COUNT, values of a sample)."""
+    """Sample from the generator with the observed weights, float32 (COUNT, values of a sample)."""
     learner = evidence.loaded(seen)
     random = torch.Generator().manual_seed(spawn_seed(evidence.seed, "copying"))
     latents = torch.randn(

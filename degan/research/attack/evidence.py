@@ -1,7 +1,7 @@
 """The evidence of an attacker: recorded vectors, and samples of which some were trained on.
 
-The members of a worker are samples of its shard. Each one has a held-out sample of the same class beside it, from the
-test part of the data: otherwise an attacker would detect the classes of a shard, and not its samples. If the data
+The members of a worker are samples of its shard. Each member is paired with a held-out sample of the same class from
+the test set: otherwise an attacker would detect the classes of a shard, and not its samples. If the data
 identifies subjects, both also belong to the same subject.
 """
 
@@ -39,7 +39,7 @@ from degan.utils.seeds import spawn_seed
 # Per worker; it gets as many held-out samples.
 MOST_MEMBERS = 1000
 _BATCH = 250
-# Runs that no attack fits, by the kind of their split or of what travels.
+# Why no attack applies, by the kind of `data.split` or of `mode.share`.
 UNFIT = {
     "own": "each shard is on its host alone",
     "wavelet": "the recordings have wavelet coefficients, not weights",
@@ -55,7 +55,7 @@ class ObservedVector(NamedTuple):
 
 
 class SampleSubset(NamedTuple):
-    """Some samples of a part of the data: int64 (k,) indices."""
+    """A subset of the training or test set, by int64 (k,) indices."""
 
     part: Source
     indices: np.ndarray
@@ -67,12 +67,11 @@ class Evidence:
     Args:
         run: the run folder.
         overrides: settings of this machine, as `data.root=...`.
-        seed: of every choice of the attacks.
+        seed: the seed for all random choices of the attacks.
 
     Attributes:
-        settings: of the run.
-        seed: the seed.
-        train, test: the two parts of the data; `test` was held out.
+        settings: the run's settings.
+        train, test: the training and test sets; `test` was held out.
         shards: for each worker the indices of its samples in `train`.
 
     Raises:
@@ -117,7 +116,7 @@ class Evidence:
 
     @property
     def rounds(self) -> list[int]:
-        """The first recorded round of each step, ascending: the vectors in it are of their senders alone."""
+        """The first recorded round of each step, ascending; its vectors are not yet averaged in that step."""
         return [next(rounds) for _, rounds in itertools.groupby(sorted(self._files), self.step_of)]
 
     @property
@@ -127,7 +126,7 @@ class Evidence:
         return {"": last[0]} if len(last) == 1 else {"first round": last[0], "last round": last[-1]}
 
     def seen(self, round: int) -> dict[int, list[ObservedVector]]:
-        """The different vectors of a round by their senders.
+        """The distinct vectors of a round, by sender.
 
         Raises:
             UsageError: a file is damaged, or has vectors of another size.
@@ -149,10 +148,10 @@ class Evidence:
     # --- samples ------------------------------------------------------------------------------
 
     def samples(self, worker: int) -> tuple[SampleSubset, SampleSubset]:
-        """Members of a worker and as many held-out samples, kind by kind; the same for each attack.
+        """A worker's members and as many held-out samples, matched by class and subject; the same for each attack.
 
         Raises:
-            UsageError: there are none.
+            UsageError: no held-out sample matches a member.
         """
         random = self.random("samples", worker)
         known = kinds_of(self.train)
@@ -182,7 +181,7 @@ class Evidence:
         )
 
     def fits(self, sender: int, vectors: Sequence[ObservedVector]) -> Trial:
-        """How well vectors of a worker fit its members and the held-out samples beside them."""
+        """Score how well a worker's vectors fit its members and their paired held-out samples."""
         samples = self.samples(sender)
         return self.trial(sender, np.stack([fit_of(self.loaded(one), samples) for one in vectors]))
 
@@ -193,7 +192,7 @@ class Evidence:
         return self._trials[round]
 
     def loaded(self, seen: ObservedVector) -> GradientLearner:
-        """A learner with the weights of a vector; the next call changes them."""
+        """Load a vector into the shared learner, and return the learner; the next call overwrites its weights."""
         self._learner.load_parameters((0, self._learner.size), seen.weights)
         if seen.statistics is not None:
             self._learner.load_statistics(seen.statistics)
@@ -207,11 +206,11 @@ def kinds_of(part: Source) -> np.ndarray:
 
 @torch.no_grad()
 def fit_of(learner: GradientLearner, samples: Sequence[SampleSubset]) -> np.ndarray:
-    """How well a learner fits samples, float32 (k,); not finite where the learner has diverged.
+    """How well a learner fits samples, float32 (k,); not finite if the learner has diverged.
 
-    Of a classifier this is log(p / (1 - p)) for the probability p of the right class. It orders the samples as their
-    loss -log(p) does, and still separates them where p is 1 in float32. Of a recommender it is the negative square
-    error in stars, of a custom model its negative loss, and of a GAN the discriminator's logit.
+    For a classifier this is log(p / (1 - p)), with the probability p of the true class. It orders the samples as their
+    loss -log(p) does, and still separates them if p is 1 in float32. For a recommender it is the negative squared error
+    in stars, for a custom model its negative loss, and for a GAN the discriminator's logit.
 
     Source: Yeom et al., CSF 2018 (the loss); Carlini et al., S&P 2022 (its scale); Hayes et al., "LOGAN", PoPETs 2019.
     """
@@ -243,14 +242,14 @@ def _negative_losses(learner: GradientLearner, network: Any, samples: Sequence[S
 
 
 def confidence(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
-    """log(p / (1 - p)) of the right class, float32 (k,), for logits (k, classes)."""
+    """log(p / (1 - p)) of the true class, float32 (k,), for logits (k, classes)."""
     chosen = batch.labels[:, None]
     others = logits.scatter(1, chosen, -torch.inf)
     return (logits.gather(1, chosen)[:, 0] - others.logsumexp(dim=1)).float()
 
 
 def _check_data(run: Path, settings: Experiment) -> None:
-    """Refuse other data than that of the training. Raises UsageError."""
+    """Refuse data that differs from the run's training data. Raises UsageError."""
     digest = prepare(settings.data).digest
     trained = {stored for home in worker_folders(run).values() if (stored := read_object(home / DATA).get("digest"))}
     if trained and digest not in trained:

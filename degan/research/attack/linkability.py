@@ -1,8 +1,8 @@
 """Linkability: which worker sent a vector, by the shard that the vector fits best.
 
 An anonymous vector still reveals its sender if the workers have different data. A subset represents each
-shard. Easy shards are fitted well by every vector, so a fit counts by its distance to the mean fit of all vectors of
-the round.
+shard. Easy shards are fitted well by every vector, so each fit is measured relative to the mean fit of the round's
+vectors.
 
 Source: Pasquini et al., "On the (In)security of Peer-to-Peer Decentralized Machine Learning", S&P 2023; the mean as
 in Watson et al., "On the Importance of Difficulty Calibration in Membership Inference Attacks", ICLR 2022.

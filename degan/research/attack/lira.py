@@ -25,12 +25,12 @@ SHADOWS, EPOCHS = 8, 30
 
 
 def refusal(settings: Experiment) -> str:
-    """Why there are no shadow models."""
+    """Why this attack does not apply to a run; "" if it does."""
     return "" if settings.classifier is not None else "shadow models are for classifiers; copying is for GANs"
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
-    """All senders together."""
+    """Attack the vectors of all senders, and report pooled results."""
     held_out = np.arange(len(evidence.test))
     # By shadow model and sample; an id below zero counts from the end. Each sample is unknown to half of the models.
     order = evidence.random("lira").random((SHADOWS, len(evidence.train) + len(evidence.test))).argsort(axis=0)
@@ -46,7 +46,7 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
 
 
 def shadow(evidence: Evidence, held_out: np.ndarray, number: int) -> GradientLearner:
-    """A network like that of the run, trained on some of the held-out samples."""
+    """Train a shadow model with the run's architecture on some of the held-out samples."""
     learner = evidence.new_learner()
     size = min(evidence.settings.data.batch_size, len(held_out))
     shard = Shard(evidence.test, held_out, evidence.seed, number, size)

@@ -1,11 +1,11 @@
 """How well an attacker distinguishes members from held-out samples: ROC, AUC, and their intervals by bootstrap.
 
-The scores of one vector have the scale of that vector, so that the samples of each vector are ranked before those of
-all vectors are compared with one threshold. A score that is not finite, from a vector that diverged, counts as the
-lowest one and is not left out. The finding `not_finite` has the share of such scores.
+Each vector's scores have their own scale, so they are converted to ranks per vector before one threshold is applied to
+all vectors. A score that is not finite, from a vector that diverged, counts as the lowest one and is not left out. The
+finding `not_finite` has the fraction of such scores.
 
 A held-out sample may be paired with the members of several workers, and their scores for it are correlated.
-Therefore the bootstrap draws samples, and not scores.
+Therefore the bootstrap resamples the samples, not the scores.
 """
 
 from __future__ import annotations
@@ -77,10 +77,10 @@ def rate_at(false: np.ndarray, true: np.ndarray, fpr: float) -> float:
 
 
 def counted(scores: np.ndarray, is_member: np.ndarray, ids: np.ndarray, fprs: Sequence[float] = FPRS) -> list[Counts]:
-    """For each rate the members above a held-out sample that has at most this share of the held-out samples above it.
+    """For each false positive rate, count the members above the threshold that gives at most this rate.
 
-    Held-out samples alone choose the threshold, as confidence limits demand. Of a sample with several scores the first
-    one counts, because the scores depend on each other.
+    Held-out samples alone choose the threshold, as confidence limits demand. If a sample has several scores, only the
+    first counts, because they are not independent.
     """
     once = np.unique(ids, return_index=True)[1]
     scores, is_member = scores[once], is_member[once]
@@ -91,7 +91,7 @@ def counted(scores: np.ndarray, is_member: np.ndarray, ids: np.ndarray, fprs: Se
 
 
 def ranked(scores: np.ndarray) -> np.ndarray:
-    """Each row as ranks in (0, 1], float64; equal scores share their mean rank, and what is not finite is lowest."""
+    """Each row as ranks in (0, 1], float64; equal scores share their mean rank, and non-finite scores rank lowest."""
     from scipy.stats import rankdata  # It takes seconds to load, and most users of this file rank nothing.
 
     known = np.where(np.isfinite(scores), scores, -np.inf)
@@ -113,7 +113,7 @@ def auc(trials: Sequence[Trial]) -> float:
 def membership(
     trials: Sequence[Trial], attack: str, case: str, step: int, random: np.random.Generator, sender: int | None = None
 ) -> Iterator[AttackFinding]:
-    """The findings about the samples of all trials together: AUC, true positive rates, the curve."""
+    """Yield the findings for the pooled samples of all trials: AUC, true positive rates and the ROC curve."""
     scores, is_member, ids = pooled(trials)
     ranking = Ranking(scores, is_member)
     known, places = np.unique(ids, return_inverse=True)
@@ -145,7 +145,7 @@ def thinned(false: np.ndarray, true: np.ndarray) -> tuple[tuple[float, float], .
 
 
 def precision(scores: np.ndarray, is_member: np.ndarray, top: int) -> float:
-    """The expected share of members among the `top` samples with the highest scores; ties are broken at random.
+    """The expected fraction of members among the `top` samples with the highest scores; ties are broken at random.
 
     Args:
         scores: finite, float (k,).
@@ -157,7 +157,7 @@ def precision(scores: np.ndarray, is_member: np.ndarray, top: int) -> float:
 
 
 def exchanged(trial: Trial, random: np.random.Generator) -> Trial:
-    """The control: half of the members change places with half of the held-out samples, so that no attack succeeds."""
+    """The control: swap the membership labels of half of the members and half of the held-out samples."""
     is_member = trial.is_member.copy()
     for kind in (True, False):
         places = np.flatnonzero(trial.is_member == kind)

@@ -1,4 +1,4 @@
-"""Precision: of the k samples that a vector fits best, the share that its sender was trained on.
+"""Precision: among the k samples that a vector fits best, the fraction that its sender was trained on.
 
 An attacker who wants a few certain members needs no ROC curve. Half of the samples are members, so that chance is 0.5.
 """

@@ -1,7 +1,7 @@
 """Membership inference by a small network that sees how the fit of a sample changes over the recorded steps.
 
 The network is trained on 70% of the samples, whose membership the attacker knows, and tested on the rest. A held-out
-sample that is paired with the members of several workers is in the same part for all of them.
+sample that is paired with the members of several workers is on the same side of this split for all of them.
 
 Source: the attack of Zip-DL's evaluation (Biswas et al., PoPETs 2025); after Shokri et al., S&P 2017.
 """
@@ -27,7 +27,7 @@ WIDTH, STEPS, RATE, DECAY = 16, 300, 0.01, 0.01
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
-    """All recorded steps, and where there are more than five the first, the middle and the last five."""
+    """Attack with all recorded steps, and if there are more than five, with the first, middle and last five."""
     trials = all_steps(evidence)
     steps = len(trials[0].scores)
     middle = (steps - WINDOW) // 2
@@ -45,9 +45,9 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
 
 
 def all_steps(evidence: Evidence) -> list[Trial]:
-    """For each sender its samples' ranks at each recorded step, (steps, k); its newest vector where a step has none.
+    """For each sender, its samples' ranks at each recorded step, (steps, k); a missing step repeats the last one.
 
-    Of different vectors to different neighbours one is drawn for each step.
+    If neighbours received different vectors, one is chosen at random for each step.
     """
     random = evidence.random("recipients")
     rows: dict[int, list[Trial]] = {}
@@ -64,7 +64,7 @@ def all_steps(evidence: Evidence) -> list[Trial]:
 
 
 def predicted(trials: list[Trial], known: np.ndarray) -> list[Trial]:
-    """The samples that the attacker does not know, with the network's logits (1, k) as their scores.
+    """Train the attack network; returns the samples not in `known`, with its logits (1, k) as their scores.
 
     Args:
         known: ids of the samples on which the network is trained.

@@ -1,7 +1,8 @@
 """Membership inference by a threshold: the samples that a vector fits best are those that its sender was trained on.
 
-For a GAN the discriminator's logit takes the place of the loss (LOGAN). In the control half of the members change
-places with half of the held-out samples: its AUC must be 0.5, or the attack has found something other than membership.
+For a GAN the discriminator's logit takes the place of the loss (LOGAN). The control swaps the membership labels of half
+of the members and half of the held-out samples: its AUC must be 0.5, or the attack has found something other than
+membership.
 
 Source: Yeom et al., "Privacy Risk in Machine Learning", CSF 2018; Hayes et al., "LOGAN", PoPETs 2019.
 """
@@ -16,7 +17,7 @@ from degan.storage.runs.attacks import CONTROL, PRINCIPAL, AttackFinding
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
-    """All senders together, each sender, each class, in the first and the last round of a step; then the control."""
+    """Report pooled, per-sender and per-class results for the last step's first and last round; then the control."""
     for case, round in evidence.newest.items():
         step = evidence.step_of(round)
         random = evidence.random(PRINCIPAL, round)

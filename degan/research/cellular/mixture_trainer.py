@@ -1,7 +1,7 @@
-"""The mixture of the generators that a cell has, its own and its neighbours': the weights, their score, and the files.
+"""Evolves and saves the mixture weights of a cell's generators and its neighbours' generators.
 
 Each generator makes samples from the same latents once, and the moments of their features are kept. For any weights the
-moments of the mixture are the weighted sums, so a step of the weights needs no sample and no network.
+moments of the mixture are the weighted sums, so updating the weights needs no sampling and no forward pass.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from degan.utils.seeds import spawn_seed
 from peers.codecs.base import as_bytes
 from peers.codecs.checksum import checksum
 
-# A member of the mixture: the cell that has it, and its place there.
+# A member of the mixture: the cell that has it, and its index in that cell.
 Place = tuple[int, int]
 
 
@@ -33,13 +33,13 @@ class Mixer:
     """The mixture of one cell.
 
     Args:
-        pair: of the cell; the members have its architecture.
+        pair: the cell's GAN; the members have its architecture.
         cell: the number of the worker.
-        evaluator: of the features.
-        weights: of an earlier incarnation.
+        evaluator: computes the features.
+        weights: the mixture weights restored from a checkpoint.
 
     Attributes:
-        weights: by member, with a sum of 1; empty before the first step.
+        weights: the mixture weights by member, with a sum of 1; empty before the first step.
         score: the Frechet distance of the mixture; None before the first step.
     """
 
@@ -49,11 +49,11 @@ class Mixer:
         self._rivals = pair.extend(Rivals)
         self.weights = dict(weights)
         self.score: float | None = None
-        # By the checksums of a generator's vectors.
+        # Cached feature moments, keyed by the checksums of a generator's vectors.
         self._moments: dict[tuple[int, ...], frechet.Gaussian | None] = {}
 
     def step(self, generation: int, members: Mapping[Place, Individual], steps: int) -> None:
-        """Take some steps of the weights, for the generators as they are now; a new one begins with a mean weight."""
+        """Evolve the weights for `steps` steps with the current generators; a new member starts at the mean weight."""
         keys = {place: _key_of(one) for place, one in members.items()}
         known = self._moments
         self._moments = {key: known[key] if key in known else self._fit(members[place]) for place, key in keys.items()}

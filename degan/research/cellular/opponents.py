@@ -1,7 +1,7 @@
-"""A GAN pair against the networks of others, for cellular coevolution.
+"""Trains and evaluates a GAN pair against other individuals, for cellular coevolution.
 
-The others are plain vectors. They are loaded into a second pair of networks, the rivals, to train against, and to find
-the losses of all against all. Conditional pairs make their samples of all classes in turn.
+The opponents are plain vectors. They are loaded into a second pair of networks, the rivals, for training and for
+computing all pairwise losses. Conditional pairs generate samples of all classes in turn.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ class Rivals:
             self._pair.load({name: to_numpy(fresh.values), f"{name}.{BUFFERS}": to_numpy(fresh.statistics())}, {})
 
     def duel(self, network: str, real: Batch, rival: Vectors | None, loss: str | None) -> tuple[np.ndarray, float]:
-        """The gradient of one network against an opponent, for `apply`, and the loss.
+        """Compute one network's gradient (for `apply`) and loss against an opponent.
 
         Args:
             network: `generator` or `discriminator`.
-            real: samples with their classes; of a generator's step only their number counts.
+            real: samples with their classes; a generator step uses only their number.
             rival: the opponent, by the names of its vectors; None for the other network of this pair.
-            loss: one of `degan.training.losses`; None for that of the settings.
+            loss: one of `degan.training.losses`; None for the configured loss.
         """
         pair = self._pair
         latents = self._pair.draw(len(real.samples))
@@ -84,11 +84,11 @@ class Rivals:
         """The losses of every generator against every discriminator, on the same samples and latents.
 
         Args:
-            real: samples with their classes; None where the discriminators' losses are not wanted.
+            real: samples with their classes; None to skip the discriminators' losses.
             loss: see `duel`.
 
         Returns:
-            Of the generators, float64 (generators, discriminators); of the discriminators, the same transposed.
+            The generators' losses, float64 (generators, discriminators), and the discriminators', with swapped axes.
         """
         latents = latents.to(self._device)
         loss = loss or self._settings.loss
@@ -121,7 +121,7 @@ class Rivals:
         return {name: tensor.cpu().clone() for name, tensor in tensors.items()}
 
     def _network(self, network: str, vectors: Vectors | None) -> Flat:
-        """The rival of a role, with these weights; without any the pair's own network."""
+        """Load `vectors` into the rival network of a role, and return it; with None, return the pair's own network."""
         if vectors is None:
             return self._own[network]
         flat = self._rivals[network]
@@ -132,11 +132,11 @@ class Rivals:
 
     @functools.cached_property
     def _rivals(self) -> dict[str, Flat]:
-        # A network may draw values that it does not train, such as an order of inputs: all workers have the same.
+        # A network may have random untrained values, such as an input permutation; all workers must have the same.
         return self._fresh(spawn_seed(self._settings.seed, "weights"))
 
     def _fresh(self, seed: int) -> dict[str, Flat]:
-        """A new pair of networks, whose weights take no gradient."""
+        """Build a new pair of networks with frozen weights."""
         with seeded(seed):
             networks = models.pair_of(self._settings, self._pair.sample_shape, self._pair.classes)
         found = dict(zip((GENERATOR, DISCRIMINATOR), (Flat(one.to(self._device)) for one in networks), strict=True))

@@ -1,7 +1,7 @@
 """Trains a population on a worker's GAN, which holds one individual of each role at a time.
 
-Invariants: the seed, the cell and the generation decide all that is drawn, apart from the latents of the
-training, whose generator is saved with the learner.
+Invariants: the seed, the cell and the generation determine all random draws, apart from the training latents, whose
+random generator is saved with the learner.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from degan.utils.seeds import spawn_seed
 
 
 def packed_parts(settings: Experiment, learner: Learner) -> dict[str, list[str]]:
-    """The names of the vectors of each individual that travel, by the name of the individual, as `generator.0`."""
+    """The names of the vectors that are sent for each individual, keyed by its name, such as `generator.0`."""
     mode = settings.mode_as(Cellular)
     return {
         f"{role}.{place}": names.of_network(learner.sizes, role, mode.moments == "travel")
@@ -53,7 +53,7 @@ class PopulationGan(Gan):
     Attributes:
         first_rates: the learning rates of the settings, by role.
         own: the individuals of this cell.
-        guests: those of its neighbours, by cell.
+        guests: the individuals of its neighbours, by cell.
     """
 
     def __init__(self, settings: Experiment, training: Training, cell: int):
@@ -86,17 +86,17 @@ class PopulationGan(Gan):
         return real, torch.randn(len(real.samples), self.latent, generator=random).numpy()
 
     def network_of(self, role: str, one: Individual) -> np.ndarray:
-        """An individual's network as a vector, as `Algorithm.network` gives those of this worker."""
+        """An individual's network as one vector, in the layout of `Algorithm.network`."""
         return names.joined({name: one.vectors[name] for name in names.of_network(self.sizes, role, False)})
 
     # --- individuals --------------------------------------------------------------------------
 
     def first(self, generation: int) -> Population:
-        """The individuals of a cell that begins; the first place has the worker's GAN.
+        """Create a cell's initial individuals; index 0 is the worker's GAN.
 
         Args:
-            generation: after which the cell begins. Unless it joins the others or all cells begin `alike`, the first
-                GAN is drawn, too. With `init_from` none is drawn.
+            generation: the generation after which the cell starts. The first GAN is reinitialised too, unless the cell
+                joins a running grid or `alike` is set. With `init_from`, no GAN is reinitialised.
         """
         found: Population = {role: [] for role in ROLES}
         for place in range(self._mode.population):
@@ -107,7 +107,7 @@ class PopulationGan(Gan):
         return found
 
     def taken(self, role: str, rate: float, origin: Origin, parent: Origin | None = None) -> Individual:
-        """A copy of the loaded network, as an individual."""
+        """Copy the loaded network into a new individual."""
         vectors, counters = self.state(role)
         return Individual(vectors, rate, origin, parent or origin, counters)
 
@@ -126,7 +126,7 @@ class PopulationGan(Gan):
     # --- on the wire --------------------------------------------------------------------------
 
     def packed(self) -> Vectors:
-        """Our individuals as vectors, with their details, for `OnGraph.offer`."""
+        """Pack this cell's individuals into vectors, with their details, for `OnGraph.offer`."""
         vectors = {}
         details = []
         for name, parts in self._parts.items():
@@ -137,7 +137,7 @@ class PopulationGan(Gan):
         return {**vectors, DETAILS: np.array(details, np.float32).ravel()}
 
     def unpacked(self, cell: int, offered: Mapping[str, np.ndarray]) -> Population:
-        """The individuals of a neighbour, from what it has offered."""
+        """Unpack a neighbour's individuals from the vectors that it has offered."""
         found: Population = {role: [] for role in ROLES}
         rows = offered[DETAILS].reshape(-1, DETAIL_VALUES)
         for (name, parts), row in zip(self._parts.items(), rows, strict=True):
@@ -160,7 +160,7 @@ class PopulationGan(Gan):
         return arrays, {"individuals": lineages}
 
     def restored(self, arrays: Vectors, values: dict[str, Any]) -> Population:
-        """The inverse of `saved`; the learner has been loaded."""
+        """The inverse of `saved`; the learner must already be loaded."""
         found: Population = {role: [] for role in ROLES}
         for role in ROLES:
             for place in range(self._mode.population):
@@ -177,10 +177,10 @@ class PopulationGan(Gan):
     def advance(
         self, real: Batch, opponents: Mapping[str, np.ndarray | None], loss: str | None, random: np.random.Generator
     ) -> dict[str, float]:
-        """A step of each role that has an opponent here, in order, as `mode.training` asks; returns the losses.
+        """Take one step for each role in `opponents`, in order, by `mode.training`; returns the losses.
 
         Args:
-            opponents: by role, as `rival` of `duel`.
+            opponents: for each role, the `rival` argument of `duel`.
         """
         training = self._mode.training
         losses: dict[str, float] = {}
@@ -191,7 +191,7 @@ class PopulationGan(Gan):
                 before = self.weights(role)
                 changed, losses[role] = mutated(before, loss_at, training.sigma, training.probability, random)
                 if training.order == "parallel":
-                    # The other one is judged against this one as it was.
+                    # Defer the update, so that the other network is evaluated against the unchanged one.
                     later[role] = changed
                 self.load_weights(role, before if role in later else changed)
             elif isinstance(training, Es):
@@ -212,7 +212,7 @@ class PopulationGan(Gan):
     def _loss_at(
         self, role: str, real: Batch, rival: np.ndarray | None, loss: str | None, random: np.random.Generator
     ) -> Loss:
-        """The loss of a network at any weights, always for the same latents; the weights stay loaded."""
+        """Return the loss as a function of the weights, with fixed latents; each call leaves its weights loaded."""
         latents = random.standard_normal((len(real.samples), self.latent), dtype=np.float32)
 
         def find(weights: np.ndarray) -> float:

@@ -35,7 +35,7 @@ from degan.utils.cache import locked
 from peers.bus.interface import Bus
 from peers.vectors.graph import Graph, lattice
 
-# The learning rate of a neighbour's individual may be at most this many times that of the settings.
+# The learning rate of a neighbour's individual may be at most this many times the configured rate.
 MOST_RATE = 100.0
 
 
@@ -55,10 +55,10 @@ def offered_by(settings: Experiment, learner: Learner) -> Rehearsal:
 
 
 class CellsRunner(GraphRunner):
-    """See `degan.runtime.mode.Mode`.
+    """The runner of one cell; see `degan.runtime.mode.Mode`.
 
     Args:
-        context: of this worker; without an evaluator there is no mixture, and without a home no files of it.
+        context: this worker's context. Without an evaluator there is no mixture; without `home` it is not saved.
         bus: the bus to the neighbours; closed by `close`.
     """
 
@@ -83,12 +83,12 @@ class CellsRunner(GraphRunner):
 
     @classmethod
     def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
-        """A cell's individuals in the versions that stay readable, and the state for one joiner."""
+        """Redis must hold each version of a cell's individuals that stays readable, and the state for one joiner."""
         return offers.needs(settings, learner, grid_of(settings), offered_by(settings, learner))
 
     @classmethod
     def check(cls, settings: Experiment) -> None:
-        """The settings have checked the grid."""
+        """Do nothing: the grid is validated with the settings."""
 
     def new_way(self, recorder: Recorder | None) -> Offers:
         settings, optimiser = self.context.settings, self.context.settings.optimiser
@@ -162,7 +162,7 @@ class CellsRunner(GraphRunner):
         super().finish()
         if self._mixer is None or self._home is None:
             return
-        # All cells of a folder write it, one after the other, so the last one has seen all mixtures.
+        # All cells of a run folder write best.yaml, one after the other, so the last one has seen all mixtures.
         with contextlib.suppress(OSError, UsageError), locked(self._home.parent / ".best.lock", 10.0, "best.yaml"):
             write_best(self._home.parent)
 

@@ -1,4 +1,4 @@
-"""A bundle: everything that a worker publishes of its teacher, once. On disk it is one safetensors file per worker.
+"""A bundle: everything that a worker publishes about its teacher, once. On disk it is one safetensors file.
 
 Invariants: a bundle that was read has finite weights of the right sizes, and names the classes that its teacher
 knows.
@@ -24,7 +24,7 @@ FOLDER = "bundles"
 
 
 class BundleError(ValueError):
-    """A bundle that cannot be used; `reason` is one word for the counts."""
+    """A bundle that cannot be used; `reason` is a short key by which rejections are counted."""
 
     def __init__(self, reason: str, text: str):
         super().__init__(text)
@@ -35,10 +35,10 @@ class Bundle(NamedTuple):
     """The teacher of one worker.
 
     Attributes:
-        vectors: float32 by name: `classifier`, its `classifier.buffers`, and of a small GAN `ema` and `ema.buffers`.
-        counts: how many samples of each class the teacher has seen; 1 for each known class where that is not shared.
-        accuracy: of the teacher on the test samples; NaN where it was not measured. Nothing is decided by it.
-        mean, std: of the images that it has seen, by channel.
+        vectors: float32 by name: `classifier`, its `classifier.buffers`, and for a small GAN `ema` and `ema.buffers`.
+        counts: how many samples of each class the teacher has seen; 1 for each known class if counts are private.
+        accuracy: the teacher's test accuracy; NaN if it was not measured. It is only reported.
+        mean, std: the per-channel statistics of the teacher's training images.
     """
 
     worker: int
@@ -64,13 +64,13 @@ class Bundle(NamedTuple):
         classes: int,
         channels: int,
     ) -> Bundle:
-        """A validated bundle, from what a worker has sent.
+        """Validate what a worker has sent, and build a bundle from it.
 
         Args:
             sizes: the number of values of each vector that it must have.
 
         Raises:
-            BundleError: it is of other networks or classes, or has values that are not finite.
+            BundleError: it has different networks or classes, or has values that are not finite.
         """
         if {name: vector.size for name, vector in vectors.items()} != dict(sizes):
             raise BundleError("layout", "it has other networks")

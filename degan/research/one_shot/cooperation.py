@@ -1,7 +1,7 @@
 """Students that share the work (`cooperate`): each batch of images is made by one of them, and read by the others.
 
-A hash of the batch's number ranks the students; the first one that is there makes the batch. Each student takes the
-batches in their order, and makes its share of the next ones where it would wait. The images are in the state hash of
+A hash of the batch's number ranks the students; the first live student makes the batch. Each student takes the
+batches in order, and instead of waiting makes its share of the upcoming batches. The images are in the state hash of
 their maker, as bytes of pixels and labels.
 
 Invariants: a batch is a function of its number, so any student can make any batch. It does so when the maker is
@@ -32,7 +32,7 @@ from peers.errors import BusError, MessageError
 AT, BATCH = "pictures:at", "pictures:{}"
 # The metrics that a batch may have.
 FIGURES = ("teacher", "loss", "seconds", "teacher_accuracy", "student_accuracy")
-# How many batches of its own a student keeps for the others.
+# How many of its batches a student keeps for the others.
 KEPT = 64
 LOOK_S = 0.5
 # The minimum wait for a batch of another student before this one makes it.
@@ -40,7 +40,7 @@ PATIENCE_S = 10.0
 
 
 class PackedBatch(msgspec.Struct, forbid_unknown_fields=True):
-    """A batch as it travels: uint8 pixels and int16 labels in the order of memory, and its metrics."""
+    """A batch as it is sent: the raw bytes of its uint8 pixels and int16 labels, and its metrics."""
 
     pixels: bytes
     labels: bytes
@@ -48,14 +48,14 @@ class PackedBatch(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Cooperation:
-    """This student's part in the common work.
+    """Shares the synthesis of batches with the other students.
 
     Args:
         bus: the worker's bus.
         workers: the workers that have students, this one included.
-        shape: of the pixels of a batch, (batch, channels, height, width).
-        classes: labels are below this.
-        folder: keeps what was made and is not in the pool yet.
+        shape: the shape of a batch's pixels, (batch, channels, height, width).
+        classes: the number of classes.
+        folder: stores the batches that were made but are not in the pool yet.
         log: called with each log line.
     """
 
@@ -72,7 +72,7 @@ class Cooperation:
         self._me = bus.worker
         self._workers = [one for one in workers if one != bus.worker]
         self._shape, self._classes, self._folder, self._log = shape, classes, folder, log
-        # The last known incarnations: what a worker has made can be read after its end.
+        # The last known incarnations: what a worker has made can be read after it exits.
         self._incarnations: dict[int, str] = {}
         self._given: list[int] = []
         # The seconds of this student's last batch, and the batches of peers that cannot be used.
@@ -90,15 +90,15 @@ class Cooperation:
         tell: Callable[[str], None],
         is_leaving: Callable[[], bool],
     ) -> SyntheticBatch | None:
-        """The next batch of the pool; None if this worker is asked to end before it is there.
+        """Get the next batch for the pool; None if this worker is asked to stop before the batch is ready.
 
         Args:
-            number: of the batch; all before it have been taken.
+            number: the batch's index; all earlier batches have been taken.
             last: the batches below this are needed soon.
             make: makes a batch.
             tell: called with what this student waits for.
         """
-        # The pool has that one by now.
+        # The previous batch is in the pool by now.
         self._path(number - 1).unlink(missing_ok=True)
         self._write({AT: b"%d" % number})
         began = time.monotonic()
@@ -123,7 +123,7 @@ class Cooperation:
         return None
 
     def _maker(self, number: int, live: dict[int, int]) -> int:
-        """The worker that makes a batch: of those that are there, the first in the order of this number."""
+        """The worker that makes a batch: the live worker with the lowest hash for this batch number."""
         return min([self._me, *live], key=lambda worker: hashlib.sha256(b"%d %d" % (number, worker)).digest())
 
     def _live(self) -> dict[int, int]:
@@ -140,7 +140,7 @@ class Cooperation:
                         if said.isdigit():
                             found[peer] = int(said)
             except (BusError, MessageError):
-                # A student that cannot be reached makes its images alone, and this one as well.
+                # Unreachable students are treated as absent; each side makes its own images.
                 continue
         return found
 
@@ -164,7 +164,7 @@ class Cooperation:
         return None
 
     def _unpacked(self, said: bytes) -> SyntheticBatch:
-        """Raises ValueError: this is not a batch of this experiment."""
+        """Decode a batch. Raises ValueError: it is not a batch of this experiment."""
         try:
             packed = msgspec.msgpack.decode(said, type=PackedBatch)
         except msgspec.MsgspecError as error:

@@ -2,8 +2,8 @@
 
     L = CE(T(x), y) + tv TV(x) + l2 ||x|| + bn R(x) + compete (1 - J(T(x), S(x)))
 
-T is a teacher, S the student. R is the distance of the batch from the statistics that T's BatchNorm layers have kept.
-J is the disagreement of T and S: with it the images are those that the student still gets wrong.
+T is a teacher, S the student. R is the distance of the batch from the running statistics of T's BatchNorm layers.
+J is the disagreement of T and S: this term favours images that the student still gets wrong.
 
 Source: Yin et al., "Dreaming to Distill: Data-free Knowledge Transfer via DeepInversion", CVPR 2020 (arXiv:1912.08795).
 """
@@ -18,12 +18,12 @@ import torch.nn.functional as F
 from torch import nn
 
 TEMPERATURE = 3.0
-# The bounds of the probabilities in the released form of the disagreement.
+# The bounds of the probabilities in `disagreement`, as in DeepInversion's released code.
 LEAST, MOST = 0.01, 0.99
 
 
 def variation(images: torch.Tensor) -> torch.Tensor:
-    """The norms of the differences between neighbours, across, down and on both diagonals, added up.
+    """Total variation: the summed norms of the horizontal, vertical and both diagonal pixel differences.
 
     Args:
         images: float32 (batch, channels, height, width); each norm is over the whole batch.
@@ -42,7 +42,7 @@ def disagreement(one: torch.Tensor, other: torch.Tensor, is_released: bool = Tru
 
     Args:
         one, other: logits, float32 (batch, classes).
-        is_released: as the released code of DeepInversion computes it, with KL(M || P) for KL(P || M), and with
+        is_released: follow DeepInversion's released code, with KL(M || P) instead of KL(P || M), and with
             probabilities from 0.01 to 0.99.
     """
     first, second = F.softmax(one / TEMPERATURE, dim=1), F.softmax(other / TEMPERATURE, dim=1)
@@ -57,7 +57,7 @@ def disagreement(one: torch.Tensor, other: torch.Tensor, is_released: bool = Tru
 
 
 class _Watched(torch.autograd.Function):
-    """A BatchNorm layer in evaluation mode, with the variance and the mean of each channel that comes in.
+    """A BatchNorm layer in evaluation mode, which also returns the variance and the mean of each input channel.
 
     After the convolutions, these dominate the cost of an update. So each pass over the maps does as much as it can,
     and sums run along the rows in memory: `torch.var_mean` and broadcast products take two to five times as long.
@@ -83,20 +83,20 @@ class _Watched(torch.autograd.Function):
 
 
 def _by_channel(maps: torch.Tensor, scale: torch.Tensor, shift: torch.Tensor) -> torch.Tensor:
-    """`scale` times the maps plus `shift`, for each channel; by far the fastest as a normalisation."""
+    """`scale` times the maps plus `shift`, for each channel; `batch_norm` is by far the fastest way."""
     return torch.batch_norm(maps, scale, shift, torch.zeros_like(scale), torch.ones_like(scale), False, 0.0, 0.0, False)
 
 
 class KeptStatistics:
     """How far a batch is from the running statistics of a network's BatchNorm layers.
 
-    The layers are watched in forward passes with a gradient; `take` gives the sum of their distances, and forgets them.
+    Forward passes with a gradient record each layer's distance; `take` returns their sum, and clears them.
 
     Args:
         network: frozen, in evaluation mode.
 
     Attributes:
-        is_on: whether they are watched.
+        is_on: whether the distances are recorded.
     """
 
     def __init__(self, network: nn.Module):

@@ -1,6 +1,6 @@
 """Synthesisers of labelled images: each batch is a function of its number, the teachers, the student and the seed.
 
-`Inverter` inverts the teachers themselves (DeepInversion). `GanSampler` takes those of the workers' small
+`Inverter` inverts the teachers themselves (DeepInversion). `GanSampler` samples from the workers' small
 GANs. Both give the same images on every worker that has the same bundles and the same student.
 """
 
@@ -55,7 +55,7 @@ class ImageNormalisation:
         self.std = ((weights * (std**2 + mean**2)).sum(dim=0) - self.mean**2).clamp(min=1e-6).sqrt()
 
     def image(self, values: torch.Tensor) -> torch.Tensor:
-        """Normalised values, (batch, channels, height, width), as images."""
+        """Convert normalised values, (batch, channels, height, width), to images."""
         return self.mean[:, None, None] + self.std[:, None, None] * values
 
     def values(self, image: torch.Tensor) -> torch.Tensor:
@@ -64,12 +64,12 @@ class ImageNormalisation:
 
 
 class _Task(NamedTuple):
-    """What is the same in all updates of a batch.
+    """The inputs that stay fixed during all updates of a batch.
 
     Attributes:
         labels: int64 (batch,), among `heads`.
         heads: the classes whose logits count, ascending.
-        student: in evaluation mode.
+        student: the student network, in evaluation mode.
         shifts, choosing: random generators for the jitter, and for the teachers of an update.
     """
 
@@ -85,10 +85,10 @@ class Inverter:
     """Deep inversion; see `degan.research.one_shot.losses` for the loss.
 
     With `cycle` a batch is synthesised from one teacher, the next one for each batch. With `sample` several teachers
-    judge each update, and the loss is the mean of theirs.
+    are used in each update, and their losses are averaged.
 
     Attributes:
-        moments: Adam's moments after the last batch, where they stay (`adam_reset: false`).
+        moments: Adam's moments after the last batch, if they are carried over (`adam_reset: false`).
     """
 
     def __init__(
@@ -108,7 +108,7 @@ class Inverter:
             teacher.statistics.is_on = self._recipe.bn > 0
 
     def make(self, number: int, student: nn.Module) -> SyntheticBatch:
-        """The batch of this number.
+        """Synthesise the batch with this number.
 
         Args:
             student: in evaluation mode, without gradients of its weights.
@@ -150,7 +150,7 @@ class Inverter:
     def _descend(
         self, task: _Task, start: torch.Tensor, decode: Callable[[torch.Tensor], torch.Tensor], updates: int
     ) -> tuple[torch.Tensor, float]:
-        """Adam on the loss of the normalised images that `decode` makes of variables.
+        """Optimise the variables with Adam; `decode` maps them to normalised images.
 
         Returns:
             The variables of the lowest loss (or the last ones), and the loss. Images include the jitter of that update.
@@ -185,7 +185,7 @@ class Inverter:
         return best, lowest
 
     def _loss(self, task: _Task, values: torch.Tensor) -> torch.Tensor:
-        """The loss of normalised images: the mean over the teachers that judge, and the terms of the images."""
+        """The loss of normalised images: the mean over this update's teachers, plus the image priors."""
         recipe = self._recipe
         images = self._scale.image(values)
         heads = task.heads
@@ -215,7 +215,7 @@ class Inverter:
         if kind == "none":
             return found.mean()
         if kind == "within":
-            # As released: with equal counts these weights cancel out.
+            # As in the released code: with equal counts these weights cancel out.
             weights = teacher.counts[task.labels]
             return (weights * found).sum() / weights.sum().clamp(min=1e-12)
         weights = len(self._teachers) * teacher.counts[task.labels] / self._counts[task.labels]
@@ -237,7 +237,7 @@ class GanSampler:
 
     @torch.no_grad()
     def make(self, number: int, student: nn.Module) -> SyntheticBatch:
-        """The batch of this number; each has images of all workers."""
+        """Sample the batch with this number; every batch has images from all workers."""
         began = time.perf_counter()
         random = torch.Generator().manual_seed(spawn_seed(self._seed, "generators", number))
         images, labels = [], []

@@ -1,4 +1,4 @@
-"""The vectors of a bundle: the teacher's, and those of the small GAN that its worker may train beside it."""
+"""The vectors of a bundle: the teacher's weights and, optionally, the weights of its worker's small GAN."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from degan.training.protocol import Learner
 
 
 def pair_of(settings: Experiment, learner: Learner, worker: int) -> GanPair | None:
-    """A fresh small GAN of a worker; None where the images come from no GAN."""
+    """Create a worker's small GAN; None if the mode does not use generators."""
     if not settings.mode_as(AtTheEnd).has_generators:
         return None
     alone = msgspec.structs.replace(settings, classifier=None, model=generator_of(settings), mode=Local())

@@ -3,9 +3,9 @@
     pool/images.u8       (batches * batch size, channels, height, width), 0 to 255 for -1 to 1
     pool/labels.i2       (batches * batch size,)
     pool/answers.f2      (batches * batch size, classes): the teachers' logits, for soft labels
-    pool/batches.jsonl   a line for each complete batch, with its metrics
+    pool/batches.jsonl   a record for each complete batch, with its metrics
 
-Invariants: only batches with a line count, so a pool that was interrupted within a batch resumes with that
+Invariants: a batch counts only once it has a record, so a pool that was interrupted within a batch resumes with that
 batch. The images are memory-mapped: a large pool takes no more memory than the batches that are in use.
 """
 
@@ -39,13 +39,13 @@ class ImagePool:
     """A pool of images.
 
     Args:
-        folder: of the worker; the pool is in its folder `pool`, and resumes where it was.
+        folder: the worker's folder. The pool is in its subfolder `pool`; an existing pool is resumed.
         batch_size: images in a batch.
-        shape: of an image.
+        shape: the shape of an image.
         classes: number of classes.
 
     Raises:
-        UsageError: the pool there is of other images.
+        UsageError: the existing pool has a different batch size, image shape or number of classes.
     """
 
     def __init__(self, folder: Path, batch_size: int, shape: tuple[int, ...], classes: int):
@@ -103,11 +103,11 @@ class ImagePool:
     def overview(self, columns: int) -> np.ndarray:
         """The first images of each class as one image, uint8 (height, width, 3); the pool is not empty.
 
-        A class is a row. The columns are those of one teacher after the other, where each batch has one. A teacher that
-        does not know a class leaves them black.
+        Each class is a row. If each batch comes from one teacher, the columns are grouped by teacher. A teacher's
+        columns are black for a class that it does not know.
 
         Args:
-            columns: images of a class, where there are not more teachers.
+            columns: the most images per class; each teacher gets at least one column.
         """
         makers = np.repeat([int(line.get("teacher") or 0) for line in self.lines], self._size)
         labels = np.array(self._part("labels.i2"))

@@ -1,4 +1,4 @@
-"""The stages after the exchange: make images, train a student, compare. They need the bundles and no network.
+"""The stages after the exchange: make images, train a student, compare. They need only the bundles.
 
     w2/bundles/      what was exchanged
     w2/pool/         the images
@@ -42,7 +42,7 @@ from degan.training.protocol import Learner
 from degan.utils.atomic import write_atomically
 
 RESULTS = "results.json"
-# Images of a class that are drawn.
+# The number of images per class in the sample grid.
 COLUMNS = 8
 # How many images the weights of a learned ensemble are fitted to.
 FITTED = 1024
@@ -53,17 +53,17 @@ class Stages:
 
     Args:
         home: the folder of its worker in the run folder.
-        bundles: of all teachers that are there.
-        shape: of an image.
+        bundles: the bundles of all available teachers.
+        shape: the shape of an image.
         own: this worker's shard.
-        evaluator: measures on the test samples; it decides nothing.
+        evaluator: computes test metrics, which are only reported.
         log: called with each log line.
         tell: called with what is being done, for the progress line.
         is_leaving: whether to end at the next opportunity.
         others: the students with which this one makes the images; None to make them all.
 
     Raises:
-        UsageError: the files are of another experiment, or a setting does not fit the bundles.
+        UsageError: the files belong to another experiment, or a setting does not fit the bundles.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class Stages:
         is_leaving: Callable[[], bool] = lambda: False,
         others: Cooperation | None = None,
     ) -> Stages:
-        """The stages over the bundles in a worker's folder; `learner` has the teachers' form. Raises UsageError."""
+        """Load the bundles in a worker's folder; `learner` has the teachers' architecture. Raises UsageError."""
         workers = workers_in(home / BUNDLES)
         own = int(home.name[1:]) if settings.mode_as(OneShot).student.own_data else None
         if len(workers) > 1 and own in workers:
@@ -161,7 +161,7 @@ class Stages:
     # --- making images ----------------------------------------------------------------------
 
     def _synthesise(self, batches: int) -> bool:
-        """Fill the pool up to a number of batches, against the student as it is."""
+        """Fill the pool up to a number of batches, against the current student."""
         with evaluating(self._student.network) as network:
             network.requires_grad_(False)
             while len(self._pool.lines) < batches:
@@ -170,7 +170,7 @@ class Stages:
                     return False
                 answers = None
                 if self._rules.labels == "soft":
-                    # Of the images as the pool has them, whoever has made them.
+                    # Use the quantised images, as the pool stores them, so that the logits do not depend on the maker.
                     answers = self._ensemble.logits(to_floats(pixels_of(made.images)).to(self._device))
                 self._save_moments(len(self._pool.lines) + 1)
                 self._pool.add(made, answers)
@@ -274,7 +274,7 @@ class Stages:
         return {name: _plain(metrics[name]) for name in ("accuracy", "loss", "accuracy_by_class")}
 
     def _mean_network(self) -> nn.Module:
-        """The network with the mean of the teachers' weights, by the numbers of their samples."""
+        """The network with the mean of the teachers' weights, weighted by their sample counts."""
         totals = torch.stack([teacher.counts.sum() for teacher in self._teachers])
         shares = (totals / totals.sum()).tolist()
         states = [teacher.network.state_dict() for teacher in self._teachers]

@@ -1,4 +1,4 @@
-"""The student: a classifier that learns from a pool of images, and from real ones of its own if it has some.
+"""The student: a classifier that learns from a pool of images, and from its worker's real images if it has any.
 
 Every epoch is a pure function of the state before it, the pool, and the seed. The state is saved after each epoch, so a
 student that was interrupted repeats that epoch, and ends bitwise the same.
@@ -46,10 +46,10 @@ class Student:
     """A student in training.
 
     Args:
-        settings: the experiment's.
-        folder: of the worker; the student is in its folder `student`, and resumes where it was.
-        shape, classes: of the images.
-        own: this worker's real images, where the student learns from them.
+        settings: the experiment.
+        folder: the worker's folder. The student is in its subfolder `student`; a saved student is resumed.
+        shape, classes: the shape of an image, and the number of classes.
+        own: this worker's real images, if the student learns from them.
 
     Attributes:
         epoch: how many epochs have been trained.
@@ -155,7 +155,7 @@ class Student:
         return temperature**2 * (weights * found).sum() / weights.sum().clamp(min=1e-12)
 
     def _augmented(self, images: torch.Tensor, random: np.random.Generator) -> torch.Tensor:
-        """Each image shifted by up to four pixels, and flipped at random."""
+        """Shift each image by up to four pixels; with `crop_and_flip`, also flip it at random."""
         kind, count, (height, width) = self._rules.augment, len(images), images.shape[2:]
         if kind == "none":
             return images
@@ -172,7 +172,7 @@ class Student:
 
     @torch.no_grad()
     def _held_out(self, pool: ImagePool) -> float:
-        """The share of the held-out images that is classified correctly."""
+        """The accuracy on the held-out images."""
         numbers, own = _parts(pool, self._own, is_held_out=True)
         parts: list[tuple[np.ndarray, Callable[[np.ndarray], tuple[torch.Tensor, torch.Tensor]]]] = [
             (numbers, pool.take)
@@ -237,7 +237,7 @@ def _with_weights(network: torch.nn.Module, path: Path) -> torch.nn.Module:
 
 
 def _parts(pool: ImagePool, own: Shard | None, is_held_out: bool) -> tuple[np.ndarray, np.ndarray]:
-    """The indices of the synthetic and of the real images, in the held-out part or in the training part."""
+    """The indices of the synthetic and of the real images, in the held-out set or in the training set."""
     made, real = np.arange(len(pool)), np.arange(0 if own is None else len(own))
     made, real = (part[(part % HELD_OUT == HELD_OUT - 1) == is_held_out] for part in (made, real))
     return made, real

@@ -39,9 +39,9 @@ class Teacher:
     Attributes:
         counts: float32 (classes,), the samples of each class that it has seen.
         classes: int64, the classes that it knows, ascending.
-        statistics: what its BatchNorm layers have kept.
-        generator: its worker's small GAN; None where there is none.
-        dtype: of autocast during the inversion; None without mixed precision.
+        statistics: measures a batch's distance from the running statistics of its BatchNorm layers.
+        generator: its worker's small GAN; None if there is none.
+        dtype: the autocast dtype during the inversion; None without mixed precision.
     """
 
     def __init__(self, settings: Experiment, bundle: Bundle, sample_shape: tuple[int, ...], device: torch.device):
@@ -50,7 +50,7 @@ class Teacher:
         self.classes = self.counts.nonzero().flatten()
         self.accuracy = bundle.accuracy
         self.dtype = dtype_of(settings.optimiser, device)
-        # As the teacher was built. Its weights are overwritten; what it does not train is not in the bundle.
+        # Build with the teacher's seed: the bundle overwrites the weights, but lacks the values that are not trained.
         with seeded(spawn_seed(settings.seed, "weights")):
             network = classifiers.build(settings.classifying, sample_shape, len(bundle.counts))
             made = models.build(generator_of(settings), sample_shape)[0] if AVERAGE in bundle.vectors else None
@@ -78,7 +78,7 @@ def generator_of(settings: Experiment) -> Dcgan | Mlp:
 
 
 def _frozen(network: nn.Module, bundle: Bundle, name: str) -> nn.Module:
-    """A network with the weights of a bundle, in evaluation mode and without gradients."""
+    """Load a bundle's weights into a network, freeze it, and set it to evaluation mode."""
     flat = Flat(network)
     flat.values.data.copy_(torch.from_numpy(bundle.vectors[name]))
     flat.load_statistics(torch.from_numpy(bundle.vectors[f"{name}.{BUFFERS}"]))
@@ -103,7 +103,7 @@ class TeacherEnsemble:
 
     @torch.no_grad()
     def logits(self, images: torch.Tensor) -> torch.Tensor:
-        """float32 (batch, classes); a class that nobody knows has the lowest of all."""
+        """float32 (batch, classes); a class that nobody knows gets the lowest logit."""
         found = torch.stack([F.log_softmax(teacher.network(images), dim=1) for teacher in self.teachers])
         total = (self.weights[:, None] * found).sum(dim=0)
         return total.masked_fill(~self.known, float(total.min()) - 10)

@@ -17,7 +17,7 @@ WANTED = (1.0, 3.0, 10.0)
 
 
 class WorstCase(NamedTuple):
-    """The worker about which some others learn most."""
+    """The worker about which `attackers` learn most, and its epsilon."""
 
     worker: int
     attackers: tuple[int, ...]
@@ -31,7 +31,7 @@ class Account:
     Attributes:
         noise, std, clip, steps: from the settings.
         every: the protected data is used in every `every`-th step.
-        releases: in each step.
+        releases: the noised vectors sent in each step.
         together: the Gaussian privacy parameter mu of a worker against all others together; infinite if nothing is
             guaranteed.
         gaps: the reasons why nothing is guaranteed, as sentences.
@@ -82,7 +82,7 @@ class Account:
 
     @property
     def by_distance(self) -> dict[int, tuple[float, float]]:
-        """By the number of edges between two workers, the mean and the largest epsilon."""
+        """The mean and the largest epsilon, by the graph distance between two workers."""
         if self.epsilons is None or self.distances is None:
             return {}
         found = {}
@@ -93,7 +93,7 @@ class Account:
 
     @property
     def std_for(self) -> dict[float, float]:
-        """By epsilon, the `std` that guarantees it against all others together; empty if no `std` does."""
+        """For each epsilon in `WANTED`, the `std` that guarantees it against all others; empty if no `std` does."""
         if self.gaps or math.isinf(self.together):
             return {}
         return {epsilon: self.std * self.together / mu_of(epsilon, self.delta) for epsilon in WANTED}

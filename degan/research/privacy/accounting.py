@@ -1,9 +1,9 @@
-"""The account of an experiment: what the noise of its gossip guarantees.
+"""The privacy accountant: computes what the gossip noise of an experiment guarantees.
 
 Another algorithm on the same graph may exchange several vectors, several times in a step, and use its data in any
-way. All that leaves a worker is clipped and gets noise, so each vector of each exchange is a release of its own, at
-most 2 clip apart. The releases compose against all others together. What the graph hides from a single worker depends
-on the algorithm, and is unknown.
+way. Everything that a worker sends is clipped and noised, so each vector of each exchange is a separate release with
+sensitivity 2 * clip. The releases compose against all others together. What the graph hides from a single worker
+depends on the algorithm, and is unknown.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ def account(
     wait_s: float = math.inf,
     releases: Releases = OF_GOSSIP,
 ) -> Account | None:
-    """The account of the noise; None for an experiment without noise.
+    """Compute the privacy guarantee of the noise; None for an experiment without noise.
 
     Args:
         delta: above 0 and below 1.
         every: the protected data is used only in every `every`-th step.
         coalition: find the worst coalition of this many neighbours of one worker; 0 for none.
         wait_s: the time limit, after which the account is returned without `pairs`.
-        releases: of an algorithm that is not gossip.
+        releases: the noised vectors per step, for an algorithm other than gossip.
 
     Raises:
         UsageError: the graph is invalid, or `every` is above 1 and a sample affects all later steps.
@@ -169,7 +169,7 @@ def together(
 ) -> float:
     """mu of the worst worker against all others together, for a change of norm `std`.
 
-    They know the whole state of the worker before each step, up to the noise that it has kept to itself. So the graph
+    The others know the worker's whole state before each step, up to the noise that it has kept to itself. So the graph
     matters only through the weights of zip. Raises TooLongError: the deadline has passed.
     """
     enters = np.arange(steps) % every == 0
@@ -210,7 +210,7 @@ class AttackerExposure:
 
     Args:
         absences: the workers that sit out each step; empty for none.
-        deadline: for all results. After it every method raises TooLongError.
+        deadline: the time limit for all results. After it every method raises TooLongError.
     """
 
     def __init__(
@@ -219,7 +219,7 @@ class AttackerExposure:
         self._mixing, self._steps, self._every, self._absences = mixing, steps, every, absences
         self._deadline = deadline
         weights = mixing.weights
-        # On a circulant graph each worker's view is a rotation of the first one's.
+        # On a circulant graph each worker's view is a rotation of worker 0's.
         self._is_circulant = not absences and np.allclose(weights, np.roll(weights, (1, 1), (0, 1)))
 
     def by(self, attackers: Collection[int]) -> np.ndarray:

@@ -4,9 +4,9 @@ Noise drowns all but the few largest eigenvalues of a full second moment. So the
 three small statistics that have little noise: the energy in each frequency band, the energy in each ring around the
 image centre, and the correlation between the colours.
 
-Means and moments are split into the part that all flips and turns preserve, the further part that mirroring preserves,
-and the rest. The symmetric parts have few dimensions and so little noise. Each part is denoised on its own, so
-symmetric data gains even without `model.symmetry`, which drops the other parts outright.
+Means and moments are split into the part that all flips and rotations preserve, the further part that mirroring
+preserves, and the rest. The symmetric parts have few dimensions and so little noise. Each part is denoised on its own,
+so symmetric data gains even without `model.symmetry`, which drops the other parts outright.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from degan.research.privacy.recipe import NoisedSum
 SYMMETRIES = ("dihedral", "mirror", "none")
 # The radii between the rings, in pixels.
 RING_RADII = (4, 7, 10, 13)
-# The smallest share of a band's energy that is independent noise.
+# The smallest fraction of a band's energy that is independent noise.
 LEAST_INDEPENDENT = 0.2
 # The smallest eigenvalue of the colour correlation.
 LEAST_COLOUR = 0.05
@@ -98,7 +98,7 @@ class ClassGaussians:
             colours: the sum of `colour_moments`, (channels, channels).
         """
         pooled = moments.values.sum(axis=0) / counts.sum()
-        # The pooled moment has less noise than that of a class, so it is denoised separately.
+        # The pooled moment has less noise than a class's moment, so it is denoised separately.
         common = self._denoised(pooled, moments.deviation * math.sqrt(len(counts)) / counts.sum())
 
         roots = []

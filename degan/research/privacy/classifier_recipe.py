@@ -1,6 +1,6 @@
-"""The private classifier: a dense layer on frozen features, by full-batch gradient descent with noise.
+"""The private classifier: a linear layer on frozen features, by full-batch gradient descent with noise.
 
-The first round releases the centre of the features and their count. Each further one releases the sum of all images'
+The first round releases the centre of the features and their count. Each later round releases the sum of all images'
 gradients, each divided by max(its norm, `CLIP`). All images are in each sum, so no sampling has to be accounted for.
 
 Sources: Abadi et al. (CCS 2016); Mehta et al., "Differentially Private Image Classification from Features" (2023).
@@ -67,5 +67,5 @@ class ClassifierRecipe(PrivateRecipe):
 
     @staticmethod
     def _weights(state: State) -> np.ndarray:
-        """(classes, FEATURES + 1), with the bias as the weight of the constant."""
+        """(classes, FEATURES + 1), with the bias as the weight of a constant feature."""
         return np.concatenate([state["head.weight"], state["head.bias"][:, None] / CONSTANT], axis=1)

@@ -7,9 +7,9 @@ of its noise:
     mu^2 = (|d| / std)^2 h' A_u' (B B')^+ A_u h      where A g + B z is all that they have seen
 
 A and B are never built. `exposure` returns mu for |d| = std. The result is for the worse of two changes: the same d
-in each step, and a d whose sign alternates. The first shows more at distant workers, which see averages, and the second
-at neighbours. Other changes of the same norm give at most a few per cent more (`tests/degan/research/privacy`
-compares).
+in each step, and a d whose sign alternates. The constant change reveals more to distant workers, which see averages,
+and the alternating one to neighbours. Other changes of the same norm give at most a few per cent more
+(`tests/degan/research/privacy` compares).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import numpy as np
 
 from degan.research.privacy.view import StepView
 
-# Less noise than this, relative to the others', is rounding.
+# Less noise than this, relative to the others', is rounding error.
 ROUNDING = 1e-10
 # A larger signal in a noise-free direction reveals the updates exactly.
 SHOWS = 1e-5

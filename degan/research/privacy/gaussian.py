@@ -52,7 +52,7 @@ def mu_of(epsilon: float, delta: float) -> float:
 
 
 def _crossing(most: np.ndarray, is_below: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
-    """By bisection, the values between 0 and `most` up to which `is_below` holds."""
+    """Find by bisection the values between 0 and `most` up to which `is_below` holds."""
     low, high = np.zeros_like(most), most
     for _ in range(HALVINGS):
         middle = (low + high) / 2

@@ -1,8 +1,8 @@
 """The private generator: eleven noisy sums in five rounds.
 
 They give the clipping radii, and for each class its count, its mean pretrained features, and a Gaussian in a cosine
-basis (`class_gaussians`). The Gaussians draw shapes. The leader then trains a small network to sharpen them until their
-features have the released means, which reads no data.
+basis (`class_gaussians`). Samples of the Gaussians are rough shapes. The leader then trains a small network to sharpen
+them until their features have the released means, which reads no data.
 
 Source: Harder et al., "Pre-trained Perceptual Features Improve Differentially Private Image Generation" (TMLR 2023).
 Departure: there a network learns from the feature means alone.
@@ -60,7 +60,7 @@ class GeneratorRecipe(PrivateRecipe):
         self._radii = np.geomspace(0.5, 2 * self._white, BINS)
 
         classes, size = self._classes, self._basis.size
-        # The statistics of the fourth round, from which the fifth completes the covariances.
+        # The statistics of the fourth round, from which the fifth round completes the covariances.
         self._structure: dict[str, tuple[int, ...]] = {
             "bands": (classes, len(self._gaussians.band_sizes)),
             "rings": (classes, len(self._gaussians.ring_sizes)),
@@ -168,7 +168,7 @@ class GeneratorRecipe(PrivateRecipe):
         return np.array([np.interp(share * cumulative[-1], cumulative, self._radii)])
 
     def _refined(self, state: State) -> State:
-        """The generator's tensors, after its refiner has been trained."""
+        """Train the generator's refiner; returns the generator's tensors."""
         network = copy.deepcopy(self._network).cpu()
         steps = self._settings.refine_steps
         network.load_state_dict({name: torch.tensor(state[name]) for name in tensors_of(network)})

@@ -1,13 +1,15 @@
-"""The ledger: how much privacy all runs on this machine have spent on each image.
+"""The ledger: how much privacy budget all runs on this machine have spent on each image.
 
-It belongs to the data, so it is in no run folder. An image is identified by digests of its content, not by its path.
+It belongs to the data, so it is stored outside the run folders. An image is identified by digests of its content, not
+by its path.
 
     ACCOUNT.images   the digests of a dataset, as one run has divided it among its workers; never changed
-    ACCOUNT.json     by worker, the mu^2 that it has spent on its images of these; it only grows
+    ACCOUNT.json     by worker, the mu^2 that it has spent on its share of these images; it only grows
 
-A patient has spent the sum over all accounts that have one of the patient's images, and the patient who has spent most
-decides. So added images change nothing for the old ones. Gaussian releases compose in mu^2, even if each is chosen
-adaptively (Smith and Thakurta, "Fully Adaptive Composition for Gaussian Differential Privacy", 2022).
+A patient's spending is the sum over all accounts that contain one of the patient's images, and the budget applies to
+the highest such sum. So adding images changes nothing for the existing ones. Gaussian releases compose in mu^2, even if
+each is chosen adaptively (Smith and Thakurta, "Fully Adaptive Composition for Gaussian Differential Privacy", 2022).
+
 
 Invariants: a charge is on the disk before `charge` returns, and none takes a patient beyond the budget.
 """
@@ -53,9 +55,9 @@ class Ledger:
     Args:
         digests: uint64 (images, kinds of digest), of the whole dataset that this worker has read.
         patients: int (images,), equal for the images of one patient.
-        division: names how the images are divided among workers; "" if this worker has them all.
+        division: a key for how the images are divided among workers; "" if this worker has them all.
         worker: its number within `division`.
-        budget, delta: the most that any patient may have spent.
+        budget, delta: the largest (epsilon, delta) that may be spent on any patient.
 
     Raises:
         UsageError: from each method, if the ledger cannot be read or written.
@@ -75,7 +77,7 @@ class Ledger:
         self._members: dict[str, np.ndarray] = {}
 
     def epsilon(self, more: float = 0.0) -> float:
-        """The epsilon of the patient who has spent most, after `more` further mu^2."""
+        """The largest epsilon spent on any patient, after a further charge of `more` (in mu^2)."""
         with self._locked():
             return self._as_epsilon(self._most(more)[0])
 
@@ -88,7 +90,7 @@ class Ledger:
         """Spend this mu^2 on each of this worker's images. Raises BudgetError.
 
         Args:
-            planned: the mu^2 that the run still needs, including `amount`; for the error.
+            planned: the mu^2 that the run still needs, including `amount`; for the error message.
         """
         with self._locked():
             spent = self._checked(amount, max(amount, planned))
@@ -109,7 +111,7 @@ class Ledger:
         return spent
 
     def _most(self, amount: float) -> tuple[float, dict[str, float]]:
-        """After a charge: the largest mu^2 of a patient, and this dataset's account."""
+        """The largest mu^2 of any patient, and this dataset's account, as they would be after charging `amount`."""
         totals = np.zeros(self._patients.max() + 1)
         own = {}
         for path in self.folder.glob("[0-9a-f]*.json"):

@@ -1,7 +1,7 @@
 """The only way in which a private recipe releases anything: clip, sum, charge the ledger, add Gaussian noise.
 
 Each image's contribution is clipped to norm 1, and weighted by 1 / the number of its patient's images. So adding or
-removing a patient moves a sum by at most 1, and noise of deviation 1 / (mu sqrt(share)) spends that share of mu^2.
+removing a patient moves a sum by at most 1, and noise of deviation 1 / (mu sqrt(share)) spends that fraction of mu^2.
 
 Invariants: the noise comes from the operating system, no value is returned before its charge is on the disk,
 and the size of a result does not depend on the data. Side channels of floating-point numbers are not covered.
@@ -24,10 +24,10 @@ class Term(NamedTuple):
     """What each image of a site contributes to one sum: a row, or the outer product of two.
 
     Attributes:
-        share: of the run's mu^2.
+        share: the fraction of the run's mu^2 that this sum spends.
         rows: (images, values).
         columns: (images, more values), for outer products.
-        labels: int (images,), for a sum of each of the `classes`; including those that the site lacks.
+        labels: int (images,); if set, there is one sum for each of the `classes`, even for classes that the site lacks.
     """
 
     share: float
@@ -44,7 +44,7 @@ def weights_of(patients: np.ndarray) -> np.ndarray:
 
 
 def clipped_sum(term: Term, weights: np.ndarray) -> np.ndarray:
-    """float64 (classes, values, more values or 1). An image whose contribution is not finite counts as zeros."""
+    """Clip, weight and sum; float64 (classes, values, more values or 1). Non-finite contributions count as zeros."""
     rows = np.array(term.rows, np.float64)
     columns = np.ones((len(rows), 1)) if term.columns is None else np.array(term.columns, np.float64)
     with np.errstate(all="ignore"):
@@ -75,9 +75,9 @@ class NoisySum(NamedTuple):
 
     Attributes:
         weights: from `weights_of`, (images,).
-        mu: of the whole run.
+        mu: the Gaussian privacy parameter of the whole run.
         noise_sites: as in `deviation_of`; above 1 only in a secure sum.
-        charge: called with the mu^2 of a release, and that of it and all later ones.
+        charge: called with the mu^2 of a release, and the total mu^2 of this and all later releases.
     """
 
     weights: np.ndarray
@@ -86,7 +86,7 @@ class NoisySum(NamedTuple):
     charge: Callable[[float, float], None]
 
     def release(self, terms: Sequence[Term], later_share: float = 0.0) -> np.ndarray:
-        """The noised sums, concatenated; float64 (values,). Raises UsageError: the ledger refuses."""
+        """Charge the ledger; returns the concatenated noised sums, float64. Raises UsageError: the ledger refuses."""
         sums = [clipped_sum(term, self.weights).ravel() for term in terms]
         share = sum(term.share for term in terms)
         self.charge(share * self.mu**2, (share + later_share) * self.mu**2)

@@ -24,7 +24,7 @@ State = dict[str, np.ndarray]
 
 
 class SumSpec(NamedTuple):
-    """One noisy sum: its share of the run's mu^2, and its shape."""
+    """One noisy sum: its fraction of the run's mu^2, and its shape."""
 
     name: str
     share: float
@@ -75,10 +75,10 @@ class PrivateRecipe(ABC):
 
     @abstractmethod
     def take(self, stage: int, state: State, sums: Mapping[str, NoisedSum]) -> State:
-        """The arrays of the state that a stage's releases update."""
+        """Compute the updated arrays of the state from a stage's noised sums."""
 
     def split(self, stage: int, total: np.ndarray, deviation: float) -> dict[str, NoisedSum]:
-        """A stage's sums by name, from their values; `deviation` is that of a release with all of the budget."""
+        """Split `total` into a stage's named sums; `deviation` is the noise std of a release with the whole budget."""
         found, start = {}, 0
         for release in self.stages[stage]:
             values = total[start : start + release.size].astype(np.float64).reshape(release.shape)

@@ -10,11 +10,11 @@ from degan.storage.runs.outgoing import has_noise
 
 
 class Releases(NamedTuple):
-    """The vectors with noise that leave a worker in one step.
+    """The noised vectors that a worker sends in one step.
 
     Attributes:
-        exchanges: in a step.
-        vectors: in an exchange.
+        exchanges: the number of exchanges per step.
+        vectors: the number of vectors per exchange.
     """
 
     exchanges: int = 1

@@ -12,10 +12,10 @@ RESUMES = "resumes"
 def at_resume(
     record: dict[str, Any], earlier: Mapping[str, Any], step: int, log: Callable[[str], None]
 ) -> dict[str, Any]:
-    """The record of a run that all workers begin at `step`; after a resume, logs what epsilon omits.
+    """Return the privacy record for a run that starts at `step`; after a resume, log what epsilon omits.
 
     After a crash the steps since the checkpoint are sent a second time, with new noise. Their number is not known,
-    because a crash leaves no last line.
+    because a crash does not record its last step.
 
     Args:
         earlier: the record in the run folder; empty at the first start.

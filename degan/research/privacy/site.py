@@ -33,14 +33,14 @@ class PrivateSite:
     """The only path from a worker's data to a message.
 
     Args:
-        history: of the dataset; None for a built-in one.
+        history: the dataset's history; None for a built-in dataset.
 
     Attributes:
         noise_sites, tick_s: from the settings.
-        deviation: of this site's noise in a release with all of the run's budget.
+        deviation: the standard deviation of this site's noise in a release with all of the run's budget.
 
     Raises:
-        UsageError: the images cannot be read, or their scale follows from the data.
+        UsageError: the images cannot be read, or their intensity range would be derived from the data.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class PrivateSite:
         self.deviation = deviation_of(mu, 1.0, self.noise_sites)
 
     def lines(self) -> list[str]:
-        """For the site's own log: what is protected, and what the ledger has. Raises UsageError."""
+        """Lines for the site's log: what is protected, and how much budget is spent. Raises UsageError."""
         privacy = self._settings.privacy
         patients = len(np.unique(self._patients))
         unit = f"each of {patients:,} patients (or volumes) with {len(self._patients):,} images"
@@ -117,7 +117,7 @@ class PrivateSite:
         return np.concatenate(rows)
 
     def release(self, stage: int, state: State) -> np.ndarray:
-        """The noised sums of a stage padded with zeros, float32 (`answer_size`,); all zeros after the last.
+        """The noised sums of a stage padded with zeros, float32 (`answer_size`,); all zeros after the last stage.
 
         Raises:
             UsageError: the ledger refuses.

@@ -1,4 +1,4 @@
-"""The account at the start of a run. The run does not wait for it much longer than a second."""
+"""Computes the privacy guarantee at the start of a run, within about a second."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def at_start(
     Args:
         log: called with one line for the user.
         wait_s: the time limit for the epsilons of pairs, which `degan privacy` computes otherwise.
-        releases: of an algorithm that is not gossip.
+        releases: the noised vectors per step, for an algorithm other than gossip.
     """
     if noise_of(settings) is None:
         return None

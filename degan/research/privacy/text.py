@@ -12,7 +12,7 @@ COLUMNS = 16
 
 
 def figure(epsilon: float) -> str:
-    """An epsilon, or `no bound`."""
+    """Format an epsilon; `no bound` if it is infinite."""
     if not math.isfinite(epsilon):
         return "no bound"
     return f"{epsilon:,.0f}" if 1000 <= epsilon < 1e6 else f"{epsilon:.3g}"

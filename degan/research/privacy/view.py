@@ -3,8 +3,8 @@
     seen  = sees (x + g) + blur
     x'    = keeps (x + g) + drift
 
-x are the states of all workers before the step, g their clipped updates, and x' the states after it. All are of one
-coordinate, because all coordinates behave alike. `blur` and `drift` are normal noise, and the two may share some of it.
+x are the states of all workers before the step, g their clipped updates, and x' the states after it. All refer to one
+coordinate, because all coordinates behave alike. `blur` and `drift` are Gaussian noise, and may be correlated.
 
 With `gaussian` and `muffliato` the noise z is added before anything is sent. In K rounds with weights W a neighbour
 posts rows of 1, W, ..., W^(K-1), times x + g + z, and with `chebyshev` combinations of these rows. No round adds
@@ -49,9 +49,9 @@ class Mixing(NamedTuple):
     Attributes:
         noise: gaussian, muffliato, anticorrelated or zip.
         weights: float64 (workers, workers), as `peers.vectors.graph.Graph.matrix`.
-        rounds: of averaging.
-        rho: of `chebyshev`, the second largest modulus of an eigenvalue of `weights`; None for plain rounds.
-        own_noise: of zip.
+        rounds: the number of averaging rounds per step.
+        rho: for `chebyshev`, the second largest modulus of an eigenvalue of `weights`; None for plain rounds.
+        own_noise: the setting `own_noise` of zip.
     """
 
     noise: str
@@ -61,7 +61,7 @@ class Mixing(NamedTuple):
     own_noise: bool = False
 
     def view(self, attackers: Collection[int], absent: Collection[int] = ()) -> StepView:
-        """One step as the attackers see it together, who know their own states, updates and noise.
+        """One step as the colluding attackers see it; they know their own states, updates and noise.
 
         Args:
             absent: workers whose states enter no other's average in this step, although they are sent.
@@ -80,7 +80,7 @@ class Mixing(NamedTuple):
         return StepView(sees, keeps, sees @ sees.T, passed @ passed.T, passed @ sees.T)
 
     def _zip(self, attackers: Collection[int], weights: np.ndarray) -> StepView:
-        """Zip: each receiver gets noise of its own, and the state stays without noise."""
+        """Zip: each receiver gets different noise, and the sender's state is not noised."""
         workers = len(weights)
         edges = [
             (sender, attacker)

@@ -1,10 +1,10 @@
-"""A simulated world for the contract of `degan.algorithms`: all workers in one process, with one set of networks.
+"""A simulated world for the interface of `degan.algorithms`: all workers in one process, with one set of networks.
 
 The algorithm, its local steps, codecs, update filters and sums are the code of a real run. Only the transport and
 the time are simulated, in one file for each base class.
 
-Invariants: a simulation is bitwise reproducible. Without deaths its weights are those of a real run on one thread,
-wherever a real run is reproducible.
+Invariants: a simulation is bitwise reproducible. Without worker failures its weights equal those of a real run on one
+thread, wherever a real run is reproducible.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Simulated `OnAll`: the exchange rules of a real run (`peers.exchange`), under a simulated bound."""
+"""Simulated `OnAll`: the exchange rules of a real run (`peers.exchange`), with a simulated staleness bound."""
 
 from __future__ import annotations
 
@@ -52,11 +52,11 @@ class Replica(LeaderlessWorker, AllExchange):
         self._options = options_of(world.settings, self._layout)
         # The newest round that is published, and the one after which this incarnation began.
         self._round = self._since = 0
-        # By sender the parts that are not applied yet; our own ones are there for a worker that returns.
+        # The parts that are not applied yet, by sender; this worker's own parts are kept for a worker that rejoins.
         self._inbox: dict[int, list[ArrivingPart]] = defaultdict(list)
         # Our running statistics of the newest two sync points, by round.
         self._statistics: dict[int, np.ndarray] = {}
-        # Those with which this worker continues training, while the learner has the mean of all.
+        # The statistics with which this worker continues training, while the learner holds the mean over all workers.
         self._own: np.ndarray | None = None
         self._is_ending = False
 
@@ -178,7 +178,7 @@ class Replica(LeaderlessWorker, AllExchange):
         values[:] = self._rule.collect(through, values, messages, sharers)
 
     def _average_statistics(self) -> None:
-        """Show the mean of all workers' running statistics; without a staleness bound, of the latest ones."""
+        """Load the mean of all workers' running statistics; without a staleness bound, use each worker's latest."""
         world, round = self.world, self._round
         self._statistics = dict([*self._statistics.items(), (round, world.learner.statistics())][-2:])
         world.clock.wake(self.worker.listeners)

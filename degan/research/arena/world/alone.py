@@ -1,4 +1,4 @@
-"""Simulated `Algorithm` and `OnEnd`: the workers train alone, and may give their vectors to all after the last step."""
+"""Simulated `Algorithm` and `OnEnd`: the workers train alone, and may broadcast their vectors after the last step."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def play_to_the_end(world: World) -> None:
 
 
 class SimulatedBundles:
-    """The vectors that the workers have given, as they travel."""
+    """The vectors that the workers have published, rounded by the codec."""
 
     def __init__(self, world: World):
         learner = world.learner
@@ -42,7 +42,7 @@ class SimulatedBundles:
         self._layout = BundleLayout(world.rehearsed.given, learner.sizes, (learner.size, learner.statistics().size))
         self.size_bytes = float_bytes(self._layout.rest)
         self.size_bytes += sum(sum(payloads_of(size, self._codec)) for size in self._layout.weights.values())
-        # By giver; None for vectors that are not finite.
+        # By sender; None for vectors that are not finite.
         self.vectors: dict[int, dict[str, np.ndarray] | None] = {}
         # Most workers ask for the same mean.
         self._means: dict[tuple[str, tuple[int, ...]], np.ndarray] = {}

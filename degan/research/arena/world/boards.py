@@ -1,7 +1,7 @@
 """Simulated boards: a worker posts its states, and reads each neighbour's at most once in each of its rounds.
 
-With slack 0 exactly the state of the same round counts. Elsewhere the newest one that has arrived does, while it is at
-most `slack` rounds old. A state is in memory once, for all its readers.
+With slack 0, only the state of the same round is used. Otherwise the newest state that has arrived is used, if it is at
+most `slack` rounds old. Each state is stored once, for all its readers.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ class PostedState(NamedTuple):
 
 
 class SimulatedBoard:
-    """The states of one worker, and its reading of the others'.
+    """Holds one worker's posted states, and reads its neighbours' states.
 
     Args:
-        boards: of all workers, by number.
+        boards: the boards of all workers, by number.
 
     Attributes:
         sought: the round for which the worker reads.

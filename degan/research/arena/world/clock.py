@@ -1,4 +1,4 @@
-"""The simulated clock. Each task has a stack of its own, so an algorithm waits in the middle of its step.
+"""The simulated clock. Each task is a greenlet, so an algorithm can wait in the middle of its step.
 
 Invariants: one task runs at a time, and events of the same time happen in the order in which they were scheduled.
 """
@@ -26,16 +26,16 @@ class Clock:
         self._tasks: list[greenlet] = []
 
     def at(self, time_s: float, event: Event) -> None:
-        """Schedule a call that does not wait."""
+        """Schedule a call that must not block."""
         heapq.heappush(self._events, (max(time_s, self.now_s), next(self._numbers), event))
 
     def start(self, task: Event) -> None:
-        """Begin a call that may wait."""
+        """Start a task, which may block."""
         self._tasks.append(greenlet(task, self._main))
         self.at(self.now_s, self._tasks[-1].switch)
 
     def sleep_until(self, time_s: float) -> None:
-        """In a task: let the others run until a time, and those whose turn is now in any case."""
+        """In a task: yield until `time_s`. Tasks that are due now always run first, even if that time has passed."""
         self.at(time_s, getcurrent().switch)
         self._main.switch()
 

@@ -1,7 +1,7 @@
-"""The state of user code outside an algorithm's object, of which each real worker has its own: it is a process.
+"""Gives each simulated worker its own copy of the user code's global state, as separate processes would have.
 
-That is the globals of the user's modules, the attributes of its classes, the defaults, closures and attributes of its
-functions, and the plain attributes of its networks. Each simulated worker gets a deep copy of them, which is bound
+That state is the globals of the user's modules, the attributes of its classes, the defaults, closures and attributes of
+its functions, and the plain attributes of its networks. Each simulated worker gets a deep copy of them, which is bound
 while the worker has its turn, and its own `functools.cache`. A large value, such as a dataset, one that cannot be
 copied, and a cache that was filled before the run are shared; `changed` tells whether they were written to.
 """
@@ -32,7 +32,7 @@ PLAIN = bool, int, float, complex, str, bytes, type(None)
 METHODS = MethodType, BuiltinFunctionType, MethodWrapperType
 CACHE: type = type(functools.cache(abs))
 CONTAINERS = dict, list, tuple, set, frozenset, deque
-# A method of these, such as `SEEN.append`, is state. That of a library's own object, such as `random.choice`, is not.
+# A bound method of these types (`SEEN.append`) is state; one of a library's global object (`random.choice`) is not.
 STATEFUL = *CONTAINERS, np.ndarray, np.random.Generator, itertools.count, itertools.cycle
 # These may hold a function of the user's.
 HOLDERS = *CONTAINERS, *WRAPPERS, CACHE, functools.partial, functools.cached_property, MethodType
@@ -44,7 +44,7 @@ class Namespace:
     """Names with values: those of a module, a class, a function, a closure's cell or a network.
 
     Attributes:
-        prefix: of its names in a message.
+        prefix: put before its names in messages.
     """
 
     def __init__(self, owner: Any, modules: Collection[str], prefix: str = ""):
@@ -104,8 +104,9 @@ class CustomState:
     """The state of the user's code in this process.
 
     Args:
-        files: of that code.
-        networks: in training. They, their parameters and their buffers are never copied: the learner swaps these.
+        files: the source files of that code.
+        networks: the networks in training. They, their parameters and their buffers are never copied: the learner swaps
+            these.
     """
 
     def __init__(self, files: Collection[Path], networks: Iterable[nn.Module] = ()):
@@ -120,7 +121,7 @@ class CustomState:
         self._shared: dict[str, tuple[Any, int]] = {}
 
     def aside(self) -> Callable[[], None]:
-        """Returns the function that binds the current values again."""
+        """Save the current bindings; returns a function that restores them."""
         bound = [(space, space.read()) for space in self._spaces]
 
         def bring_back() -> None:
@@ -145,7 +146,7 @@ class CustomState:
         if _is_empty_cache(value):
             return memo.setdefault(id(value), functools.lru_cache(**value.cache_parameters())(value.__wrapped__))
         if not isinstance(value, CACHE) and not self._is_large(value):
-            # Such as an open file or a lock; the errors are of many types.
+            # Copying fails for values such as an open file or a lock, with errors of many types.
             with contextlib.suppress(Exception):
                 return copy.deepcopy(value, memo)
         self._shared[name] = value, self._checksum(value)
@@ -214,7 +215,7 @@ def _is_dense(value: Any) -> bool:
 
 
 def _spaces_of(modules: dict[str, ModuleType]) -> Iterator[Namespace]:
-    """The modules, and the classes and functions that they define; also those behind a decorator or in a table."""
+    """The modules, and the classes and functions that they define, even behind a decorator or in a container."""
     seen: dict[int, Any] = {}
     waiting: list[Any] = []
     for module in modules.values():

@@ -20,12 +20,12 @@ class LeaderlessWorker:
         self.driver = Driver(world.settings, worker.number, self.training, exchange)
 
     def begin(self, step: int, helper: Any) -> None:
-        """Begin after a step; at a return with the state of a helper, which has just done that step."""
+        """Start after `step`. A worker that rejoins gets its state from `helper`, which has just done that step."""
         if helper is None:
             self.driver.start({})
 
     def can_help(self, other: int) -> bool:
-        """Whether a worker that returns may ask this one."""
+        """Whether the rejoining worker `other` may get its state from this worker."""
         return True
 
     def step(self, step: int) -> None:
@@ -34,13 +34,13 @@ class LeaderlessWorker:
         self.training.end()
 
     def finish(self) -> None:
-        """After the last step."""
+        """Called after the last step."""
 
 
 def run(world: World, equals: Sequence[LeaderlessWorker]) -> None:
     """Let all workers take all steps."""
     steps = world.settings.run.steps
-    # By dead worker the last step that it has done.
+    # The last completed step of each dead worker.
     dead: dict[int, int] = {}
 
     def live(equal: LeaderlessWorker, done: int) -> None:

@@ -44,7 +44,7 @@ def play(world: World) -> None:
 
 
 class Neighbour(LeaderlessWorker, GraphExchange):
-    """A worker on a graph; for its averages it is `degan.runtime.on_graph.channel.Boards`."""
+    """A worker on a graph; for `Averages` it implements `degan.runtime.on_graph.channel.Boards`."""
 
     def __init__(self, world: World, board: SimulatedBoard, graph: Graph, gap: float | None, buffers: BufferPool):
         super().__init__(world, board.worker, self)
@@ -131,7 +131,7 @@ class Neighbour(LeaderlessWorker, GraphExchange):
         return self._weighing.mix(taken, own, name)
 
     def _offer(self, own: dict[str, np.ndarray]) -> Received:
-        """As `OnGraph.offer`: only the vectors that have changed take bytes."""
+        """Simulate `OnGraph.offer`: only the vectors that have changed count as sent bytes."""
         round = self._board.sought
         parcels = offers.parcels_of(self.world.learner, self.world.rehearsed.given)
         sent = copied(own)

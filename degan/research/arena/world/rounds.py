@@ -1,7 +1,7 @@
 """Simulated `OnRounds`: the cohorts, deadlines, update filter and merges of a real run, one round after the other.
 
-A member that has died blocks its round for a lease. A leader's death costs a lease, and no training: its successor
-has its vectors. Where all workers that may lead are dead, the run ends.
+A member that has died blocks its round until its lease expires. A leader's death costs the same time, but no training,
+because its successor has its vectors. If all workers that may lead are dead, the run ends.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def play(world: World) -> None:
 
 
 class SimulatedMember:
-    """A worker in rounds.
+    """A simulated worker of an `OnRounds`.
 
     Attributes:
         shared: the newest shared vectors that it has.
@@ -86,7 +86,7 @@ class SimulatedMember:
         self.driver.begin(step, self.worker.next_batch)
 
     def answer(self, question: np.ndarray, steps: int) -> np.ndarray:
-        """The answer as one vector; `steps` local steps are in the shared vectors."""
+        """Compute the answer as one vector; `steps` is the number of local steps merged so far."""
         world, rehearsed = self._world, self._world.rehearsed
         self.shared.release()
         if self._optimiser_state == "reset":
@@ -113,7 +113,7 @@ class SimulatedRounds:
         ]
         self._leaders = [self._members[number] for number in leaders_of(settings)]
         self._leader = self._leaders[0]
-        # The local steps that are in the shared vectors.
+        # The number of local steps that have been merged into the shared vectors.
         self._steps = 0
 
         peer_infos = [{"samples": sum(row), "histogram": row} for row in world.counts.tolist()]
@@ -170,7 +170,7 @@ class SimulatedRounds:
                 self._world.kill(worker)
 
     def _succeed(self) -> bool:
-        """Let the next worker lead; False where none can."""
+        """Let the next worker lead; returns False if none can."""
         world, dead = self._world, self._leader
         successor = next((member for member in self._leaders if member.worker.is_here), None)
         if successor is None:
@@ -271,7 +271,7 @@ class SimulatedRounds:
         return scaling.unscaled(round_off(self._answer_codec, scaled), float(exponent))
 
     def _swap(self, step: int, cohort: list[int]) -> None:
-        """Let the members pass a network on."""
+        """Swap networks among the members of the cohort."""
         world = self._world
         sent = []
         for one, other in derangement(world.settings.seed, step, cohort).items():

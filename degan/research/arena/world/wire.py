@@ -1,4 +1,4 @@
-"""Messages as their readers get them: through the real encoder and decoder."""
+"""Passes simulated messages through the real encoder and decoder."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from peers.wire.layout import Layout
 def decoded(
     layout: Layout, entries: Iterable[tuple[bytes, Buffer]], sender: int, incarnation: str
 ) -> tuple[list[PeerMessage], int]:
-    """The messages of some entries, and the bytes of their payloads."""
+    """Decode stream entries; returns the messages and the total payload bytes."""
     decoder = Decoder(layout, BufferPool())
     messages = []
     size_bytes = 0

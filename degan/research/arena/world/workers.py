@@ -1,4 +1,4 @@
-"""The simulated workers: their data, their turn at the shared learner, their links, and what is measured of them."""
+"""The simulated workers: their data, their turn at the shared learner, their links, and their measurements."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from degan.training.device import pick_device
 from degan.training.schedule import share
 from degan.utils.seeds import save_global_generators, seed_libraries, spawn_seed
 
-# By the reasons that the update filter and the rounds count, what has happened to a message.
+# The text for each reason for which the update filter or a round drops a message.
 LEFT_OUT = {
     "gated": "left out by the update filter as too large (bus.norm_gate=0 turns that off)",
     "banned": "left out by the update filter because their sender was banned (bus.offences)",
@@ -47,7 +47,7 @@ class OverBudget(Exception):
     """A step has ended beyond the budget.
 
     Attributes:
-        excess_steps: how many steps like the earlier ones make up for that.
+        excess_steps: the excess, in steps of the average cost so far.
     """
 
     def __init__(self, step: int, excess_steps: int):
@@ -56,7 +56,7 @@ class OverBudget(Exception):
 
 
 def printable(name: str) -> str:
-    """A name of the user's as one line of UTF-8."""
+    """Escape a user-defined name, so that it prints as one line of UTF-8."""
     return name if name.isprintable() else repr(name)[1:-1]
 
 
@@ -69,7 +69,7 @@ class SimulatedWorker:
 
     Attributes:
         time_s: when it is done with all that it has computed so far.
-        missed_s: while it is dead, when the others notice that; None while it is there.
+        missed_s: while it is dead, when the others notice that; None while it is alive.
         listeners: tasks that wait for its next message, or its death.
         sends_until_s, receives_until_s: until when its link is busy.
         aside: functions that restore its state in the learner.
@@ -106,7 +106,7 @@ class StepSummary(NamedTuple):
     """The workers after a step.
 
     Attributes:
-        work: the mean of the workers that are here; the time is that of the last one.
+        work: the mean over the live workers, except the time, which is the slowest worker's.
         notes: the mean of each metric over the workers that have it.
     """
 
@@ -121,14 +121,14 @@ class World:
 
     Args:
         settings, source: the experiment, and its training data.
-        conditions: of the workers' machines.
+        conditions: the speeds, links and outages of the workers' machines.
         budget: a step beyond it ends the run with `OverBudget`; the first step may take any number of batches.
-        files: of the user's code, whose state each worker has for itself.
+        files: the files of the user's code; each worker gets its own copy of their global state.
 
     Attributes:
         look: called with a worker, whose networks are in the learner, and a step at which the run is measured.
         left_out: the counts of messages that were not used, by the keys of `LEFT_OUT`; one for each filter.
-        parts: for each worker the numbers of its samples.
+        parts: for each worker the indices of its samples.
         counts: for each worker the number of its samples of each class.
 
     Raises:
@@ -201,7 +201,7 @@ class World:
     def training_of(
         self, worker: SimulatedWorker, vectors: list[str] | None = None, steps: int | None = None
     ) -> Training:
-        """A worker's own part of the algorithm; the arguments are those of `Training`."""
+        """Build a worker's local `Training`; see that class for the arguments."""
         self.enter(worker)
         self.learner.samples = len(worker.shard)
         training = Training(self.settings, self.learner, silent, vectors, steps)
@@ -211,7 +211,7 @@ class World:
         return training
 
     def begin_step(self, worker: SimulatedWorker, step: int) -> None:
-        """As `enter`, with the learning rates of a step."""
+        """Like `enter`, and set the learning rates for `step`."""
         self.enter(worker)
         optimiser = self.settings.optimiser
         if optimiser.schedule or optimiser.warm_up:
@@ -228,7 +228,7 @@ class World:
     # --- links and deaths ---------------------------------------------------------------------
 
     def send(self, sender: SimulatedWorker, receiver: SimulatedWorker, size_bytes: int, time_s: float) -> float:
-        """When a message arrives. Each worker sends one message at a time, and receives one at a time."""
+        """Send a message; returns its arrival time. Each worker sends and receives one message at a time."""
         near, far = sender.fate.at(time_s), receiver.fate.at(time_s)
         megabits = 8 * size_bytes / 1e6
         sender.sends_until_s = max(time_s, sender.sends_until_s) + megabits / near.bandwidth
@@ -237,16 +237,16 @@ class World:
         return max(sender.sends_until_s, receiver.receives_until_s) + near.delay / 1000
 
     def is_up(self, worker: SimulatedWorker, step: int) -> bool:
-        """Whether a worker's fate lets it begin a step now."""
+        """Whether a worker's outage timeline lets it begin a step now."""
         return worker.fate.is_up(self.clock.now_s, (step - 1) / self.settings.run.steps)
 
     def kill(self, worker: SimulatedWorker) -> None:
-        """The others notice a death after a lease."""
+        """Kill a worker; the others notice when its lease expires."""
         worker.missed_s = self.clock.now_s + self.settings.bus.lease_s
         self.clock.wake(worker.listeners)
 
     def await_peer(self, peer: SimulatedWorker) -> bool:
-        """Wait for the next message of a peer; False, at the end of its lease, where it is dead."""
+        """Wait for the next message of a peer; if it is dead, wait until its lease expires and return False."""
         if peer.missed_s is None:
             self.clock.wait(peer.listeners)
             return True
@@ -262,7 +262,7 @@ class World:
         return step == run.steps or any(every and step % every == 0 for every in periods)
 
     def end_step(self, worker: SimulatedWorker, step: int, figures: Mapping[str, float]) -> None:
-        """Note that a worker is done with a step. Raises OverBudget."""
+        """Record that a worker is done with a step. Raises OverBudget."""
         losses = {*self.learner.losses} - (worker.noted if self.settings.mode.is_own else set())
         worker.notes |= {f"train_{name}" if name in losses else printable(name): one for name, one in figures.items()}
         self._done[step].append(Work(worker.batches, worker.received_bytes, self.clock.now_s))
@@ -270,7 +270,7 @@ class World:
             self._check(step)
 
     def check_budget(self) -> None:
-        """After the run, for the steps that not all workers have taken. Raises OverBudget."""
+        """After the run, check the steps that not all workers have taken. Raises OverBudget."""
         for step in sorted(self._done):
             self._check(step)
 

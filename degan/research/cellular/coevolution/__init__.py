@@ -1,1 +1,1 @@
-"""Coevolution, pure: individuals, selection and replacement, and the weights of a mixture of generators."""
+"""Coevolution without I/O: individuals, selection and replacement, and the weights of a mixture of generators."""

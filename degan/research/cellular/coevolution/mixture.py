@@ -1,4 +1,4 @@
-"""The weights of a mixture of generators, and their evolution. Pure.
+"""The weights of a mixture of generators, and their evolution. No I/O.
 
 A mixture draws each sample from one of its generators; the weights are the probabilities. A (1+1) evolution strategy
 changes all weights at random, and keeps the change if the score has become lower.
@@ -14,14 +14,14 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-# The score of weights, float64 (members,) with a sum of 1; the lower the better, infinite or NaN for useless ones.
+# Scores mixture weights, float64 (members,) with a sum of 1; lower is better, and infinite or NaN means unusable.
 Score = Callable[[np.ndarray], float]
-# The shares that `greedy` tries for a new member.
+# The weights that `greedy` tries for a new member.
 SHARES = (0.05, 0.1, 0.2, 0.35, 0.5, 0.7)
 
 
 def normalised(weights: np.ndarray) -> np.ndarray:
-    """Weights without negative ones, float64 with a sum of 1; uniform where none is positive."""
+    """Clip negative weights to 0 and normalise to a sum of 1, as float64; uniform if none is positive."""
     kept = np.maximum(np.asarray(weights, dtype=np.float64), 0.0)
     total = kept.sum()
     return kept / total if 0 < total < math.inf else np.full(len(kept), 1 / len(kept))
@@ -30,7 +30,7 @@ def normalised(weights: np.ndarray) -> np.ndarray:
 def evolve(
     weights: np.ndarray, score: Score, sigma: float, generations: int, random: np.random.Generator
 ) -> tuple[np.ndarray, float]:
-    """The weights after some generations of a (1+1) evolution strategy, and their score, which never gets worse.
+    """Run a (1+1) evolution strategy; returns the weights and their score, which never gets worse.
 
     Args:
         weights: float64 (members,) with a sum of 1.
@@ -48,9 +48,9 @@ def evolve(
 
 
 def greedy(score: Score, members: int, size: int) -> np.ndarray:
-    """The weights of at most `size` members that score well, found one by one; float64 (members,) with a sum of 1.
+    """Greedily choose weights for at most `size` members; float64 (members,) with a sum of 1.
 
-    The first is the best single member. Then, as long as it helps, the best share of the best member is mixed in.
+    Starts with the best single member. Then mixes in the best (member, weight) pair for as long as the score improves.
     """
     weights = np.zeros(members)
     best = math.inf

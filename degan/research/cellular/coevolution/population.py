@@ -1,4 +1,4 @@
-"""The individuals of one role, generators or discriminators: their fitness, selection and replacement. Pure.
+"""The individuals of one role, generators or discriminators: their fitness, selection and replacement. No I/O.
 
 A fitness is a loss: lower is better, for both roles. A NaN loss counts as the worst.
 
@@ -20,7 +20,7 @@ ROLES = GENERATOR, DISCRIMINATOR = "generator", "discriminator"
 # Individuals by role.
 Population = dict[str, list["Individual"]]
 
-# The numbers that travel with an individual, as float32: its learning rate, the generation of its last training, the
+# The details that are sent with an individual, as float32: its learning rate, the generation of its last training, the
 # cell and the generation of its parent, and the steps of its optimiser.
 DETAIL_VALUES = 5
 # Integers up to this are exact in float32.
@@ -36,12 +36,12 @@ class Origin(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Individual:
-    """One network with its learning rate and its lineage. Two individuals are equal only if they are the same.
+    """One network with its learning rate and its lineage. Two individuals are equal only if they are the same object.
 
     Attributes:
-        vectors: float32 by name: parameters, running statistics, and the optimiser's moments where they are known.
+        vectors: float32 by name: parameters, running statistics, and the optimiser's moments if they are known.
         rate: the learning rate.
-        origin: of the network.
+        origin: where and when the network was last trained.
         parent: the origin of the individual whose clone was trained; the same as `origin` at the start.
         counters: the step counts that belong to the moments.
     """
@@ -53,12 +53,12 @@ class Individual:
     counters: dict[str, int] = field(default_factory=dict)
 
     def details(self, role: str) -> list[float]:
-        """The numbers that travel with it; see `DETAIL_VALUES`."""
+        """The numbers that are sent with this individual; see `DETAIL_VALUES`."""
         return [self.rate, self.origin.generation, *self.parent, self.counters.get(role, 0)]
 
     @classmethod
     def read(cls, role: str, cell: int, vectors: dict[str, np.ndarray], details: np.ndarray) -> Individual:
-        """An individual of another cell, from its vectors and its details."""
+        """Build another cell's individual from its vectors and its details."""
         generation, parent_cell, parent_generation, steps = map(int, details[1:])
         parent = Origin(parent_cell, parent_generation)
         return cls(vectors, float(details[0]), Origin(cell, generation), parent, {role: steps})
@@ -76,7 +76,7 @@ def fitness(losses: np.ndarray, rule: Rule) -> np.ndarray:
 
     Args:
         losses: float (individuals, opponents).
-        rule: over the opponents: the mean loss, the largest one (`worst`), or the smallest one (`best`).
+        rule: the reduction over the opponents: the mean loss, the largest one (`worst`), or the smallest one (`best`).
     """
     known = np.where(np.isfinite(losses), losses, np.inf).astype(np.float64)
     by_rule: dict[Rule, np.ndarray] = {"mean": known.mean(1), "worst": known.max(1), "best": known.min(1)}
@@ -84,10 +84,10 @@ def fitness(losses: np.ndarray, rule: Rule) -> np.ndarray:
 
 
 def tournament(fitness: np.ndarray, size: int, random: np.random.Generator) -> int:
-    """The index of the fittest of `size` random individuals; of equals, the first one.
+    """The index of the fittest of `size` random individuals; on a tie, the lowest index.
 
-    Individuals with an infinite fitness take part only if all have one, so that no neighbour can submit weights that
-    ruin a generation. With fewer individuals than `size` all of them take part.
+    Individuals with an infinite fitness take part only if no fitness is finite, so that no neighbour can submit weights
+    that ruin a generation. With fewer individuals than `size` all of them take part.
     """
     fit = np.flatnonzero(np.isfinite(fitness))
     able = fit if fit.size else np.arange(len(fitness))
@@ -104,8 +104,8 @@ def replace(
 ) -> list[Individual]:
     """The next individuals of a cell; those that stay keep their places.
 
-    `elitist`: a child takes the place of the individual with its number if it is fitter. `comma`: the children take all
-    places. `plus`: the fittest of both stay. Equals keep the old individual.
+    `elitist`: a child takes the place of the individual with the same index if it is fitter. `comma`: the children take
+    all places. `plus`: the fittest of both stay. On a tie the old individual stays.
     """
     if rule == "comma":
         return list(children)
@@ -122,9 +122,9 @@ def mutated_rate(rate: float, first: float, probability: float, alpha: float, ra
     """A learning rate after a mutation: rate + alpha N(-first / 10, first), at least 0; or the unchanged rate.
 
     Args:
-        first: the rate of the settings.
-        probability: that it mutates at all.
-        alpha: the share of the change that counts.
+        first: the initial learning rate from the settings.
+        probability: the probability of a mutation.
+        alpha: the scale of the change.
     """
     change = random.normal(-first / 10, first)
     chance = random.random()

@@ -1,4 +1,4 @@
-"""Training without gradients: random mutations that lower a loss, and a gradient estimated from losses. Pure.
+"""Training without gradients: random mutations that lower a loss, and a gradient estimated from losses. No I/O.
 
 Source: Salimans et al., "Evolution Strategies as a Scalable Alternative to Reinforcement Learning", 2017
 (arXiv:1703.03864), with antithetic pairs.
@@ -17,11 +17,11 @@ Loss = Callable[[np.ndarray], float]
 def mutated(
     weights: np.ndarray, loss_at: Loss, sigma: float, probability: float, random: np.random.Generator
 ) -> tuple[np.ndarray, float]:
-    """The weights, changed at random if that has lowered the loss, and their loss.
+    """Mutate the weights, and keep the change if it lowers the loss; returns the weights and their loss.
 
     Args:
         sigma: the standard deviation of a change.
-        probability: of each weight to change.
+        probability: the probability that each weight changes.
     """
     change = random.standard_normal(weights.size, dtype=np.float32) * np.float32(sigma)
     change[random.random(weights.size, dtype=np.float32) >= probability] = 0
@@ -32,11 +32,11 @@ def mutated(
 def estimated(
     weights: np.ndarray, loss_at: Loss, sigma: float, pairs: int, random: np.random.Generator
 ) -> tuple[np.ndarray, float]:
-    """The gradient of the loss by finite differences along random directions, and the loss.
+    """Estimate the gradient by finite differences along random directions; returns it with the loss.
 
     Args:
         sigma: the step size in each direction.
-        pairs: of opposite directions.
+        pairs: the number of antithetic pairs of directions.
     """
     gradient = np.zeros_like(weights)
     for _ in range(pairs):

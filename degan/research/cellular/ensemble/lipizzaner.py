@@ -1,7 +1,7 @@
-"""The results of Lipizzaner's released code, read as an ensemble.
+"""Imports the results of Lipizzaner's released code as an ensemble.
 
-Its master writes one folder for each client. There `mixture.yml` has a line for each generator, and the generators lie
-beside it as state dicts of torch:
+Its master writes one folder for each client. There `mixture.yml` has a line for each generator, and the generators are
+PyTorch state dicts in the same folder:
 
     generator-127.0.0.1-5000.pkl: 0.25
 
@@ -46,14 +46,14 @@ def bring_over(folder: Path, out: Path) -> dict[str, float]:
     """Write the mixture of a client of Lipizzaner as an ensemble.
 
     Args:
-        folder: of the client, with `mixture.yml`.
+        folder: the client's folder, which contains `mixture.yml`.
         out: the new folder.
 
     Returns:
-        The weight of each generator by the name of its file, with a sum of 1; without those that have none.
+        The mixture weights by file name, normalised to sum to 1. Generators with weight 0 are omitted.
 
     Raises:
-        UsageError: the mixture or a generator cannot be read, or is of another network.
+        UsageError: the mixture or a generator cannot be read, or a generator has a different architecture.
         OSError: `out` cannot be written.
     """
     listed = _listed(folder)
@@ -65,7 +65,7 @@ def bring_over(folder: Path, out: Path) -> dict[str, float]:
         for number, (name, weight) in enumerate(weights.items())
     ]
     out.mkdir(parents=True, exist_ok=True)
-    # The list of the mixture comes last, so a folder that has one is complete.
+    # The mixture's index file is written last, so its presence marks a complete folder.
     (out / SETTINGS).write_text(degan.settings.dump(settings), encoding="utf-8")
     mixture.write(out, members, SAMPLE_SHAPE)
     return weights
@@ -95,7 +95,7 @@ def _listed(folder: Path) -> dict[str, float]:
 
 
 def _tensors(settings: Experiment, path: Path) -> dict[str, torch.Tensor]:
-    """The weights of a generator by the names of the model `mlp`. Raises UsageError."""
+    """Load a generator's state dict, with the keys of the `mlp` model. Raises UsageError."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # torch warns of TorchScript archives; the error below has more detail

@@ -1,7 +1,7 @@
 """The generators of a grid, and the moments of their features.
 
-The features of each generator's samples are taken once; the choice of the members and of their weights needs no network
-after that.
+The features of each generator's samples are computed once; after that, choosing the members and their weights needs no
+forward pass.
 
 Source: Toutouh, Hemberg and O'Reilly, GECCO 2020 (arXiv:2003.13532); see `degan.research.cellular.coevolution.mixture`.
 """
@@ -28,12 +28,12 @@ from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.artifacts import mixture
 from degan.storage.runs.folder import DATA
 
-# The cell that has a generator, its place there, and the generation of its last training.
+# The cell that has a generator, its index in that cell, and the generation of its last training.
 Origin = tuple[int, int, int]
 
 
 class WeightedGenerators(NamedTuple):
-    """The weights of the chosen generators, their distance, and the time that the weights took."""
+    """The weights of the chosen generators, the mixture's Frechet distance, and the time spent evolving the weights."""
 
     weights: dict[Origin, float]
     score: float
@@ -45,13 +45,13 @@ class GeneratorPool:
 
     Args:
         run: the run folder.
-        overrides: of settings, such as `data.root=...`.
+        overrides: setting overrides, such as `data.root=...`.
         inception: a weights file, for Inception's features.
-        samples: of each generator; None for as many as in the run.
-        seed: of latents and steps.
+        samples: the number of samples per generator; None for as many as in the run.
+        seed: the seed for the latents and the evolution of the weights.
 
     Attributes:
-        generators: by origin.
+        generators: the networks, by origin.
 
     Raises:
         UsageError: the run has no mixture, or no generator makes finite samples.
@@ -81,7 +81,7 @@ class GeneratorPool:
         return lambda count: network(torch.randn(count, latent, generator=random))
 
     def mix(self, size: int, steps: int) -> WeightedGenerators:
-        """The best mixture of at most `size` generators, after some steps of the weights."""
+        """Choose at most `size` generators greedily, then evolve their weights for `steps` generations."""
         origins = list(self._moments)
         first = greedy(self._distance(origins), len(origins), size)
         chosen = [origins[one] for one in np.flatnonzero(first)]
@@ -108,16 +108,16 @@ class GeneratorPool:
         return best, score
 
     def write(self, folder: Path, found: WeightedGenerators) -> None:
-        """Write an ensemble as a folder of its own. Raises OSError."""
+        """Write an ensemble to its own folder. Raises OSError."""
         members = [
             mixture.MixtureMember(weight, *origin, self.generators[origin].state_dict())
             for origin, weight in found.weights.items()
             if weight
         ]
         folder.mkdir(parents=True, exist_ok=True)
-        # The list of the mixture comes last, so a folder that has one is complete.
+        # The mixture's index file is written last, so its presence marks a complete folder.
         shutil.copy(self._run / SETTINGS, folder / SETTINGS)
-        # It names the classes and identifies the data; runs of early versions have none.
+        # The dataset record names the classes and identifies the data; runs of early versions have none.
         for record in sorted(self._run.glob(f"w[0-9]*/{DATA}"))[:1]:
             shutil.copy(record, folder / DATA)
         mixture.write(folder, members, self._cells[0].sample_shape, score=found.score)
