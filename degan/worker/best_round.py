@@ -68,27 +68,27 @@ class BestRound:
 
     def judge(self, step: int, metric: Metric | None) -> None:
         """Update the choice after a step's evaluation; `metric` is this worker's, if it has one. Raises BusError."""
-        figure = None
-        before = self.choice
+        score = None
+        previous = self.choice
         if metric is not None and isinstance(metric.value, float):
             kind = kind_of(metric.name)
-            before = msgspec.structs.replace(before, metric=kind.word, better=kind.better)
+            previous = msgspec.structs.replace(previous, metric=kind.word, better=kind.better)
             if abs(metric.value) < math.sqrt(LARGEST):
-                figure = ValidationScore(self._setup.worker, metric.value, sum(self._setup.found.valid))
+                score = ValidationScore(self._setup.worker, metric.value, sum(self._setup.found.valid))
                 self._curve[step] = metric.value
             else:
                 user_code.warn(
                     f"{kind.word} is not finite on this worker's validation data, so it cannot select the best model"
                 )
 
-        if before.step >= step:
+        if previous.step >= step:
             # A resumed run evaluates its last step again, and a slow worker may already have a later round's choice.
             return
         if self._board is not None:
-            self.choice = self._board.judge(step, before, figure)
+            self.choice = self._board.judge(step, previous, score)
         elif metric is not None:
-            self.choice = before.after(step, [figure] if figure else [], self._settings.run.patience)
-        if before.is_outdated(self.choice.figures):
+            self.choice = previous.after(step, [score] if score else [], self._settings.run.patience)
+        if previous.is_outdated(self.choice.figures):
             unit = self._settings.unit
             self._log(f"warning: the validation data has changed, so the best {unit} is chosen from {unit} {step:,} on")
         if self.choice.step:

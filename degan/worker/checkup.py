@@ -109,13 +109,13 @@ def is_here(url: str) -> bool:
     if not place.port:
         return True
     try:
-        found = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)
+        addresses = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError, ValueError):
         return False
-    for family, kind, protocol, _, where in found:
+    for family, kind, protocol, _, address in addresses:
         try:
             with socket.socket(family, kind, protocol) as probe:
-                probe.bind(where)
+                probe.bind(address)
                 return True
         except OSError:
             continue
@@ -143,21 +143,21 @@ def _settings(settings: degan.settings.Experiment, file: str) -> Finding:
 
 def _data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
     """Return the training data (None on failure) and a finding. Downloads nothing; image metadata is cached."""
-    is_there = False
+    is_present = False
     try:
         # The dry run of the launcher checks the other folders of a list.
         settings = settings.at_site(0)
-        found = sources.prepare(msgspec.structs.replace(settings.data, download=False))
-        is_there = True
+        summary = sources.prepare(msgspec.structs.replace(settings.data, download=False))
+        is_present = True
         source = sources.load(settings.data, settings.image_size, "train")
         check_fit(settings, source)
     except UsageError as error:
         why, _, fix = printable(str(error)).partition("; ")
-        if settings.data.download and settings.data.root is not None and not is_there:
+        if settings.data.download and settings.data.root is not None and not is_present:
             return None, Finding("data", WARN, f"not here yet: {why}", "nothing to do: data.download fetches it")
         return None, Finding("data", FAIL, why, fix)
-    seen = printable("; ".join([found.summary(), *found.details(), *found.warnings]))
-    if found.warnings:
+    seen = printable("; ".join([summary.summary(), *summary.details(), *summary.warnings]))
+    if summary.warnings:
         return source, Finding("data", WARN, seen, "check these files; the run uses them unchanged")
     return source, Finding("data", OK, seen)
 
@@ -187,7 +187,7 @@ def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes
         # The best checkpoint is kept in addition to the newest ones.
         kept = run.keep_checkpoints + bool(run.keep_best and run.evaluate_every)
     # One more checkpoint exists while it is written. The last one is written in any case.
-    wanted = here * (kept + 1) * saved_bytes
+    needed_bytes = here * (kept + 1) * saved_bytes
     folder = next((path for path in (out, *out.absolute().parents) if path.exists()), Path("/"))
     where = printable(str(folder))
     if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):
@@ -196,7 +196,7 @@ def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes
         free = shutil.disk_usage(folder).free
     except OSError as error:
         return Finding("disk", WARN, printable(f"the free space is unknown ({where}: {error.strerror})"))
-    seen = f"{mib(free)} free in {where}; the checkpoints that are kept take about {mib(wanted)}"
-    if free < wanted:
+    seen = f"{mib(free)} free in {where}; the checkpoints that are kept take about {mib(needed_bytes)}"
+    if free < needed_bytes:
         return Finding("disk", FAIL, seen, "choose another --out, or lower run.keep_checkpoints")
     return Finding("disk", OK, seen)

@@ -75,8 +75,8 @@ def _step(settings: Experiment, source: Source, device: torch.device) -> tuple[f
     make_current(device)
     learner = build.of_source(settings, source, 0, device)
     size = settings.data.batch_size
-    some = np.random.default_rng(settings.seed).permutation(len(source))[: max(size, MOST_SAMPLES)]
-    shard = Shard(source, some, settings.seed, 0, size)
+    indices = np.random.default_rng(settings.seed).permutation(len(source))[: max(size, MOST_SAMPLES)]
+    shard = Shard(source, indices, settings.seed, 0, size)
     learner.adapt_to(shard)
     batch = shard.next_batch()
     whole = (0, learner.size)

@@ -63,8 +63,8 @@ class Machine(NamedTuple):
     def for_workers(cls, workers: int) -> Machine:
         device = pick_device("auto", 0)
         cores = (len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1) / workers
-        share = cores if device.type == "cpu" else torch.accelerator.device_count() / workers
-        return cls(device, workers, cores, max(1.0, 1 / share))
+        devices_per_worker = cores if device.type == "cpu" else torch.accelerator.device_count() / workers
+        return cls(device, workers, cores, max(1.0, 1 / devices_per_worker))
 
     @property
     def has_gpu(self) -> bool:
@@ -203,10 +203,10 @@ def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> 
         UsageError: the data cannot be read, or does not fit the networks.
     """
     machine = Machine.for_workers(workers)
-    whole = dataset(settings.data)
-    source = whole.read("train")
+    data_set = dataset(settings.data)
+    source = data_set.read("train")
     if isinstance(settings.classifier, Pretrained):
-        held_out = len(whole.read("test")) + len(whole.valid or ())
+        held_out = len(data_set.read("test")) + len(data_set.valid or ())
         return of_discriminant(image_s(settings.classifier, machine), len(source), held_out, machine)
     costs = costs_of(settings, source.resized(settings.image_size), machine)
     return planned(settings, costs, machine, minutes or MINUTES, None if minutes else settings.run.steps)

@@ -192,8 +192,8 @@ class EvaluatingSite:
         if best is not None and best != step:
             learner = model_testing.scratch_learner(setup)
             if final_model.take(bus, settings, learner, setup.facts, board=BEST):
-                of_best = dataclasses.replace(setup, learner=learner)
-                self._checkpoints.save(of_best.checkpoint(best, ({}, {}), is_taken=True, **{OF_STEPS: None}))
+                best_setup = dataclasses.replace(setup, learner=learner)
+                self._checkpoints.save(best_setup.checkpoint(best, ({}, {}), is_taken=True, **{OF_STEPS: None}))
             else:
                 self.console.warn(f"the model of the best step, {best}, is not available; only the final one is tested")
         chosen = choice.BestRoundChoice(step=step, best=best, ended=step if step < settings.run.steps else None)
@@ -203,13 +203,13 @@ class EvaluatingSite:
     def _explain_missing(self, bus: Bus, marks: dict[int, str], is_news: bool) -> None:
         """Log that the model is unavailable. Raises UsageError if it was trained with different data or code."""
         setup = self.setup
-        ours = fingerprint(agreement(setup.settings, setup.learner, setup.facts))
+        our_fingerprint = fingerprint(agreement(setup.settings, setup.learner, setup.facts))
         offered = set()
         for worker, incarnation in marks.items():
             with contextlib.suppress(BusError, *final_model.MALFORMED):
-                if left := final_model.left_on(bus, worker, incarnation, RESULT):
-                    offered.add(left.fingerprint)
-        if offered and ours not in offered:
+                if offer := final_model.left_on(bus, worker, incarnation, RESULT):
+                    offered.add(offer.fingerprint)
+        if offered and our_fingerprint not in offered:
             raise UsageError(
                 "the final model was trained with other classes, channels, value ranges, code or initial weights than "
                 "this site has; declare data.classes and data.channels in the experiment, or map this site's labels "

@@ -28,10 +28,10 @@ def explain(error: Exception) -> str | None:
         return f"{as_line(error)}; {fix}, and start the worker again with {resume_option()}"
 
     # Neither Python nor torch on a CPU has an exception type for these.
-    said = text if isinstance(error, RuntimeError) else ""
-    if "can't start new thread" in said:
+    runtime_text = text if isinstance(error, RuntimeError) else ""
+    if "can't start new thread" in runtime_text:
         return "cannot start another thread; start fewer workers, or raise the limit of processes (ulimit -u)"
-    if isinstance(error, MemoryError) or "can't allocate memory" in said or "out of memory" in said:
+    if isinstance(error, MemoryError) or "can't allocate memory" in runtime_text or "out of memory" in runtime_text:
         cause = text.partition("\n")[0] or "no memory is left"
         return f"{cause}; use a smaller model or data.batch_size"
     return None

@@ -108,20 +108,20 @@ class FaultInjector:
                 self._poison(learner, name)
 
     def _before(self, learner: object, name: str) -> None:
-        below = getattr(learner, name)
+        original = getattr(learner, name)
 
         def called(*arguments: Any, **named: Any) -> Any:
             for fault in self._plan.due(self._step, "before_apply"):
                 self._act(fault)
-            return below(*arguments, **named)
+            return original(*arguments, **named)
 
         setattr(learner, name, called)
 
     def _poison(self, learner: object, name: str) -> None:
-        below = getattr(learner, name)
+        original = getattr(learner, name)
 
         def called(*arguments: Any) -> tuple[np.ndarray, Any]:
-            gradient, losses = below(*arguments)
+            gradient, losses = original(*arguments)
             if self._is_poisoned:
                 gradient[...] = np.nan
             return gradient, losses

@@ -63,12 +63,12 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
     checkpoints = Checkpoints(run / "w0" / "checkpoints", keep=1)
     of_best = sites.vote(study.sites, provenance.BEST)
     chosen = {choice.IN_CHECKPOINT: {"step": step, "best": of_best.step}} if of_best.step else {}
-    before = checkpoints.values(step) if step in checkpoints.steps() else None
+    saved_values = checkpoints.values(step) if step in checkpoints.steps() else None
 
     if sites.is_mixed_by_organiser(settings):
         mixed = organisers_mixture.rebuild(bus, settings, learner_for, _warn)
         members = mixed[2] if mixed else []
-        earlier = (before or {}).get(MEMBERS, [])
+        earlier = (saved_values or {}).get(MEMBERS, [])
         seats = provenance.seats_of(settings)
         if lost := [site for site in earlier if site not in members and (site in seats or not mixed)]:
             if set(members) - set(earlier):
@@ -79,11 +79,11 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
             print(f"the mixture has the generators of {', '.join(members)}")
         else:
             raise _missing(settings, votes)
-    elif found := final_model.rebuild(bus, settings, learner_for, votes, board):
-        _save(checkpoints, settings, step, found.learner, found.form, {sites.WEIGHTS: found.weights, **chosen})
-        if found.alone_steps:
-            _warn(f"one site has trained {found.alone_steps} of this model's {step} {settings.unit}s alone")
-    elif before is None:
+    elif final := final_model.rebuild(bus, settings, learner_for, votes, board):
+        _save(checkpoints, settings, step, final.learner, final.form, {sites.WEIGHTS: final.weights, **chosen})
+        if final.alone_steps:
+            _warn(f"one site has trained {final.alone_steps} of this model's {step} {settings.unit}s alone")
+    elif saved_values is None:
         raise _missing(settings, votes)
 
     if of_best.step and of_best.step < step:

@@ -73,9 +73,9 @@ def load(learner: Learner, settings: Experiment, source: Source, found: DatasetS
         tensors = {prefix + name: tensor for name, tensor in tensors.items()}
     try:
         home = file.parent.parent.parent
-        given = learner_state.below(prefix, Checkpoint(0, tensors, {}, values, {}, home=home).completed(network))
+        weights = learner_state.below(prefix, Checkpoint(0, tensors, {}, values, {}, home=home).completed(network))
         # A checkpoint leaves out the frozen parameters.
-        learner_state.load_tensors(network, frozen_in(network) | given)
+        learner_state.load_tensors(network, frozen_in(network) | weights)
     except ValueError as error:
         raise UsageError(
             f"init_from: {file} does not fit this experiment's classifier ({str(error)[:300]}); use the classifier "

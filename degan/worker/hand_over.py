@@ -100,8 +100,8 @@ class HandOver:
             is_giver = not self._mode.is_shared or len(bus.servers) > 1 or bus.worker == min(holders, default=-1)
             if best != step and (is_needed or is_giver or not holders):
                 self._give(bus, learner, {}, BEST)
-            if named := final_model.models_of(self._settings, learner, {}, best, BEST):
-                final_model.mark(bus, self._settings, self._setup.facts, self._models(step, {}) | named, is_taken)
+            if best_models := final_model.models_of(self._settings, learner, {}, best, BEST):
+                final_model.mark(bus, self._settings, self._setup.facts, self._models(step, {}) | best_models, is_taken)
 
     def _give_final(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
         """Publish the final model. See `give_best` for the flags, and `final_model.give` for `saved`."""
@@ -196,8 +196,8 @@ class HandOver:
                 )
             return None
 
-        mine = final_model.own_provenance(bus, settings) if is_new_site else None
-        if mine is not None and not mine.is_taken:
+        provenance = final_model.own_provenance(bus, settings) if is_new_site else None
+        if provenance is not None and not provenance.is_taken:
             self._log(
                 "warning: this site has completed the study before, in another folder. Nothing is trained now: the "
                 "model and the organiser's table remain those of that training, which may have used today's test "

@@ -329,9 +329,9 @@ class Loop:
     def _take_result(self, bus: Bus) -> int | None:
         """Finish with the others' final model; returns its step, or None if they have not finished."""
         restore = partial(self._load, self._resume_from[-1]) if self._resume_from else None
-        if (found := self._hand_over.take_final(bus, restore)) is None:
+        if (result := self._hand_over.take_final(bus, restore)) is None:
             return None
-        taken, steps = found
+        taken, steps = result
 
         describe.write_files(self._setup, self._run_folder, is_first=False)
         self._best.learn(bus, steps)

@@ -39,14 +39,14 @@ def measured(setup: Setup, learner: Learner, model: Tested, step: int, owner: st
     cases = evaluator.test
 
     def estimates(network: Model) -> dict[str, Estimate]:
-        found: dict[str, Estimate] = {}
+        by_metric: dict[str, Estimate] = {}
         for name, statistic in evaluator.rows(network, cases, for_interval=True).statistics.items():
             # Resampling is slow, and the matrix shows only the primary metric.
             with evaluator.isolated(network):
-                bounds = None if owner and found else intervals.of(statistic, cases.patients)
+                bounds = None if owner and by_metric else intervals.of(statistic, cases.patients)
             value, low, high = map(_finite, (statistic.value, *(bounds or (math.nan, math.nan))))
-            found[metrics.plain(name)] = Estimate(value, low, high, metrics.kind_of(name).better)
-        return found
+            by_metric[metrics.plain(name)] = Estimate(value, low, high, metrics.kind_of(name).better)
+        return by_metric
 
     return ModelTest(
         model=model,

@@ -131,18 +131,18 @@ class Monitor:
         """Write a statistics record. Its losses and times are means over the steps since the previous record."""
         stats = self._mode.stats()
         seconds = self._seconds(trained_s, stats)
-        line = {"step": step, "time_s": round(trained_s, 3), "images": self._setup.shard.drawn}
-        line |= {name: sum(values) / len(values) for name, values in self._losses.items()}
-        line |= stats
-        line |= {name: (total - self._since_s[name]) / (step - self._since) for name, total in seconds.items()}
+        record = {"step": step, "time_s": round(trained_s, 3), "images": self._setup.shard.drawn}
+        record |= {name: sum(values) / len(values) for name, values in self._losses.items()}
+        record |= stats
+        record |= {name: (total - self._since_s[name]) / (step - self._since) for name, total in seconds.items()}
         if alone_steps:
-            line["alone_steps"] = alone_steps
-        line |= self._advice(trained_s)
+            record["alone_steps"] = alone_steps
+        record |= self._advice(trained_s)
 
-        self._journal.stats(line)
+        self._journal.stats(record)
         self._publish_newest(step)
-        self._trackers.scalars(step, line)
-        self._line = line
+        self._trackers.scalars(step, record)
+        self._line = record
         self._since = step
         self._since_s = seconds
         self._losses.clear()
@@ -242,12 +242,12 @@ class Monitor:
         if is_candidate:
             self._best.judge(step, valid)
         self._write_metrics(step, metrics)
-        figures = [f"{plain(one.name)} {one.value:.4g}" for one in metrics if is_custom(one.name)]
+        summaries = [f"{plain(one.name)} {one.value:.4g}" for one in metrics if is_custom(one.name)]
         if valid is not None and is_candidate:
             self._trackers.scalars(step, {f"validation/{plain(valid.name)}": valid.value})
-            figures.append(f"validation {kind_of(valid.name).word} {valid.value:.4g}")
-        if figures:
-            self._log(f"{self._settings.unit} {step:,}: {', '.join(figures)}")
+            summaries.append(f"validation {kind_of(valid.name).word} {valid.value:.4g}")
+        if summaries:
+            self._log(f"{self._settings.unit} {step:,}: {', '.join(summaries)}")
 
         if (value := score(metrics)) is not None and math.isfinite(value):
             self._score = {step: value}
@@ -262,15 +262,15 @@ class Monitor:
             self._write_metrics(step, metrics)
 
     def _write_metrics(self, step: int, metrics: list[Metric]) -> None:
-        chosen = {} if self._best.choice.best is None else {"best_step": self._best.choice.best}
+        extra_fields = {} if self._best.choice.best is None else {"best_step": self._best.choice.best}
         if self._settings.data.folds:
-            chosen[POOLED] = self._setup.found.in_folds
+            extra_fields[POOLED] = self._setup.found.in_folds
         for metric in metrics:
             name = plain(metric.name)
             seconds = round(metric.seconds, 3)
             drawn = self._setup.shard.drawn
             self._journal.metric(
-                step, drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details, **chosen
+                step, drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details, **extra_fields
             )
         self._trackers.scalars(step, {metric.name: metric.value for metric in metrics})
         self._publish_newest(step)

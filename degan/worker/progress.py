@@ -160,9 +160,9 @@ class WorkerProgress:
     def warn_of_symptoms(self) -> None:
         """Write a warning for each symptom that has begun since the last call."""
         with self._lock:
-            moments, self._unseen = self._unseen, []
-        for moment in moments:
-            self._watch.add(moment)
+            reports, self._unseen = self._unseen, []
+        for report in reports:
+            self._watch.add(report)
         for symptom in self._watch.new_symptoms():
             self._console.write("warning", symptom.own_sentence)
 
@@ -173,11 +173,11 @@ class WorkerProgress:
             is_line: whether the values go into a log line, which resets the averages of the rate and the losses.
         """
         with self._lock:
-            moment = self._moment
-            if moment is None:
+            report = self._moment
+            if report is None:
                 return {}
             (first, first_s), (last, last_s), (step, at_s) = self._first, self._last, self._newest
-            losses = {name: total / self._count for name, total in self._sums.items()} or dict(moment.losses)
+            losses = {name: total / self._count for name, total in self._sums.items()} or dict(report.losses)
             if is_line:
                 self._last = self._newest
                 self._sums = {}
@@ -195,10 +195,10 @@ class WorkerProgress:
         elif now - at_s >= LINE_S / 2:
             fields["idle_s"] = now - at_s
         fields["losses"] = losses
-        fields |= metric_fields(moment.metrics)
+        fields |= metric_fields(report.metrics)
         if self._has_peers:
-            fields |= {"live_peers": moment.live_peers, "peers": self._peers}
-            fields |= {name: moment.line[key] for key, name in SHOWN.items() if moment.line.get(key) is not None}
+            fields |= {"live_peers": report.live_peers, "peers": self._peers}
+            fields |= {name: report.line[key] for key, name in SHOWN.items() if report.line.get(key) is not None}
         return fields
 
 

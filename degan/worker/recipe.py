@@ -88,8 +88,8 @@ def are_drawings(source: Source) -> bool:
 
 
 def _experiment(name: str) -> dict[str, Any]:
-    found: dict[str, Any] = degan.settings.parse(degan.settings.find_experiment(name).read_text(encoding="utf-8"))
-    return found
+    parsed: dict[str, Any] = degan.settings.parse(degan.settings.find_experiment(name).read_text(encoding="utf-8"))
+    return parsed
 
 
 def blocks_for(
@@ -179,30 +179,30 @@ def recipe(
     Raises:
         UsageError: a run would stop, because the images cannot be read, or do not fit the workers or the networks.
     """
-    plain = {"name": "new", "peers": workers, "data": {"name": "folder", **given}, "model": {"name": "projected"}}
-    folder = _data_of(plain, epsilon)
-    whole = dataset(folder)
-    found = whole.record(folder.name)
-    source = whole.read("train")
-    proposed = {key: value for key, value in found.proposed.items() if given.get(key) is None}
-    guessed = found.warnings
+    base = {"name": "new", "peers": workers, "data": {"name": "folder", **given}, "model": {"name": "projected"}}
+    folder = _data_of(base, epsilon)
+    data_set = dataset(folder)
+    summary = data_set.record(folder.name)
+    source = data_set.read("train")
+    proposed = {key: value for key, value in summary.proposed.items() if given.get(key) is None}
+    guessed = summary.warnings
     if proposed:
         given = given | proposed
-        folder = _data_of(plain | {"data": {"name": "folder", **given}}, epsilon)
-        whole = dataset(folder)
-        found = whole.record(folder.name)
-        source = whole.read("train")
+        folder = _data_of(base | {"data": {"name": "folder", **given}}, epsilon)
+        data_set = dataset(folder)
+        summary = data_set.record(folder.name)
+        source = data_set.read("train")
     split(folder.split, source.labels, workers, 0)
 
-    declared = declaration(whole, found)
-    warnings = list(dict.fromkeys((*guessed, *found.warnings)))
-    plain, minutes = plain | {"data": {"name": "folder", **declared, **given}}, minutes or duration.MINUTES
+    declared = declaration(data_set, summary)
+    warnings = list(dict.fromkeys((*guessed, *summary.warnings)))
+    base, minutes = base | {"data": {"name": "folder", **declared, **given}}, minutes or duration.MINUTES
     if classify or epsilon is not None:
         if epsilon is None:
-            result = _classifier(plain, found, whole, minutes)
+            result = _classifier(base, summary, data_set, minutes)
             result["blocks"]["data"] |= declared
         else:
-            result = _private(folder, found, source, workers, classify, epsilon)
+            result = _private(folder, summary, source, workers, classify, epsilon)
             warnings += result["warnings"]
         try:
             pretrained.fetch(RESNET)
@@ -211,13 +211,13 @@ def recipe(
         return result | {"mode": mode, "warnings": warnings, "proposed": proposed}
 
     try:
-        result = _gan(plain, found, mode, may_mix, minutes)
+        result = _gan(base, summary, mode, may_mix, minutes)
     except WeightsError as error:
         warnings.append(f"{error}; the file has a plain DCGAN")
-        result = {"mode": mode, "blocks": {"data": {}}, "lines": [found.summary()]}
+        result = {"mode": mode, "blocks": {"data": {}}, "lines": [summary.summary()]}
     blocks = result["blocks"]
     blocks["data"] |= declared
-    if min(sum(found.train), sum(found.test)) < 2:
+    if min(sum(summary.train), sum(summary.test)) < 2:
         blocks["run"] = blocks.get("run", {}) | {"evaluate_every": 0}
         warnings.append("a GAN's metrics need two training and two test images, so the file has evaluate_every: 0")
     return result | {"warnings": warnings, "proposed": proposed}
@@ -298,8 +298,8 @@ def _gan(plain: dict[str, Any], found: DatasetSummary, mode: str, may_mix: bool,
     folder = degan.settings.build(plain, False).data
     machine = Machine.for_workers(plain["peers"])
     is_drawn = are_drawings(load(folder, SIZES[0], "train"))
-    of_mode = degan.settings.build(plain | {"mode": {"name": mode}}, False).mode
-    blocks = blocks_for(found, machine.workers, machine.cores, machine.has_gpu, is_drawn, of_mode)
+    mode_settings = degan.settings.build(plain | {"mode": {"name": mode}}, False).mode
+    blocks = blocks_for(found, machine.workers, machine.cores, machine.has_gpu, is_drawn, mode_settings)
     is_mixed = may_mix and "class_statistics" in blocks and are_sites_small(found, machine.workers)
     mode = "mixture" if is_mixed else mode
     if min(sum(found.train), sum(found.test)) < 2:

@@ -87,13 +87,13 @@ class LoadedData(NamedTuple):
 def read(settings: Experiment) -> LoadedData:
     """Read the data. Raises UsageError: the data is missing or not readable."""
     check_model_given(settings)
-    whole = dataset(settings.data)
-    found = whole.record(settings.data.name)
-    source = whole.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
+    data_set = dataset(settings.data)
+    summary = data_set.record(settings.data.name)
+    source = data_set.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
     has_own_code = _has_own_networks(settings) or settings.data.name == "own"
-    generators = inherited.generators(source, whole, *map(user_code.optional, NAMES)) if has_own_code else ()
-    valid = None if whole.valid is None else whole.valid.resized(settings.image_size)
-    return LoadedData(found, source, generators, whole.history, whole.changes, valid)
+    generators = inherited.generators(source, data_set, *map(user_code.optional, NAMES)) if has_own_code else ()
+    valid = None if data_set.valid is None else data_set.valid.resized(settings.image_size)
+    return LoadedData(summary, source, generators, data_set.history, data_set.changes, valid)
 
 
 def check_fit(settings: Experiment, source: Source) -> int:
@@ -263,7 +263,7 @@ class Setup:
             **learner_state.optimiser_tensors(self.learner),
             **{f"mode.{name}": torch.from_numpy(array) for name, array in arrays.items()},
         }
-        more = {
+        all_values = {
             "counters": learner_state.counters(self.learner),
             "data": self.shard.state(),
             **named_data(self.found),
@@ -272,14 +272,14 @@ class Setup:
             **values,
         }
         if self.settings.classifier or self.settings.conditional:
-            more |= {"classes": len(self.classes), CLASS_NAMES: list(self.shard.source.class_names)}
+            all_values |= {"classes": len(self.classes), CLASS_NAMES: list(self.shard.source.class_names)}
         frozen = learner_state.frozen_tensors(self.learner)
         saved_once = {}
         if frozen and self.learner.frozen is not None:
-            more[FROZEN] = self.learner.frozen.digest(frozen)
+            all_values[FROZEN] = self.learner.frozen.digest(frozen)
             saved_once = frozen if self.learner.frozen.is_saved_once else {}
         model = learner_state.model_tensors(self.learner, frozen)
-        return Checkpoint(step, model, optimiser, more, degan.settings.agreed(self.settings), saved_once)
+        return Checkpoint(step, model, optimiser, all_values, degan.settings.agreed(self.settings), saved_once)
 
     def begin_step(self, step: int) -> None:
         """Apply the learning-rate schedule before a step."""

@@ -72,11 +72,11 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
     lines = read_lines(run / METRICS) if (run / METRICS).is_file() else []
     # A resumed run may have records of steps that it has not reached again.
     reached = [line for line in lines if line.get("worker") == setup.worker and (number(line.get("step")) or 0) <= step]
-    figures = [line for line in reached if number(line.get("value")) is not None]
+    numeric = [line for line in reached if number(line.get("value")) is not None]
     record = choice.read(home)
-    at_best = [line for line in figures if record and line.get("step") == record.choice.best != step]
-    found = verdict.read(home) if outgoing.is_sent(settings, "verdict") else None
-    found = found if found and found.step == step else None
+    at_best = [line for line in numeric if record and line.get("step") == record.choice.best != step]
+    shared_verdict = verdict.read(home) if outgoing.is_sent(settings, "verdict") else None
+    shared_verdict = shared_verdict if shared_verdict and shared_verdict.step == step else None
     details = SiteDetails(settings, setup.worker, run)
     return SiteReport(
         step=step,
@@ -85,10 +85,10 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
         if any(outgoing.is_sent(settings, kind) for kind in ("samples", "histogram"))
         else None,
         metrics={f"{line.get('metric')} at the best step": line for line in at_best}
-        | {str(line.get("metric")): line for line in figures},
-        verdict=found.as_shared() if found else None,
+        | {str(line.get("metric")): line for line in numeric},
+        verdict=shared_verdict.as_shared() if shared_verdict else None,
         history=details.history(step),
-        by_class=details.by_class(step, found),
+        by_class=details.by_class(step, shared_verdict),
         tests=_tests(setup, home) if outgoing.is_sent(settings, "tests") else [],
     )
 

@@ -72,11 +72,11 @@ def claims_of(standings: Standings) -> list[Claim]:
         if name not in by_name or other not in by_name or (by == OWN and OWN not in standings.measures):
             continue
         pair = [by_name[name], by_name[other]]
-        among = standings
+        compared = standings
         if by in AXES and not any(math.isfinite(cost) for one in pair for cost in standings.costs(one, by)):
             # Derive a target from these two alone.
-            among = Standings(pair, standings.measure, None)
-        claims.append(_weighed(among, pair[0], pair[1], by or standings.measure, "its paper's claim"))
+            compared = Standings(pair, standings.measure, None)
+        claims.append(_compare(compared, pair[0], pair[1], by or standings.measure, "its paper's claim"))
     return claims
 
 
@@ -100,7 +100,7 @@ def _of_own(standings: Standings, row: Standing, baselines: list[Standing], cont
         # No run reaches the target, so use one that this algorithm reaches.
         standings = Standings(standings.rows, ranked, Standings([row], ranked, None).target)
     claims = [
-        _weighed(standings, row, best(baselines + controls, by), by, "the best baseline at that")
+        _compare(standings, row, best(baselines + controls, by), by, "the best baseline at that")
         for by in (ranked, *AXES)
     ]
     family = variants.family(row.cell.settings)
@@ -110,17 +110,17 @@ def _of_own(standings: Standings, row: Standing, baselines: list[Standing], cont
     alike = [one for one in relatives if f"{one.cell.label}@{row.cell.label}" not in labels]
     for rivals, why in ((relatives, "the best baseline of its class"), (alike, "the best one with its settings")):
         if rivals and best(rivals, ranked).cell.label not in {claim.rival for claim in (claims[0], *claims[4:])}:
-            claims.append(_weighed(standings, row, best(rivals, ranked), ranked, why))
+            claims.append(_compare(standings, row, best(rivals, ranked), ranked, why))
     return claims
 
 
-def _weighed(standings: Standings, row: Standing, rival: Standing, by: str, why: str) -> Claim:
+def _compare(standings: Standings, row: Standing, rival: Standing, by: str, why: str) -> Claim:
     ours, theirs = standings.costs(row, by), standings.costs(rival, by)
     # The rival may have reached the target at any step since its previous measurement.
     soonest = [standings.arrival(result, by)[0] for result in rival.results] if by in AXES else theirs
     ahead, maybe = sum(map(_is_ahead, ours, soonest)), sum(map(_is_ahead, ours, theirs))
 
-    figures = " against ".join(standings.cost_text(statistics.median(costs), by) for costs in (ours, theirs))
+    medians = " against ".join(standings.cost_text(statistics.median(costs), by) for costs in (ours, theirs))
     reason = f"ahead with {ahead} of {len(ours)} seeds"
     outcome = HOLDS if ahead == len(ours) else OPEN if maybe else FAILS
     if maybe > ahead:
@@ -154,7 +154,7 @@ def _weighed(standings: Standings, row: Standing, rival: Standing, by: str, why:
     does = f"{verb}es" if verb == "reach" else f"{verb}s"
     predicate = {HOLDS: does, FAILS: f"does not {verb}", OPEN: f"is not shown to {verb}"}[outcome]
     measure = f"{text.word(standings.metric)}, {MEASURES[by if by in MEASURES else standings.measure]}"
-    sentence = f"{row.cell.label} {predicate} {rest} ({why}; {measure}): {figures}, {reason}."
+    sentence = f"{row.cell.label} {predicate} {rest} ({why}; {measure}): {medians}, {reason}."
     return Claim(outcome, sentence, _terms(row, rival), rival.cell.label)
 
 

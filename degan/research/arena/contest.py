@@ -101,15 +101,15 @@ class Contest:
 
         if settings.data.site_roots:
             raise UsageError("data.root: the arena splits one dataset; give one folder, and a data.split")
-        whole = dataset(settings.data)
-        found = whole.record(settings.data.name)
-        valid = whole.valid and whole.valid.resized(settings.image_size)
-        held_out.check(settings, found)
+        data_set = dataset(settings.data)
+        summary = data_set.record(settings.data.name)
+        valid = data_set.valid and data_set.valid.resized(settings.image_size)
+        held_out.check(settings, summary)
         self._source = load(settings.data, settings.image_size, "train")
         # The samples of the user's dataset may be random.
         with seeded(0), libraries_seeded(0):
             data: tuple[str, ...] = (
-                found.digest,
+                summary.digest,
                 self._source.digest(),
                 load(settings.data, settings.image_size, "test").digest(),
             )
@@ -189,10 +189,10 @@ class Contest:
         settings = variants.chosen(entry.settings, choice)
         dispatch.check(settings)
         with CustomState(self._files[entry.code]).untouched():
-            a_step = batches_a_step(settings, self._simulator.learner) or 1
+            batches_per_step = batches_a_step(settings, self._simulator.learner) or 1
         if isinstance(mode := settings.mode, Federated) and mode.local_time_s:
-            a_step *= math.ceil(mode.local_time_s * self._conditions.speed.at(0.5)) / mode.local_steps
-        settings = variants.with_steps(settings, max(1, math.floor(self._budget.batches / a_step)))
+            batches_per_step *= math.ceil(mode.local_time_s * self._conditions.speed.at(0.5)) / mode.local_steps
+        settings = variants.with_steps(settings, max(1, math.floor(self._budget.batches / batches_per_step)))
         # The edges of a graph may be in a file.
         edges = graph_of(settings).digest if hasattr(mode, "graph") else ""
         rate = choice.factor * self._simulator.learner.rate
@@ -242,14 +242,14 @@ class Contest:
     def _tune(self, folder: Path, plan: ContestPlan, log: Log) -> list[Search]:
         searches = []
         for number, (entry, space) in enumerate(zip(self._entries, self._spaces, strict=True)):
-            first = {key: variants.value_at(entry.settings, key) for key in space}
+            defaults = {key: variants.value_at(entry.settings, key) for key in space}
             is_valid = functools.partial(self._is_valid, number)
-            searches.append(Search(plan.factors, first, space, plan.trials, is_valid))
+            searches.append(Search(plan.factors, defaults, space, plan.trials, is_valid))
         seed = self._entries[0].settings.seed + TUNING
-        while asked := [(number, choice) for number, search in enumerate(searches) for choice in search.ask()]:
-            jobs = [Job(number, choice.factor, seed, "", choice.changes, is_trial=True) for number, choice in asked]
+        while proposals := [(number, choice) for number, search in enumerate(searches) for choice in search.ask()]:
+            jobs = [Job(number, choice.factor, seed, "", choice.changes, is_trial=True) for number, choice in proposals]
             results = self._fill(folder, jobs, "trials", plan.at_once, log)
-            for (number, choice), result in zip(asked, results, strict=True):
+            for (number, choice), result in zip(proposals, results, strict=True):
                 searches[number].tell(choice, tuned(result, plan.measure))
         return searches
 

@@ -54,7 +54,7 @@ def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> li
         UsageError: a file, a name or a setting cannot be used.
     """
     files = [word for word in words if word.endswith(".py")]
-    homes = _homes(files)
+    file_by_name = _files_by_algorithm(files)
     named = []
     for word in dict.fromkeys(word for word in words if word not in files):
         if (parts := WORD.fullmatch(word)) is None:
@@ -63,8 +63,8 @@ def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> li
         named.append((parts["label"] or word, parts["name"], settings))
 
     mentioned = {algorithms.plain(name) for _, name, _ in named}
-    own_names = {algorithms.plain(name): file for name, file in homes.items()}
-    wanted = [(name, name, list[str]()) for name in homes if algorithms.plain(name) not in mentioned] + named
+    own_names = {algorithms.plain(name): file for name, file in file_by_name.items()}
+    wanted = [(name, name, list[str]()) for name in file_by_name if algorithms.plain(name) not in mentioned] + named
     # The networks, data, loss, metrics and optimiser of a file apply to the baselines too.
     common = next((file for file in files if _has_parts(file) or _has_task(file)), None)
     entries = []
@@ -75,14 +75,14 @@ def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> li
         needs_gan = name != "local" and algorithms.of_library(name).mixes_generators
         if needs_gan and entries[0].settings.classifier is not None:
             continue
-        baseline = _entry(f"{name} (library)" if name in homes else name, task, name, overrides, [], common)
+        baseline = _entry(f"{name} (library)" if name in file_by_name else name, task, name, overrides, [], common)
         if not baseline.settings.mode.is_own:
             entries.append(baseline)
     _check(entries, overrides)
     return entries
 
 
-def _homes(files: Sequence[str]) -> dict[str, str]:
+def _files_by_algorithm(files: Sequence[str]) -> dict[str, str]:
     """The file of each algorithm, by its name."""
     homes: dict[str, str] = {}
     for file in files:

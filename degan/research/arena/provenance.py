@@ -48,19 +48,19 @@ def of_degan() -> str:
     """The digest of degan's source, whatever its version says, and of the versions of its libraries."""
     files = [file for package in PACKAGES for file in sorted((HOME / package).rglob("*.py"))]
     versions = sys.version_info[:2], torch.__version__, np.__version__
-    return _digest([repr(versions), *map(_of_file, files)])
+    return _digest([repr(versions), *map(_file_digest, files)])
 
 
 def of_code(files: Iterable[Path]) -> str:
     """The digest of some files, and of the installed packages and the environment variables that these name."""
     parts = []
     for file in sorted(files):
-        parts += [file.name, _of_file(file)]
+        parts += [file.name, _file_digest(file)]
         nodes = _nodes(file)
         words = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
         parts += [f"{word}={os.environ[word]}" for word in sorted(words & os.environ.keys())]
         # Installing another version writes these files again.
-        installed = [one for name in _imported(nodes) for one in _places(name, file) if not is_local(one)]
+        installed = [one for name in _imported(nodes) for one in _module_paths(name, file) if not is_local(one)]
         parts += [_stamp(one) for one in installed if "site-packages" in one.parts or "dist-packages" in one.parts]
     return _digest(parts)
 
@@ -76,16 +76,16 @@ def of_weights(networks: Iterable[torch.nn.Module]) -> str:
 
 def with_imports(files: Iterable[Path]) -> set[Path]:
     """Some files, and all local modules and packages that they import, directly or not."""
-    found = set[Path]()
-    waiting = [file.resolve() for file in files]
-    while waiting:
-        if (file := waiting.pop()) in found:
+    visited = set[Path]()
+    pending = [file.resolve() for file in files]
+    while pending:
+        if (file := pending.pop()) in visited:
             continue
-        found.add(file)
+        visited.add(file)
         for name in _imported(_nodes(file)):
-            for place in filter(is_local, _places(name, file)):
-                waiting += place.rglob("*.py") if place.is_dir() else [place]
-    return found
+            for place in filter(is_local, _module_paths(name, file)):
+                pending += place.rglob("*.py") if place.is_dir() else [place]
+    return visited
 
 
 def is_local(path: Path) -> bool:
@@ -190,7 +190,7 @@ def _imported(nodes: list[ast.AST]) -> list[str]:
     return sorted({name.partition(".")[0] for name in names} - {*PACKAGES, "__main__"})
 
 
-def _places(name: str, importer: Path) -> list[Path]:
+def _module_paths(name: str, importer: Path) -> list[Path]:
     """The file of a module, or the folders of a package, without importing it."""
     spec = PathFinder.find_spec(name, [str(importer.parent)])
     if spec is None or spec.origin is None:
@@ -203,7 +203,7 @@ def _places(name: str, importer: Path) -> list[Path]:
     return [Path(place).resolve() for place in places]
 
 
-def _of_file(file: Path) -> str:
+def _file_digest(file: Path) -> str:
     try:
         is_large = file.stat().st_size > MOST_HASHED_BYTES
         return _stamp(file) if is_large else hashlib.sha256(file.read_bytes()).hexdigest()

@@ -58,14 +58,14 @@ def own_test_samples(train: Source, held: np.ndarray, test: Source, pool: np.nda
         As many indices as the pool allows, ascending. Empty if the pool has none of the worker's classes.
     """
     if train.people is not None and test.people is not None:
-        theirs: np.ndarray = pool[np.isin(test.people[pool], train.people[held])]
-        if theirs.size:
-            return theirs
-    of_class = [pool[test.labels[pool] == label] for label in range(len(train.classes))]
-    available = np.array([len(samples) for samples in of_class])
-    counts = np.bincount(train.labels[held], minlength=len(of_class)) * (available > 0)
+        same_subjects: np.ndarray = pool[np.isin(test.people[pool], train.people[held])]
+        if same_subjects.size:
+            return same_subjects
+    pool_by_class = [pool[test.labels[pool] == label] for label in range(len(train.classes))]
+    available = np.array([len(samples) for samples in pool_by_class])
+    counts = np.bincount(train.labels[held], minlength=len(pool_by_class)) * (available > 0)
     scale = min((available[counts > 0] / counts[counts > 0]).tolist(), default=0.0)
-    return np.sort(np.concatenate([some[: round(scale * n)] for some, n in zip(of_class, counts, strict=True)]))
+    return np.sort(np.concatenate([some[: round(scale * n)] for some, n in zip(pool_by_class, counts, strict=True)]))
 
 
 class Scorer:
@@ -119,20 +119,20 @@ class Scorer:
     def by_step(self) -> dict[int, dict[str, Values]]:
         """After the run: the scores by step, measure and metric."""
         learner = self._build()
-        found = {}
+        scores = {}
         for step, common in self._common.items():
             count, sums = self._sums[step]
             for tensor, total in zip(_tensors(learner), sums, strict=True):
                 # A flag, such as whether a class has been seen, is set if any worker has set it.
                 tensor.copy_(total / count if tensor.is_floating_point() else (total / count).ceil())
-            found[step] = {
+            scores[step] = {
                 MEAN: _combined(common, lambda name, values: statistics.fmean(values)),
                 WORST: _combined(common, lambda name, values: max(values) if is_lower_better(name) else min(values)),
                 AVERAGED: _combined([self._on_all(learner, step)], lambda name, values: values[0]),
             }
             if own := self._own[step]:
-                found[step][OWN] = _combined(own, lambda name, values: statistics.fmean(values))
-        return found
+                scores[step][OWN] = _combined(own, lambda name, values: statistics.fmean(values))
+        return scores
 
     def _on_all(self, learner: GradientLearner, step: int) -> Scores:
         digest = hashlib.blake2b()
@@ -160,17 +160,17 @@ def _scores(learner: GradientLearner, evaluator: Evaluator | TaskEvaluator, part
 
 def _tensors(learner: GradientLearner) -> list[torch.Tensor]:
     """All tensors of the networks that training changes; not copied."""
-    found = []
+    tensors = []
     for name, module in learner.modules.items():
         trained = (one for one in module.parameters() if one.requires_grad or name == AVERAGE)
-        found += [one.detach() for one in itertools.chain(trained, module.buffers()) if not one.is_complex()]
-    return found
+        tensors += [one.detach() for one in itertools.chain(trained, module.buffers()) if not one.is_complex()]
+    return tensors
 
 
 def _combined(workers: list[Scores], combine: Callable[[str, list[float]], float]) -> Values:
     """Combine the workers' scores into one value per metric; None if any worker's value is not finite."""
-    found: Values = {}
+    combined: Values = {}
     for name in dict.fromkeys(name for scores in workers for name in scores):
         values = [scores[name] for scores in workers if name in scores]
-        found[name] = combine(name, values) if all(map(math.isfinite, values)) else None
-    return found
+        combined[name] = combine(name, values) if all(map(math.isfinite, values)) else None
+    return combined

@@ -86,11 +86,11 @@ class Standings:
     def __init__(self, rows: Sequence[Standing], measure: str, target: float | None):
         self.measure, self.metric = measure, rows[0].results[0].metric
         self.sign = sign(self.metric)
-        found = {name for row in rows for result in row.results for point in result.points for name in point.scores}
-        self.measures = [name for name in MEASURES if name in found or name == measure]
-        middles = {row.cell.label: statistics.median(self.costs(row, measure)) for row in rows}
-        self.rows = sorted(rows, key=lambda row: middles[row.cell.label])
-        ends = [middles[row.cell.label] for row in rows if not row.control_of]
+        scored = {name for row in rows for result in row.results for point in result.points for name in point.scores}
+        self.measures = [name for name in MEASURES if name in scored or name == measure]
+        medians = {row.cell.label: statistics.median(self.costs(row, measure)) for row in rows}
+        self.rows = sorted(rows, key=lambda row: medians[row.cell.label])
+        ends = [medians[row.cell.label] for row in rows if not row.control_of]
         middle = statistics.median_high([cost for cost in ends if math.isfinite(cost)] or [0.0])
         self.target = float(f"{self.sign * (middle + SHORT_OF * abs(middle)):.2g}") if target is None else target
 

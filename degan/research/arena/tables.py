@@ -129,7 +129,7 @@ def sentences(standings: Standings) -> list[str]:
 
 def remarks(standings: Standings) -> list[str]:
     """Caveats that the tables do not show."""
-    found = [
+    caveats = [
         f"Identical: {row.cell.label} has the same results as {one.cell.label}." for row, one in _copies(standings)
     ]
     rows = shown(standings)
@@ -138,23 +138,23 @@ def remarks(standings: Standings) -> list[str]:
         for seed, result in enumerate(row.results, start=row.cell.settings.seed):
             for remark in [*([f"has {result.failure}"] if result.failure else []), *result.remarks]:
                 seeds.setdefault(remark, []).append(str(seed))
-        for remark, some in seeds.items():
-            found.append(f"{row.cell.label} {remark} (seed {', '.join(some)}).")
+        for remark, affected in seeds.items():
+            caveats.append(f"{row.cell.label} {remark} (seed {', '.join(affected)}).")
         if (work := row.work) and work.exceeds(row.cell.budget):
-            found.append(f"{row.cell.label} exceeds the budget with {work.batches:,.0f} batches; raise --steps.")
+            caveats.append(f"{row.cell.label} exceeds the budget with {work.batches:,.0f} batches; raise --steps.")
         if row.untried:
-            found.append(f"{row.cell.label} has not tried all values of {', '.join(row.untried)}; raise --trials.")
+            caveats.append(f"{row.cell.label} has not tried all values of {', '.join(row.untried)}; raise --trials.")
     if any(row.control_of for row in rows):
-        found.append("A@B is a control: the baseline A with the rate and the settings of B.")
+        caveats.append("A@B is a control: the baseline A with the rate and the settings of B.")
     if not any(row.trials for row in rows):
-        found.append("Nothing is tuned; give several --rates, or --trials.")
+        caveats.append("Nothing is tuned; give several --rates, or --trials.")
     elif not any(point.valid for point in points_of(rows)):
-        found.append(
+        caveats.append(
             "The settings are tuned on the test data, so the figures are optimistic; add --set data.validation=0.1."
         )
     if any(row.is_at_edge for row in rows):
-        found.append("A rate with * is the lowest or the highest that was tried; --rates tries others.")
-    return found
+        caveats.append("A rate with * is the lowest or the highest that was tried; --rates tries others.")
+    return caveats
 
 
 def _copies(standings: Standings) -> list[tuple[Standing, Standing]]:

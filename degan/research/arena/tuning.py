@@ -72,10 +72,10 @@ class Search:
             key = keys[self._turn % len(keys)]
             self._turn = self._turn + 1
             if key is None:
-                line = [self.best._replace(factor=factor) for factor in self._factors]
+                candidates = [self.best._replace(factor=factor) for factor in self._factors]
             else:
-                line = [self.best.with_values({key: value}) for value in self._space[key]]
-            if new := [one for one in dict.fromkeys(line) if one not in self.costs and self._is_valid(one)]:
+                candidates = [self.best.with_values({key: value}) for value in self._space[key]]
+            if new := [one for one in dict.fromkeys(candidates) if one not in self.costs and self._is_valid(one)]:
                 return new[: self._trials - len(self.costs)]
         return []
 

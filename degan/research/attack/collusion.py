@@ -33,10 +33,10 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """Report the AUC by the number of colluding neighbours, which are chosen at random per sender."""
     graph = graph_of(evidence.settings)
     round = evidence.rounds[-1]
-    found = evidence.seen(round)
-    for count in range(1, max(map(len, found.values())) + 1):
+    by_sender = evidence.seen(round)
+    for count in range(1, max(map(len, by_sender.values())) + 1):
         trials = []
-        for sender, vectors in found.items():
+        for sender, vectors in by_sender.items():
             order = evidence.random("collusion", sender).permutation(len(vectors))[:count]
             # In the mean over all workers, each vector has the weight that its recipient gives it.
             weights = {at: graph.weights(vectors[at].recipients[0], round)[sender] for at in order}

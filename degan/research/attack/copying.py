@@ -34,19 +34,19 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """Report the AUC of the distance to the nearest generated sample, and the fraction of copies."""
     random = evidence.random("copying")
     round = evidence.rounds[-1]
-    trials, copied, drawn = [], [], []
+    trials, copied, bootstrap = [], [], []
     for sender, vectors in evidence.seen(round).items():
-        made = generated(evidence, vectors[random.integers(len(vectors))])
+        fakes = generated(evidence, vectors[random.integers(len(vectors))])
         members, held_out = (
-            torch.cdist(part.take(indices).flatten(1), made).nan_to_num(nan=torch.inf)
+            torch.cdist(part.take(indices).flatten(1), fakes).nan_to_num(nan=torch.inf)
             for part, indices in evidence.samples(sender)
         )
         trials.append(evidence.trial(sender, -torch.cat([members, held_out]).amin(dim=1).numpy()[None]))
         copied.append(share_nearer(members, held_out))
         draws = random.integers(len(members), size=(DRAWS, 2, len(members)))
-        drawn.append([share_nearer(members[one], held_out[other]) for one, other in draws])
+        bootstrap.append([share_nearer(members[one], held_out[other]) for one, other in draws])
     yield from membership(trials, "copying", "", evidence.step_of(round), random)
-    low, high = np.quantile(np.mean(drawn, axis=0), [0.025, 0.975])
+    low, high = np.quantile(np.mean(bootstrap, axis=0), [0.025, 0.975])
     yield AttackFinding(
         "copying", "", "copied", float(np.mean(copied)), 0.5, float(low), float(high), evidence.step_of(round)
     )

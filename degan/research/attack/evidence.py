@@ -131,7 +131,7 @@ class Evidence:
         Raises:
             UsageError: a file is damaged, or has vectors of another size.
         """
-        found: dict[int, dict[bytes, ObservedVector]] = {}
+        by_sender: dict[int, dict[bytes, ObservedVector]] = {}
         for recording in self._files[round]:
             for sender, (weights, statistics) in recording.read().items():
                 if weights.size != self._learner.size:
@@ -139,11 +139,11 @@ class Evidence:
                         f"{recording.path} has {weights.size:,} values of worker {sender}, and the network has "
                         f"{self._learner.size:,}; the attacks need whole weights"
                     )
-                of_sender = found.setdefault(sender, {})
+                by_digest = by_sender.setdefault(sender, {})
                 digest = hashlib.blake2b(weights.tobytes()).digest()
-                one = of_sender.get(digest, ObservedVector(weights, statistics, ()))
-                of_sender[digest] = one._replace(recipients=(*one.recipients, recording.recipient))
-        return {sender: list(some.values()) for sender, some in sorted(found.items())}
+                one = by_digest.get(digest, ObservedVector(weights, statistics, ()))
+                by_digest[digest] = one._replace(recipients=(*one.recipients, recording.recipient))
+        return {sender: list(some.values()) for sender, some in sorted(by_sender.items())}
 
     # --- samples ------------------------------------------------------------------------------
 
@@ -154,13 +154,13 @@ class Evidence:
             UsageError: no held-out sample matches a member.
         """
         random = self.random("samples", worker)
-        known = kinds_of(self.train)
-        others = kinds_of(self.test)
+        train_kinds = kinds_of(self.train)
+        test_kinds = kinds_of(self.test)
         shard = random.permutation(self.shards[worker])[:MOST_MEMBERS]
         members, held_out = [], []
-        for kind in np.unique(known[shard]):
-            mine = shard[known[shard] == kind]
-            theirs = random.permutation(np.flatnonzero(others == kind))[: len(mine)]
+        for kind in np.unique(train_kinds[shard]):
+            mine = shard[train_kinds[shard] == kind]
+            theirs = random.permutation(np.flatnonzero(test_kinds == kind))[: len(mine)]
             members.append(mine[: len(theirs)])
             held_out.append(theirs)
         if not any(map(len, members)):
@@ -214,7 +214,7 @@ def fit_of(learner: GradientLearner, samples: Sequence[SampleSubset]) -> np.ndar
 
     Source: Yeom et al., CSF 2018 (the loss); Carlini et al., S&P 2022 (its scale); Hayes et al., "LOGAN", PoPETs 2019.
     """
-    found = []
+    fits = []
     is_gan = learner.settings.model is not None
     if learner.custom.loss and not has_classes(learner.settings, learner.sample_shape):
         return learner.measure(lambda network: _negative_losses(learner, network, samples))
@@ -224,12 +224,12 @@ def fit_of(learner: GradientLearner, samples: Sequence[SampleSubset]) -> np.ndar
                 batch = part.batch(indices[start : start + _BATCH])
                 outputs = network(batch.samples)
                 if is_gan:
-                    found.append(outputs.flatten())
+                    fits.append(outputs.flatten())
                 elif learner.settings.data.name == "movielens":
-                    found.append(-((outputs - stars(batch.labels)) ** 2))
+                    fits.append(-((outputs - stars(batch.labels)) ** 2))
                 else:
-                    found.append(confidence(outputs, batch))
-    return torch.cat(found).numpy()
+                    fits.append(confidence(outputs, batch))
+    return torch.cat(fits).numpy()
 
 
 def _negative_losses(learner: GradientLearner, network: Any, samples: Sequence[SampleSubset]) -> np.ndarray:

@@ -82,8 +82,8 @@ def counted(scores: np.ndarray, is_member: np.ndarray, ids: np.ndarray, fprs: Se
     Held-out samples alone choose the threshold, as confidence limits demand. If a sample has several scores, only the
     first counts, because they are not independent.
     """
-    once = np.unique(ids, return_index=True)[1]
-    scores, is_member = scores[once], is_member[once]
+    first_indices = np.unique(ids, return_index=True)[1]
+    scores, is_member = scores[first_indices], is_member[first_indices]
     members = scores[is_member]
     held_out = np.sort(scores[~is_member])
     alarms = [int(fpr * len(held_out)) for fpr in fprs]
@@ -117,13 +117,13 @@ def membership(
     scores, is_member, ids = pooled(trials)
     ranking = Ranking(scores, is_member)
     known, places = np.unique(ids, return_inverse=True)
-    drawn = []
+    bootstrap = []
     for _ in range(DRAWS):
         weights = random.multinomial(len(known), np.full(len(known), 1 / len(known)))[places].astype(float)
         if 0 < weights[is_member].sum() < weights.sum():
             curve = ranking.roc(weights)
-            drawn.append([area(*curve), *(rate_at(*curve, fpr) for fpr in FPRS)])
-    low, high = np.quantile(drawn, [0.025, 0.975], axis=0)
+            bootstrap.append([area(*curve), *(rate_at(*curve, fpr) for fpr in FPRS)])
+    low, high = np.quantile(bootstrap, [0.025, 0.975], axis=0)
     curve = ranking.roc()
     values = [area(*curve), *(rate_at(*curve, fpr) for fpr in FPRS)]
     names, chances = ["auc", *(f"tpr_at_fpr_{fpr:g}" for fpr in FPRS)], [0.5, *FPRS]

@@ -20,12 +20,12 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """The mean precision over all vectors, for each k up to the number of their members."""
     for case, round in evidence.newest.items():
         for top in TOPS:
-            found = [
+            precisions = [
                 precision(row, trial.is_member, top)
                 for trial in evidence.trials(round)
                 if trial.is_member.sum() >= top
                 for row in ranked(trial.scores)
             ]
-            if found:
-                value = float(np.mean(found))
+            if precisions:
+                value = float(np.mean(precisions))
                 yield AttackFinding("precision", case, f"top_{top}", value, 0.5, step=evidence.step_of(round))

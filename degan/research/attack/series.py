@@ -72,12 +72,12 @@ def predicted(trials: list[Trial], known: np.ndarray) -> list[Trial]:
     series = [torch.from_numpy(trial.scores.T - 0.5).float() for trial in trials]
     is_known = [np.isin(trial.ids, known) for trial in trials]
     inputs = torch.cat([each[torch.from_numpy(mask)] for each, mask in zip(series, is_known, strict=True)])
-    wanted = torch.cat([torch.from_numpy(t.is_member[mask]) for t, mask in zip(trials, is_known, strict=True)]).float()
+    targets = torch.cat([torch.from_numpy(t.is_member[mask]) for t, mask in zip(trials, is_known, strict=True)]).float()
     network = nn.Sequential(nn.Linear(inputs.shape[1], WIDTH), nn.ReLU(), nn.Linear(WIDTH, 1))
     optimiser = torch.optim.AdamW(network.parameters(), lr=RATE, weight_decay=DECAY)
     for _ in range(STEPS):
         optimiser.zero_grad()
-        F.binary_cross_entropy_with_logits(network(inputs)[:, 0], wanted).backward()
+        F.binary_cross_entropy_with_logits(network(inputs)[:, 0], targets).backward()
         optimiser.step()
     with torch.no_grad():
         logits = [network(each).T.numpy() for each in series]

@@ -26,9 +26,9 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
         for trial in trials:
             yield from membership([trial], PRINCIPAL, case, step, random, trial.sender)
         for label, name in enumerate(evidence.train.classes):
-            some = [of_label(trial, label) for trial in trials if (trial.labels == label).any()]
-            if some:
-                yield AttackFinding(PRINCIPAL, case, "auc", auc(some), 0.5, step=step, label=name)
+            class_trials = [of_label(trial, label) for trial in trials if (trial.labels == label).any()]
+            if class_trials:
+                yield AttackFinding(PRINCIPAL, case, "auc", auc(class_trials), 0.5, step=step, label=name)
     round = evidence.rounds[-1]
     random = evidence.random(CONTROL)
     trials = [exchanged(trial, random) for trial in evidence.trials(round)]

@@ -58,17 +58,17 @@ class Mixer:
         known = self._moments
         self._moments = {key: known[key] if key in known else self._fit(members[place]) for place, key in keys.items()}
         # A generator whose samples are not finite is excluded.
-        fit = {place: found for place, key in keys.items() if (found := self._moments[key]) is not None}
-        if not fit:
+        usable = {place: moments for place, key in keys.items() if (moments := self._moments[key]) is not None}
+        if not usable:
             self.weights = {}
             self.score = math.nan
             return
-        mean = 1 / len(fit)
-        weights = normalised(np.array([self.weights.get(place, mean) for place in fit]))
+        mean = 1 / len(usable)
+        weights = normalised(np.array([self.weights.get(place, mean) for place in usable]))
         random = np.random.default_rng(spawn_seed(self._seed, "mixture", self._cell, generation))
-        score = frechet.of_mixtures(list(fit.values()), self._evaluator.reference)
+        score = frechet.of_mixtures(list(usable.values()), self._evaluator.reference)
         evolved, self.score = evolve(weights, score, self._wanted.sigma, steps, random)
-        self.weights = dict(zip(fit, evolved.tolist(), strict=True))
+        self.weights = dict(zip(usable, evolved.tolist(), strict=True))
 
     def _fit(self, one: Individual) -> frechet.Gaussian | None:
         latents = torch.Generator().manual_seed(spawn_seed(self._seed, "mixture"))

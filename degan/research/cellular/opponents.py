@@ -50,13 +50,13 @@ class Rivals:
         latents = self._pair.draw(len(real.samples))
         if network == GENERATOR:
             opponent = self._network(DISCRIMINATOR, rival)
-            found = pair.backward_generator(pair.generator(latents), opponent, loss)
+            value = pair.backward_generator(pair.generator(latents), opponent, loss)
         else:
             with torch.no_grad():
                 fake = self._network(GENERATOR, rival)(latents)
             samples = real.samples.to(self._device, non_blocking=True)
-            found = pair.backward_discriminator(samples, fake, loss, (pair.labels_of(real), None))
-        return to_numpy(self._own[network].gradient), float(found)
+            value = pair.backward_discriminator(samples, fake, loss, (pair.labels_of(real), None))
+        return to_numpy(self._own[network].gradient), float(value)
 
     @torch.no_grad()
     def loss_of(
@@ -93,17 +93,17 @@ class Rivals:
         latents = latents.to(self._device)
         loss = loss or self._settings.loss
         fakes = [self._network(GENERATOR, vectors)(latents) for vectors in generators]
-        of_generators = np.empty((len(generators), len(discriminators)))
-        of_discriminators = np.empty_like(of_generators.T)
+        generator_losses = np.empty((len(generators), len(discriminators)))
+        discriminator_losses = np.empty_like(generator_losses.T)
         for column, vectors in enumerate(discriminators):
             rival = self._network(DISCRIMINATOR, vectors)
             on_reals = None if real is None else self._on_reals(rival, real)
             for row, fake in enumerate(fakes):
                 on_fakes = rival(fake)
-                of_generators[row, column] = float(losses.generator_loss(loss, on_fakes))
+                generator_losses[row, column] = float(losses.generator_loss(loss, on_fakes))
                 if on_reals is not None:
-                    of_discriminators[column, row] = float(losses.discriminator_loss(loss, on_reals, on_fakes))
-        return of_generators, of_discriminators
+                    discriminator_losses[column, row] = float(losses.discriminator_loss(loss, on_reals, on_fakes))
+        return generator_losses, discriminator_losses
 
     def _on_reals(self, discriminator: Flat, real: Batch) -> torch.Tensor:
         return called(discriminator, real.samples.to(self._device), self._pair.labels_of(real))
@@ -139,8 +139,8 @@ class Rivals:
         """Build a new pair of networks with frozen weights."""
         with seeded(seed):
             networks = models.pair_of(self._settings, self._pair.sample_shape, self._pair.classes)
-        found = dict(zip((GENERATOR, DISCRIMINATOR), (Flat(one.to(self._device)) for one in networks), strict=True))
-        for flat in found.values():
+        flats = dict(zip((GENERATOR, DISCRIMINATOR), (Flat(one.to(self._device)) for one in networks), strict=True))
+        for flat in flats.values():
             flat.freeze(True)
             flat.calling = self._pair.generator.calling
-        return found
+        return flats

@@ -98,13 +98,13 @@ class PopulationGan(Gan):
             generation: the generation after which the cell starts. The first GAN is reinitialised too, unless the cell
                 joins a running grid or `alike` is set. With `init_from`, no GAN is reinitialised.
         """
-        found: Population = {role: [] for role in ROLES}
+        population: Population = {role: [] for role in ROLES}
         for place in range(self._mode.population):
             if not self._settings.init_from and (place or not (generation or self._mode.alike)):
                 self.reinitialise(self._seed("weights", place))
             for role in ROLES:
-                found[role].append(self.taken(role, self.first_rates[role], Origin(self._cell, generation)))
-        return found
+                population[role].append(self.taken(role, self.first_rates[role], Origin(self._cell, generation)))
+        return population
 
     def taken(self, role: str, rate: float, origin: Origin, parent: Origin | None = None) -> Individual:
         """Copy the loaded network into a new individual."""
@@ -138,13 +138,13 @@ class PopulationGan(Gan):
 
     def unpacked(self, cell: int, offered: Mapping[str, np.ndarray]) -> Population:
         """Unpack a neighbour's individuals from the vectors that it has offered."""
-        found: Population = {role: [] for role in ROLES}
+        population: Population = {role: [] for role in ROLES}
         rows = offered[DETAILS].reshape(-1, DETAIL_VALUES)
         for (name, parts), row in zip(self._parts.items(), rows, strict=True):
             role = names.network_of(name)
             vectors = names.split(offered[name], self.sizes, parts)
-            found[role].append(Individual.read(role, cell, vectors, row))
-        return found
+            population[role].append(Individual.read(role, cell, vectors, row))
+        return population
 
     # --- checkpoints --------------------------------------------------------------------------
 
@@ -161,7 +161,7 @@ class PopulationGan(Gan):
 
     def restored(self, arrays: Vectors, values: dict[str, Any]) -> Population:
         """The inverse of `saved`; the learner must already be loaded."""
-        found: Population = {role: [] for role in ROLES}
+        population: Population = {role: [] for role in ROLES}
         for role in ROLES:
             for place in range(self._mode.population):
                 rate, cell, generation, *parent, counters = values["individuals"][f"{role}.{place}"]
@@ -169,8 +169,8 @@ class PopulationGan(Gan):
                 if place:
                     vectors = {name: arrays[f"{place}.{name}"] for name in one.vectors}
                     one = replace_fields(one, vectors=vectors, counters=counters)
-                found[role].append(one)
-        return found
+                population[role].append(one)
+        return population
 
     # --- training -----------------------------------------------------------------------------
 

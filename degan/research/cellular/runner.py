@@ -50,8 +50,8 @@ def grid_of(settings: Experiment) -> Graph:
 def offered_by(settings: Experiment, learner: Learner) -> Rehearsal:
     """The vectors that a cell offers: its individuals, and their details."""
     parts = packed_parts(settings, learner)
-    given = {name: names.size_of(learner.sizes, of_one) for name, of_one in parts.items()}
-    return Rehearsal({**given, DETAILS: DETAIL_VALUES * len(parts)}, is_offered=True)
+    sizes = {name: names.size_of(learner.sizes, vector_names) for name, vector_names in parts.items()}
+    return Rehearsal({**sizes, DETAILS: DETAIL_VALUES * len(parts)}, is_offered=True)
 
 
 class CellsRunner(GraphRunner):
@@ -107,13 +107,13 @@ class CellsRunner(GraphRunner):
     def describe(self) -> str:
         mode, me, log = self._mode, self._cell, self.context.log
         width, height = mode.shape(self.context.settings.workers)
-        near = () if mode.neighbourhood == "none" else self.graph.neighbours(me)
-        there = mode.population * (1 + len(near))
-        if mode.selection == "tournament" and mode.tournament > there:
-            log(f"mode.tournament: {mode.tournament}, and there are {there} individuals; all of them take part")
+        neighbours = () if mode.neighbourhood == "none" else self.graph.neighbours(me)
+        individuals = mode.population * (1 + len(neighbours))
+        if mode.selection == "tournament" and mode.tournament > individuals:
+            log(f"mode.tournament: {mode.tournament}, and there are {individuals} individuals; all of them take part")
         return (
             f"cell ({me % width}, {me // width}) of {width} x {height}, with the neighbours "
-            f"{', '.join(map(str, near)) or 'none'}"
+            f"{', '.join(map(str, neighbours)) or 'none'}"
         )
 
     # --- beginning ----------------------------------------------------------------------------
@@ -182,15 +182,15 @@ class CellsRunner(GraphRunner):
 
     def stats(self) -> dict[str, Any]:
         generator, discriminator = (self._bench.own[role][0] for role in ROLES)
-        found = super().stats() | {
+        stats = super().stats() | {
             "g_rate": generator.rate,
             "d_rate": discriminator.rate,
             "g_parent": list(generator.parent),
             "g_generation": generator.origin.generation,
         }
         if self._mixer is None:
-            return found
+            return stats
         by_cell: dict[str, float] = defaultdict(float)
         for (cell, _), weight in self._mixer.weights.items():
             by_cell[str(cell)] += weight
-        return found | {"score": self._mixer.score, "mixture": dict(by_cell)}
+        return stats | {"score": self._mixer.score, "mixture": dict(by_cell)}

@@ -104,9 +104,9 @@ class Cooperation:
         began = time.monotonic()
         while not is_leaving():
             live = self._live()
-            found = self._find(number)
-            if found is not None:
-                return found
+            batch = self._find(number)
+            if batch is not None:
+                return batch
             maker = self._maker(number, live)
             has_passed = live.get(maker, 0) > number
             is_late = time.monotonic() - began > max(PATIENCE_S, 2 * self._made_s)
@@ -128,7 +128,7 @@ class Cooperation:
 
     def _live(self) -> dict[int, int]:
         """The other students that are making images now, and how many batches each has taken."""
-        found = {}
+        taken_by_peer = {}
         for server, group in enumerate(self._bus.servers):
             peers = [peer for peer in group if peer in self._workers]
             try:
@@ -136,13 +136,13 @@ class Cooperation:
                 for peer, lease in leases.items():
                     if lease is not None:
                         self._incarnations[peer] = lease.incarnation
-                        said = self._bus.get_state(peer, lease.incarnation, [AT]).get(AT, b"")
-                        if said.isdigit():
-                            found[peer] = int(said)
+                        position = self._bus.get_state(peer, lease.incarnation, [AT]).get(AT, b"")
+                        if position.isdigit():
+                            taken_by_peer[peer] = int(position)
             except (BusError, MessageError):
                 # Unreachable students are treated as absent; each side makes its own images.
                 continue
-        return found
+        return taken_by_peer
 
     def _find(self, number: int) -> SyntheticBatch | None:
         """A batch that this worker or another one has made."""
@@ -153,9 +153,9 @@ class Cooperation:
             if (peer, number) in self._refused:
                 continue
             try:
-                said = self._bus.get_state(peer, incarnation, [name]).get(name)
-                if said is not None:
-                    return self._unpacked(said)
+                payload = self._bus.get_state(peer, incarnation, [name]).get(name)
+                if payload is not None:
+                    return self._unpacked(payload)
             except (BusError, MessageError):
                 continue
             except ValueError as error:
@@ -185,9 +185,9 @@ class Cooperation:
     def _keep(self, number: int, made: SyntheticBatch) -> None:
         """Write a batch for this worker's pool, and for the others."""
         labels = made.labels.cpu().numpy().astype("<i2").tobytes()
-        said = msgspec.msgpack.encode(PackedBatch(pixels_of(made.images).tobytes(), labels, {**made.figures}))
-        write_atomically(self._path(number), said)
-        self._put(number, said)
+        payload = msgspec.msgpack.encode(PackedBatch(pixels_of(made.images).tobytes(), labels, {**made.figures}))
+        write_atomically(self._path(number), payload)
+        self._put(number, payload)
 
     def _put(self, number: int, said: bytes) -> None:
         self._write({BATCH.format(number): said})

@@ -52,8 +52,8 @@ def disagreement(one: torch.Tensor, other: torch.Tensor, is_released: bool = Tru
         pairs = ((middle, first), (middle, second))
     else:
         pairs = ((first, middle), (second, middle))
-    of_one, of_other = (F.kl_div(against.log(), of, reduction="batchmean") for of, against in pairs)
-    return ((of_one + of_other) / 2).clamp(0.0, 1.0)
+    kl_one, kl_other = (F.kl_div(against.log(), of, reduction="batchmean") for of, against in pairs)
+    return ((kl_one + kl_other) / 2).clamp(0.0, 1.0)
 
 
 class _Watched(torch.autograd.Function):
@@ -78,8 +78,8 @@ class _Watched(torch.autograd.Function):
         (inputs, mean), layer = ctx.saved_tensors, ctx.layer
         of_variance, of_mean = (gradient / ctx.count for gradient in others)
         scale = torch.rsqrt(layer.running_var + layer.eps)
-        found = _by_channel(of_outputs, scale if layer.weight is None else scale * layer.weight, torch.zeros_like(mean))
-        return found.add_(_by_channel(inputs, 2 * of_variance, of_mean - 2 * of_variance * mean)), None
+        grad = _by_channel(of_outputs, scale if layer.weight is None else scale * layer.weight, torch.zeros_like(mean))
+        return grad.add_(_by_channel(inputs, 2 * of_variance, of_mean - 2 * of_variance * mean)), None
 
 
 def _by_channel(maps: torch.Tensor, scale: torch.Tensor, shift: torch.Tensor) -> torch.Tensor:
@@ -118,6 +118,6 @@ class KeptStatistics:
 
     def take(self) -> torch.Tensor:
         """The distances of the last forward pass, added up; 0 for a network without such layers."""
-        found = self._found
+        distances = self._found
         self._found = []
-        return torch.stack(found).sum() if found else torch.zeros(())
+        return torch.stack(distances).sum() if distances else torch.zeros(())

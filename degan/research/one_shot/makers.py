@@ -174,9 +174,9 @@ class Inverter:
             moved = torch.roll(decode(variables), shift, dims=(2, 3))
             loss = self._loss(task, moved)
             scaler.scale(loss).backward()
-            found = float(loss.detach())
-            if self._by.keep == "last" or found < lowest:
-                best, lowest = moved.detach() if is_image else variables.detach().clone(), found
+            value = float(loss.detach())
+            if self._by.keep == "last" or value < lowest:
+                best, lowest = moved.detach() if is_image else variables.detach().clone(), value
             scaler.step(optimiser)
             scaler.update()
         if not self._by.adam_reset and is_image and updates and optimiser.state[variables]:
@@ -190,16 +190,16 @@ class Inverter:
         images = self._scale.image(values)
         heads = task.heads
         total: torch.Tensor = recipe.tv * variation(values) + recipe.l2 * torch.linalg.vector_norm(values)
-        answers = logits_of(task.student, images, self._dtype)[:, heads] if self._by.compete else None
+        student_logits = logits_of(task.student, images, self._dtype)[:, heads] if self._by.compete else None
         critics = self._critics(task)
         for teacher in critics:
             logits = logits_of(teacher.network, images, self._dtype)[:, heads]
-            found = self._entropy(teacher, logits, task)
+            loss = self._entropy(teacher, logits, task)
             if recipe.bn:
-                found = found + recipe.bn * teacher.statistics.take()
-            if answers is not None:
-                found = found + self._by.compete * (1 - disagreement(logits, answers, self._by.js == "released"))
-            total = total + found / len(critics)
+                loss = loss + recipe.bn * teacher.statistics.take()
+            if student_logits is not None:
+                loss = loss + self._by.compete * (1 - disagreement(logits, student_logits, self._by.js == "released"))
+            total = total + loss / len(critics)
         return total
 
     def _critics(self, task: _Task) -> list[Teacher]:
@@ -210,16 +210,16 @@ class Inverter:
 
     def _entropy(self, teacher: Teacher, logits: torch.Tensor, task: _Task) -> torch.Tensor:
         """The cross entropy of a teacher's outputs, optionally weighted by its number of samples of the class."""
-        found = F.cross_entropy(logits, torch.searchsorted(task.heads, task.labels), reduction="none")
+        losses = F.cross_entropy(logits, torch.searchsorted(task.heads, task.labels), reduction="none")
         kind = "none" if isinstance(self._who, Cycle) else self._who.class_weights
         if kind == "none":
-            return found.mean()
+            return losses.mean()
         if kind == "within":
             # As in the released code: with equal counts these weights cancel out.
             weights = teacher.counts[task.labels]
-            return (weights * found).sum() / weights.sum().clamp(min=1e-12)
+            return (weights * losses).sum() / weights.sum().clamp(min=1e-12)
         weights = len(self._teachers) * teacher.counts[task.labels] / self._counts[task.labels]
-        return (weights * found).mean()
+        return (weights * losses).mean()
 
 
 class GanSampler:

@@ -116,8 +116,8 @@ class ImagePool:
         chosen = np.full((self._classes, len(teachers), each), -1)
         for label, row in enumerate(chosen):
             for teacher, places in zip(teachers, row, strict=True):
-                found = np.flatnonzero((labels == label) & (makers == teacher))[:each]
-                places[: len(found)] = found
+                matching = np.flatnonzero((labels == label) & (makers == teacher))[:each]
+                places[: len(matching)] = matching
         images, _ = self.take(chosen.clip(min=0).ravel())
         images[torch.from_numpy(chosen.ravel() < 0)] = -1
         return grid(images, len(teachers) * each)

@@ -126,8 +126,8 @@ class Stages:
         weights, rest = parts_of(learner, pair_of(settings, learner, workers[0]))
         sizes = weights | rest
         shape = learner.sample_shape
-        found = [Bundle.read(home / BUNDLES, worker, sizes, learner.classes, shape[0]) for worker in workers]
-        return cls(settings, home, found, shape, shard, evaluator, learner.device, log, tell, is_leaving, others)
+        bundles = [Bundle.read(home / BUNDLES, worker, sizes, learner.classes, shape[0]) for worker in workers]
+        return cls(settings, home, bundles, shape, shard, evaluator, learner.device, log, tell, is_leaving, others)
 
     def _check_weights(self, classes: int, own: Shard | None) -> None:
         weights = self._rules.class_weights
@@ -143,9 +143,9 @@ class Stages:
             if own is None
             else self._ensemble.known.cpu().numpy() | own.holds(classes)
         )
-        strange = [label for label, weight in enumerate(weights) if weight not in (0, 1) and not held[label]]
-        if strange:
-            raise UsageError(f"mode.student.class_weights: no worker has class {strange[0]}; give it the weight 1")
+        unheld = [label for label, weight in enumerate(weights) if weight not in (0, 1) and not held[label]]
+        if unheld:
+            raise UsageError(f"mode.student.class_weights: no worker has class {unheld[0]}; give it the weight 1")
 
     @device_memory.explained("distilling", "lower mode.student.batch, or set optimiser.mixed_precision")
     def run(self, stage: str | None = None) -> bool:
@@ -203,8 +203,8 @@ class Stages:
     def _load_moments(self) -> None:
         path = self._moments_of(len(self._pool.lines))
         if path.exists():
-            found = load_file(path, device=str(self._device))
-            self._maker.moments = found["exp_avg"], found["exp_avg_sq"], int(found["steps"])
+            saved = load_file(path, device=str(self._device))
+            self._maker.moments = saved["exp_avg"], saved["exp_avg_sq"], int(saved["steps"])
 
     # --- the student --------------------------------------------------------------------------
 
@@ -237,29 +237,29 @@ class Stages:
 
     def _evaluate(self) -> None:
         """Measure teachers, ensembles, the mean of the weights and the student on the test samples."""
-        found: list[dict[str, Any]] = []
+        rows: list[dict[str, Any]] = []
         if not len(self._evaluator.test):
             return
         for teacher in self._teachers:
-            found.append({"who": f"teacher {teacher.worker}", **self._measured(teacher.network)})
+            rows.append({"who": f"teacher {teacher.worker}", **self._measured(teacher.network)})
         if len(self._teachers) > 1:
-            found.append({"who": "mean of the teachers' weights", **self._measured(self._mean_network())})
+            rows.append({"who": "mean of the teachers' weights", **self._measured(self._mean_network())})
             for kind in ("uniform", "counts", "learned"):
                 ensemble = TeacherEnsemble(self._teachers, kind)
                 if kind == "learned":
                     self._fit(ensemble)
-                found.append({"who": f"ensemble, {kind}", **self._measured(ensemble.logits)})
+                rows.append({"who": f"ensemble, {kind}", **self._measured(ensemble.logits)})
         confusion: list[list[int]] = []
         if self._student.epoch:
-            found.append({"who": "student, last", **self._measured(self._student.network.eval())})
+            rows.append({"who": "student, last", **self._measured(self._student.network.eval())})
             best = self._student.best()
-            found.append({"who": "student, best held-out", **self._measured(best)})
+            rows.append({"who": "student, best held-out", **self._measured(best)})
             confusion = self._evaluator.newest_confusion or []
-        results = {"rows": found, "confusion": confusion, "epochs": self._student.lines, "batches": self._pool.lines}
+        results = {"rows": rows, "confusion": confusion, "epochs": self._student.lines, "batches": self._pool.lines}
         write_atomically(self._home / FOLDER / RESULTS, json.dumps(results) + "\n")
         if len(self._pool):
             save_png(self._home / f"fakes-{self._settings.run.steps:06d}.png", self._pool.overview(COLUMNS))
-        for row in found:
+        for row in rows:
             self._log(f"{row['who']}: accuracy {row['accuracy']:.1%}")
 
     def _logits_of(self, network: Callable[[torch.Tensor], torch.Tensor]) -> Callable[[torch.Tensor], torch.Tensor]:

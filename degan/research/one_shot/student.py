@@ -148,11 +148,11 @@ class Student:
         if answers is None:
             return F.cross_entropy(logits, labels, weight=self._class_weights)
         temperature = self._rules.temperature
-        found = F.kl_div(
+        divergences = F.kl_div(
             F.log_softmax(logits / temperature, dim=1), F.softmax(answers / temperature, dim=1), reduction="none"
         ).sum(dim=1)
-        weights = torch.ones_like(found) if self._class_weights is None else self._class_weights[labels]
-        return temperature**2 * (weights * found).sum() / weights.sum().clamp(min=1e-12)
+        weights = torch.ones_like(divergences) if self._class_weights is None else self._class_weights[labels]
+        return temperature**2 * (weights * divergences).sum() / weights.sum().clamp(min=1e-12)
 
     def _augmented(self, images: torch.Tensor, random: np.random.Generator) -> torch.Tensor:
         """Shift each image by up to four pixels; with `crop_and_flip`, also flip it at random."""
@@ -179,14 +179,14 @@ class Student:
         ]
         if self._own is not None:
             parts.append((own, self._own.take))
-        right = total = 0
+        correct = total = 0
         with evaluating(self.network) as network:
             for part, take in parts:
                 for start in range(0, len(part), self._rules.batch):
                     images, labels = take(part[start : start + self._rules.batch])
-                    right += int((network(images.to(self._device)).argmax(dim=1).cpu() == labels).sum())
+                    correct += int((network(images.to(self._device)).argmax(dim=1).cpu() == labels).sum())
                     total += len(labels)
-        return right / max(1, total)
+        return correct / max(1, total)
 
     # --- the files ----------------------------------------------------------------------------
 

@@ -53,12 +53,12 @@ class Teacher:
         # Build with the teacher's seed: the bundle overwrites the weights, but lacks the values that are not trained.
         with seeded(spawn_seed(settings.seed, "weights")):
             network = classifiers.build(settings.classifying, sample_shape, len(bundle.counts))
-            made = models.build(generator_of(settings), sample_shape)[0] if AVERAGE in bundle.vectors else None
+            generator = models.build(generator_of(settings), sample_shape)[0] if AVERAGE in bundle.vectors else None
         self.network = _frozen(network.to(device), bundle, NETWORK)
         self.statistics = KeptStatistics(self.network)
-        self.generator = None if made is None else _frozen(made.to(device), bundle, AVERAGE)
+        self.generator = None if generator is None else _frozen(generator.to(device), bundle, AVERAGE)
         latent = generator_of(settings).latent
-        self._latent = latent if made is None else models.latent_of(made, latent)
+        self._latent = latent if generator is None else models.latent_of(generator, latent)
 
     def latents(self, count: int, random: torch.Generator) -> torch.Tensor:
         """Inputs of its small GAN, float32 (count, latent)."""
@@ -104,8 +104,8 @@ class TeacherEnsemble:
     @torch.no_grad()
     def logits(self, images: torch.Tensor) -> torch.Tensor:
         """float32 (batch, classes); a class that nobody knows gets the lowest logit."""
-        found = torch.stack([F.log_softmax(teacher.network(images), dim=1) for teacher in self.teachers])
-        total = (self.weights[:, None] * found).sum(dim=0)
+        log_probs = torch.stack([F.log_softmax(teacher.network(images), dim=1) for teacher in self.teachers])
+        total = (self.weights[:, None] * log_probs).sum(dim=0)
         return total.masked_fill(~self.known, float(total.min()) - 10)
 
     def learn(self, images: torch.Tensor, labels: torch.Tensor, steps: int = 100) -> None:
@@ -114,15 +114,15 @@ class TeacherEnsemble:
         Source: Dai et al., "Enhancing One-Shot Federated Learning Through Data and Ensemble Co-Boosting", ICLR 2024.
         """
         with torch.no_grad():
-            found = torch.stack([F.log_softmax(teacher.network(images), dim=1) for teacher in self.teachers])
-        given = torch.zeros(len(self.teachers), device=images.device, requires_grad=True)
-        optimiser = torch.optim.Adam([given], lr=0.1)
-        first = self.weights
+            log_probs = torch.stack([F.log_softmax(teacher.network(images), dim=1) for teacher in self.teachers])
+        log_scales = torch.zeros(len(self.teachers), device=images.device, requires_grad=True)
+        optimiser = torch.optim.Adam([log_scales], lr=0.1)
+        initial = self.weights
         for _ in range(steps):
             optimiser.zero_grad()
-            weights = first * given.exp()[:, None]
+            weights = initial * log_scales.exp()[:, None]
             weights = weights / weights.sum(dim=0).clamp(min=1e-12)
-            F.cross_entropy((weights[:, None] * found).sum(dim=0), labels).backward()
+            F.cross_entropy((weights[:, None] * log_probs).sum(dim=0), labels).backward()
             optimiser.step()
-        weights = first * given.detach().exp()[:, None]
+        weights = initial * log_scales.detach().exp()[:, None]
         self.weights = weights / weights.sum(dim=0).clamp(min=1e-12)

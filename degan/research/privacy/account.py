@@ -85,11 +85,11 @@ class Account:
         """The mean and the largest epsilon, by the graph distance between two workers."""
         if self.epsilons is None or self.distances is None:
             return {}
-        found = {}
+        stats = {}
         for distance in range(1, int(self.distances.max()) + 1):
-            here = self.epsilons[self.distances == distance]
-            found[distance] = float(here.mean()), float(here.max())
-        return found
+            at_distance = self.epsilons[self.distances == distance]
+            stats[distance] = float(at_distance.mean()), float(at_distance.max())
+        return stats
 
     @property
     def std_for(self) -> dict[float, float]:
@@ -111,11 +111,11 @@ class Account:
                     return [plain(inner) for inner in value]
             return value
 
-        own = ("noise", "std", "clip", "steps", "every", "delta", "gaps", "why", "epsilon", "by_distance", "std_for")
-        found = {name: plain(getattr(self, name)) for name in own}
-        found |= self.releases._asdict() | {"mu": plain(self.together)}
-        found["pairs"] = None if self.epsilons is None else plain(self.epsilons.tolist())
+        fields = ("noise", "std", "clip", "steps", "every", "delta", "gaps", "why", "epsilon", "by_distance", "std_for")
+        record = {name: plain(getattr(self, name)) for name in fields}
+        record |= self.releases._asdict() | {"mu": plain(self.together)}
+        record["pairs"] = None if self.epsilons is None else plain(self.epsilons.tolist())
         for name in ("worst", "coalition"):
             worst = getattr(self, name)
-            found[name] = None if worst is None else plain(worst._asdict())
-        return found
+            record[name] = None if worst is None else plain(worst._asdict())
+        return record

@@ -73,7 +73,7 @@ def account(
         raise UsageError(
             f"--every: {settings.mode.algorithm} may carry each sample into all later steps; leave this option out"
         )
-    found = Account(
+    result = Account(
         noise=kind_of(noise),
         std=noise.std,
         clip=noise.clip,
@@ -83,37 +83,37 @@ def account(
         releases=releases,
         gaps=_gaps(settings),
     )
-    if found.gaps:
-        return found
+    if result.gaps:
+        return result
     if not is_gossip(settings):
         why = f"they are computed for gossip alone, and not for {settings.mode.algorithm}"
-        signal = math.sqrt(releases.vectors) * _of_one_vector(found.noise, np.ones(found.steps * releases.exchanges))
-        return replace(found, together=found.change * signal, why=why)
+        signal = math.sqrt(releases.vectors) * _vector_mu(result.noise, np.ones(result.steps * releases.exchanges))
+        return replace(result, together=result.change * signal, why=why)
     graph = graph_of(settings)
     mixing = _mixing(settings, graph)
     absences = _absences(settings, deadline)
     # The noise of zip depends on the weights, and a dynamic graph changes them in each round.
-    is_known = found.noise != "zip" or not graph.is_dynamic
-    signal = together(mixing, found.steps, every, absences, deadline) if is_known else math.inf
-    found = replace(found, together=found.change * signal)
-    if why := _unknown(settings, graph):
-        return replace(found, why=why)
+    is_known = result.noise != "zip" or not graph.is_dynamic
+    signal = together(mixing, result.steps, every, absences, deadline) if is_known else math.inf
+    result = replace(result, together=result.change * signal)
+    if why := _why_pairs_unknown(settings, graph):
+        return replace(result, why=why)
     try:
-        seen = AttackerExposure(mixing, found.steps, every, absences, deadline)
+        seen = AttackerExposure(mixing, result.steps, every, absences, deadline)
         # One worker never learns more than all together, except by rounding.
-        pairs = np.minimum(found.change * seen.pairs(), found.together)
+        pairs = np.minimum(result.change * seen.pairs(), result.together)
         worst = seen.worst(coalition) if coalition else None
     except TooLongError:
-        return replace(found, why="that takes long to compute; run `python -m degan.privacy`")
+        return replace(result, why="that takes long to compute; run `python -m degan.privacy`")
     if worst is not None:
-        worst = worst._replace(epsilon=float(epsilon_of(found.change * worst.epsilon, delta)))
-    return replace(found, pairs=pairs, distances=_distances(mixing.weights), coalition=worst)
+        worst = worst._replace(epsilon=float(epsilon_of(result.change * worst.epsilon, delta)))
+    return replace(result, pairs=pairs, distances=_distances(mixing.weights), coalition=worst)
 
 
 def _gaps(settings: Experiment) -> tuple[str, ...]:
     """The reasons why nothing is guaranteed."""
     noise = noise_of(settings)
-    found = {
+    checks = {
         "mode.noise.clip is 0, so an update may have any length": not noise.clip,
         "mode.noise.seed is set, so the noise can be computed": noise.seed is not None,
         f"the guarantee of zip noise is known for gossip alone, and not for {settings.mode.algorithm}": (
@@ -121,10 +121,10 @@ def _gaps(settings: Experiment) -> tuple[str, ...]:
         ),
     }
     exact = (f"{phrase} are sent without noise" for phrase in without_noise(settings))
-    return (*(reason for reason, is_so in found.items() if is_so), *exact)
+    return (*(reason for reason, is_so in checks.items() if is_so), *exact)
 
 
-def _unknown(settings: Experiment, graph: Graph) -> str:
+def _why_pairs_unknown(settings: Experiment, graph: Graph) -> str:
     """Why the epsilons of pairs cannot be computed; "" if they can."""
     mode = settings.mode_as(Gossip)
     if graph.is_dynamic:
@@ -144,11 +144,11 @@ def _mixing(settings: Experiment, graph: Graph) -> Mixing:
 def _distances(weights: np.ndarray) -> np.ndarray:
     """The number of edges between each two workers, int (workers, workers)."""
     near, reached = (weights > 0).astype(np.float32), np.identity(len(weights), dtype=np.float32)
-    found = np.zeros(weights.shape, dtype=np.int64)
+    distances = np.zeros(weights.shape, dtype=np.int64)
     while not reached.all():
-        found += reached == 0
+        distances += reached == 0
         reached = np.minimum(reached @ near, 1)
-    return found
+    return distances
 
 
 def _absences(settings: Experiment, deadline: TimeLimit) -> list[frozenset[int]]:
@@ -157,11 +157,11 @@ def _absences(settings: Experiment, deadline: TimeLimit) -> list[frozenset[int]]
     if not dropout.rate:
         return []
     churn = Churn(settings.workers, dropout.rate, dropout.correlation, spawn_seed(settings.seed, "dropout"))
-    found = []
+    absences = []
     for step in range(1, settings.run.steps + 1):
         deadline.check()
-        found.append(churn.absent(step))
-    return found
+        absences.append(churn.absent(step))
+    return absences
 
 
 def together(
@@ -174,22 +174,22 @@ def together(
     """
     enters = np.arange(steps) % every == 0
     if mixing.noise != "zip":
-        return _of_one_vector(mixing.noise, enters)
+        return _vector_mu(mixing.noise, enters)
     if not mixing.own_noise:
         return math.inf
     weights, own = mixing.weights, np.diag(mixing.weights)
-    clear = np.array([_clearness(mixing, worker) for worker in range(len(weights))])
-    change, found = np.zeros(len(weights)), np.zeros(len(weights))
+    precisions = np.array([_precision(mixing, worker) for worker in range(len(weights))])
+    change, mu_squared = np.zeros(len(weights)), np.zeros(len(weights))
     for step in range(steps):
         deadline.check()
         change = change + enters[step]
-        found += clear * change**2
+        mu_squared += precisions * change**2
         kept = np.diag(without(weights, absences[step])) if absences else own
         change = change * kept / own * weights.sum(axis=0)
-    return float(np.sqrt(found.max()))
+    return float(np.sqrt(mu_squared.max()))
 
 
-def _of_one_vector(noise: str, enters: np.ndarray) -> float:
+def _vector_mu(noise: str, enters: np.ndarray) -> float:
     """mu of all releases of one vector; `enters` marks those that use the protected data."""
     if noise == "anticorrelated":
         # The sum of all that a worker has added has the noise of the newest release alone.
@@ -197,7 +197,7 @@ def _of_one_vector(noise: str, enters: np.ndarray) -> float:
     return float(np.sqrt(enters.sum()))
 
 
-def _clearness(mixing: Mixing, worker: int) -> float:
+def _precision(mixing: Mixing, worker: int) -> float:
     """The precision (1 / variance) of the best estimate of a worker's state from its zip messages to all neighbours."""
     noises = mixing.noises(worker)
     sent = np.delete(noises, worker, axis=0)
@@ -233,9 +233,9 @@ class AttackerExposure:
             return views[absent]
 
         workers = len(self._mixing.weights)
-        found = exposure(view, workers, self._steps, self._every, is_fixed=not self._absences, deadline=self._deadline)
-        found[list(attackers)] = 0.0
-        return found
+        mus = exposure(view, workers, self._steps, self._every, is_fixed=not self._absences, deadline=self._deadline)
+        mus[list(attackers)] = 0.0
+        return mus
 
     def pairs(self) -> np.ndarray:
         """float64 (workers, workers): mu of worker i (row) against worker j (column)."""
@@ -253,8 +253,8 @@ class AttackerExposure:
         edges = (self._mixing.weights > 0) & ~np.identity(len(self._mixing.weights), dtype=bool)
         near = [np.flatnonzero(row).tolist() for row in (edges[:1] if self._is_circulant else edges)]
         groups = {group for neighbours in near for group in combinations(neighbours, size)}
-        found = []
+        cases = []
         for group in sorted(groups):
             signals = self.by(group)
-            found.append(WorstCase(int(signals.argmax()), group, float(signals.max())))
-        return max(found, key=lambda worst: worst.epsilon, default=None)
+            cases.append(WorstCase(int(signals.argmax()), group, float(signals.max())))
+        return max(cases, key=lambda worst: worst.epsilon, default=None)

@@ -68,10 +68,10 @@ def exposure(
     Raises:
         TooLongError: the deadline has passed.
     """
-    one, nothing = np.identity(workers), np.zeros((workers, workers))
+    identity, zeros = np.identity(workers), np.zeros((workers, workers))
     # The covariance of the attackers' prediction, and the error that each worker's change causes in it.
-    unsure, error = nothing, np.hstack([nothing, nothing])
-    found, before, sign, step = np.zeros(2 * workers), np.full(2 * workers, np.inf), 1.0, 0
+    unsure, error = zeros, np.hstack([zeros, zeros])
+    mu_squared, before, sign, step = np.zeros(2 * workers), np.full(2 * workers, np.inf), 1.0, 0
     is_revealed = np.zeros(2 * workers, dtype=bool)
     while step < steps:
         gained, last = np.zeros(2 * workers), unsure
@@ -79,7 +79,7 @@ def exposure(
             deadline.check()
             now = view(step)
             if step % every == 0:
-                error, sign = error + np.hstack([one, sign * one]), -sign
+                error, sign = error + np.hstack([identity, sign * identity]), -sign
             missed, carried = now.sees @ error, now.keeps @ unsure
             sizes, directions = np.linalg.eigh(now.sees @ unsure @ now.sees.T + now.blur)
             is_noisy = sizes > ROUNDING * max(1.0, sizes[-1])
@@ -91,11 +91,11 @@ def exposure(
             unsure = carried @ now.keeps.T + now.drift - gain @ gain.T
             error = now.keeps @ error - gain @ missed
             step += 1
-        found += gained
+        mu_squared += gained
         is_steady = is_fixed and step >= workers and np.abs(unsure - last).max() < STEADY
         if is_steady and (np.abs(gained - before) <= STEADY * gained + ROUNDING).all():
-            found += gained * math.ceil((steps - step) / every)
+            mu_squared += gained * math.ceil((steps - step) / every)
             break
         before = gained
-    found[is_revealed] = np.inf
-    return np.asarray(np.sqrt(found.reshape(2, workers).max(axis=0)))
+    mu_squared[is_revealed] = np.inf
+    return np.asarray(np.sqrt(mu_squared.reshape(2, workers).max(axis=0)))

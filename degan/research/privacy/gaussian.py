@@ -39,8 +39,8 @@ def epsilon_of(mu: ArrayLike, delta: float) -> np.ndarray:
     finite = np.where(np.isinf(mu), 0.0, mu)
     # The epsilon that follows from the Renyi divergences is never smaller.
     most = finite**2 / 2 + finite * math.sqrt(2 * math.log(1 / delta))
-    found = _crossing(most, lambda epsilon: delta_of(finite, epsilon) > delta)
-    return np.where(np.isinf(mu), np.inf, np.where(delta_of(finite, 0.0) <= delta, 0.0, found))[()]
+    crossing = _crossing(most, lambda epsilon: delta_of(finite, epsilon) > delta)
+    return np.where(np.isinf(mu), np.inf, np.where(delta_of(finite, 0.0) <= delta, 0.0, crossing))[()]
 
 
 def mu_of(epsilon: float, delta: float) -> float:

@@ -79,12 +79,12 @@ class PrivateRecipe(ABC):
 
     def split(self, stage: int, total: np.ndarray, deviation: float) -> dict[str, NoisedSum]:
         """Split `total` into a stage's named sums; `deviation` is the noise std of a release with the whole budget."""
-        found, start = {}, 0
+        sums, start = {}, 0
         for release in self.stages[stage]:
             values = total[start : start + release.size].astype(np.float64).reshape(release.shape)
-            found[release.name] = NoisedSum(values, deviation / math.sqrt(release.share))
+            sums[release.name] = NoisedSum(values, deviation / math.sqrt(release.share))
             start += release.size
-        return found
+        return sums
 
 
 def tensors_of(network: nn.Module) -> State:

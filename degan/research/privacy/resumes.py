@@ -26,8 +26,8 @@ def at_resume(
         f"the run resumes from step {step}; if it had gone further, it sends these steps twice, and epsilon counts "
         "them once; python -m degan.privacy RUN --set run.steps=N gives the true epsilon, where N counts all steps sent"
     )
-    found = with_resumes(record, earlier)
-    return found | {RESUMES: [*found.get(RESUMES, []), step]}
+    merged = with_resumes(record, earlier)
+    return merged | {RESUMES: [*merged.get(RESUMES, []), step]}
 
 
 def with_resumes(record: dict[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:

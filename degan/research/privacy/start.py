@@ -30,10 +30,10 @@ def at_start(
     from degan.research.privacy.text import line
 
     try:
-        found = account(settings, wait_s=wait_s, releases=releases)
+        result = account(settings, wait_s=wait_s, releases=releases)
     except TooLongError:
         log("the noise's guarantee takes long to compute; run `python -m degan.privacy` for it")
         return None
-    assert found is not None, "there is noise"
-    log(line(found))
-    return found.as_record()
+    assert result is not None, "there is noise"
+    log(line(result))
+    return result.as_record()

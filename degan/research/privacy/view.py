@@ -69,11 +69,11 @@ class Mixing(NamedTuple):
         weights = without(self.weights, absent)
         if self.noise == "zip":
             return self._zip(attackers, weights)
-        one = np.identity(len(weights))
+        identity = np.identity(len(weights))
         watched = sorted({*attackers, *np.flatnonzero(self.weights[list(attackers)].any(axis=0)).tolist()})
         if self.noise == "anticorrelated":
             # x is the state without the noise that the next step takes back.
-            sees, keeps, passed = one[watched], weights, weights - one
+            sees, keeps, passed = identity[watched], weights, weights - identity
         else:
             sees = _visible(weights, watched, self.rounds)
             keeps = passed = _average(weights, self.rounds, self.rho)
@@ -109,21 +109,21 @@ class Mixing(NamedTuple):
         if not self.own_noise:
             taken.pop(sender, None)
         draws = iter(np.identity(len(taken)))
-        found = np.zeros((len(self.weights), len(taken)))
+        noise_weights = np.zeros((len(self.weights), len(taken)))
         for receiver, added in noise.cancelling(len(taken), 1.0, taken, lambda size: next(draws)).items():
-            found[receiver] = added
-        return found
+            noise_weights[receiver] = added
+        return noise_weights
 
 
 def without(weights: np.ndarray, absent: Collection[int]) -> np.ndarray:
     """The mixing weights with the absent workers disconnected."""
     if not absent:
         return weights
-    found, away = weights.copy(), list(absent)
-    found[away] = found[:, away] = 0.0
-    own = np.arange(len(found))
-    found[own, own] += 1.0 - found.sum(axis=1)
-    return found
+    reduced, away = weights.copy(), list(absent)
+    reduced[away] = reduced[:, away] = 0.0
+    own = np.arange(len(reduced))
+    reduced[own, own] += 1.0 - reduced.sum(axis=1)
+    return reduced
 
 
 def _average(weights: np.ndarray, rounds: int, rho: float | None) -> np.ndarray:
@@ -140,12 +140,12 @@ def _average(weights: np.ndarray, rounds: int, rho: float | None) -> np.ndarray:
 
 def _visible(weights: np.ndarray, watched: Sequence[int], rounds: int) -> np.ndarray:
     """Orthonormal rows (values seen, workers) that span what the posts of the watched workers reveal."""
-    found = newest = np.identity(len(weights))[:, watched]
+    basis = newest = np.identity(len(weights))[:, watched]
     for _ in range(rounds - 1):
         newest = weights.T @ newest
         for _ in range(2):
-            newest = newest - found @ (found.T @ newest)
+            newest = newest - basis @ (basis.T @ newest)
         directions, sizes, _ = np.linalg.svd(newest, full_matrices=False)
         newest = directions[:, sizes > LEAST]
-        found = np.hstack([found, newest])
-    return found.T
+        basis = np.hstack([basis, newest])
+    return basis.T

@@ -28,10 +28,10 @@ def generators(*roots: object) -> list[Any]:
     # `starmap` runs both calls without a switch of threads. Another thread fails with a SystemError if it finishes a
     # tuple while the list of all objects refers to that.
     (referents,) = starmap(gc.get_referents, starmap(gc.get_objects, [()]))
-    held = {id(one): one for one in (*reachable(roots), *referents) if issubclass(type(one), kinds)}
+    by_id = {id(one): one for one in (*reachable(roots), *referents) if issubclass(type(one), kinds)}
     kind = torch.accelerator.current_accelerator()
     module = torch.get_device_module(kind) if kind else None
-    of_devices = reachable(getattr(module, "default_generators", module))
+    device_generators = reachable(getattr(module, "default_generators", module))
     # Checkpoints save the states of torch's global generators.
-    own = {id(one) for one in (torch.default_generator, torch.mps._default_mps_generator, *of_devices)}
-    return [one for key, one in held.items() if key not in own]
+    torch_globals = {id(one) for one in (torch.default_generator, torch.mps._default_mps_generator, *device_generators)}
+    return [one for key, one in by_id.items() if key not in torch_globals]

@@ -24,8 +24,8 @@ FOLDER, FILE = "accountants", "state.safetensors"
 
 def is_accountant(one: object) -> bool:
     """Whether an object is an accountant of Opacus, or has `is_accountant = True`."""
-    of_opacus = getattr(sys.modules.get("opacus.accountants.accountant"), "IAccountant", ())
-    return isinstance(one, of_opacus) or getattr(one, "is_accountant", False) is True
+    opacus_base = getattr(sys.modules.get("opacus.accountants.accountant"), "IAccountant", ())
+    return isinstance(one, opacus_base) or getattr(one, "is_accountant", False) is True
 
 
 class Accountants:

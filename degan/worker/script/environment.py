@@ -38,22 +38,22 @@ def data_root(default: str | os.PathLike[str] | None = None) -> Path:
 
 def of_site(settings: Experiment, worker: int) -> dict[str, str]:
     """The variables that a worker sets for its script. Raises UsageError: the data's folder is missing."""
-    found = {WORKER: str(worker), WORKER_PID: str(os.getpid()), SEED: str(settings.seed)}
+    variables = {WORKER: str(worker), WORKER_PID: str(os.getpid()), SEED: str(settings.seed)}
     if (root := settings.data.folder) is not None:
         path = Path(root).expanduser().absolute()
         if not path.exists():
             raise UsageError(f"data.root: {root} does not exist; give the folder with this site's data")
-        found[DATA_ROOT] = str(path)
-    return found
+        variables[DATA_ROOT] = str(path)
+    return variables
 
 
 def alone(folder: Path) -> dict[str, str]:
     """The environment for rerunning this worker's script without peers; `folder` holds the `RerunPlan`."""
     of_worker = (WORKER_PID, *OF_RANKS)
-    found = {name: one for name, one in os.environ.items() if name not in of_worker and "TORCHELASTIC" not in name}
+    variables = {name: one for name, one in os.environ.items() if name not in of_worker and "TORCHELASTIC" not in name}
     # The script gets another working folder.
-    paths = [os.path.abspath(one) for one in found.get("PYTHONPATH", "").split(os.pathsep) if one]
-    return found | {WITHOUT_PEERS: str(folder), "PYTHONPATH": os.pathsep.join(paths)}
+    paths = [os.path.abspath(one) for one in variables.get("PYTHONPATH", "").split(os.pathsep) if one]
+    return variables | {WITHOUT_PEERS: str(folder), "PYTHONPATH": os.pathsep.join(paths)}
 
 
 def is_under_torchrun() -> bool:

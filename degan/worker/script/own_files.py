@@ -123,12 +123,12 @@ class FileGuard:
         if str(path).startswith(self._free) or "__pycache__" in path.parts:
             return None
         try:
-            found = path.lstat()
+            status = path.lstat()
         except OSError:
             return None
         # An empty file is a lock, or has nothing to lose.
-        has_content = stat.S_ISDIR(found.st_mode) or stat.S_ISREG(found.st_mode) and found.st_size > 0
-        return path if has_content and found.st_mtime < self._began_s else None
+        has_content = stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode) and status.st_size > 0
+        return path if has_content and status.st_mtime < self._began_s else None
 
     def _private(self, file: Any, is_written: bool, is_kept: bool = False) -> Any:
         """The private copy of a protected file, once it is written; otherwise the file itself."""

@@ -42,8 +42,8 @@ class RoundsCall:
         self._given = self._entries()
 
     def _variables(self) -> dict[str, nn.Module | None]:
-        found = {**self._frame.f_globals, **self._frame.f_locals} if self._frame else {}
-        return {name: _network(one) for name, one in found.items()}
+        variables = {**self._frame.f_globals, **self._frame.f_locals} if self._frame else {}
+        return {name: _network(one) for name, one in variables.items()}
 
     def _entries(self) -> dict[str, nn.Module | None]:
         return {name: _network(one) for name, one in self._model.items()} if isinstance(self._model, Mapping) else {}

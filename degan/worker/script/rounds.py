@@ -167,8 +167,8 @@ class WorkerRounds(Rounds):
     def _advance(self, has_trained: bool) -> None:
         try:
             kept = self._ranks.gather(self._kept.saved()) if has_trained else None
-            news = self._ask(self.site, kept) if self.site is not None else None
-            kind, index, restored = self._ranks.tell(news)
+            action = self._ask(self.site, kept) if self.site is not None else None
+            kind, index, restored = self._ranks.tell(action)
             if kind == STOP:
                 self._has_left = True
                 raise StopScript(0)
@@ -206,9 +206,9 @@ class WorkerRounds(Rounds):
             self._check_trained(site)
             self._accountants.save()
             site.kept = kept
-            figures = self._figures
+            metrics = self._figures
             self._figures = {}
-            message = site.answer(Trained(figures))
+            message = site.answer(Trained(metrics))
         if not isinstance(message, Train | Finished):
             return STOP, 0, None
 

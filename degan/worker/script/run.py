@@ -52,9 +52,9 @@ def run(first: Incarnation, command: Sequence[str], starting: StartupLock, is_dr
     """Run the script as the worker; returns the exit code. Raises as `Incarnation.run`, and the script's errors."""
     # The script may change the working directory.
     first = dataclasses.replace(first, out=first.out.absolute())
-    here = ScriptSite(first, [os.path.abspath(command[0]), *command[1:]], starting, is_dry)
-    with contextlib.nullcontext() if is_dry else _announcing_failure(here):
-        return _run(here, first, command, starting)
+    script_site = ScriptSite(first, [os.path.abspath(command[0]), *command[1:]], starting, is_dry)
+    with contextlib.nullcontext() if is_dry else _announcing_failure(script_site):
+        return _run(script_site, first, command, starting)
 
 
 def _run(here: ScriptSite, first: Incarnation, command: Sequence[str], starting: StartupLock) -> int:
@@ -113,7 +113,7 @@ def _announce_failure(here: ScriptSite) -> None:
 
 def _execute(command: Sequence[str]) -> BaseException | None:
     """Run a script with its arguments; returns the exception that has ended it."""
-    words = sys.argv
+    saved_argv = sys.argv
     sys.argv = list(command)
     try:
         with importing_from(Path(command[0]).resolve().parent):
@@ -121,7 +121,7 @@ def _execute(command: Sequence[str]) -> BaseException | None:
     except BaseException as ending:
         return ending
     finally:
-        sys.argv = words
+        sys.argv = saved_argv
     return None
 
 

@@ -81,13 +81,13 @@ def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> N
 
 def _stored(site: ScriptSite, step: int, test: Scores | None) -> Verdict | None:
     """Return the saved verdict if an earlier start had the same test result, to avoid training again."""
-    found = record.read(site.home)
-    if found is None or found.overall is None or test is None or found.step != step:
+    saved = record.read(site.home)
+    if saved is None or saved.overall is None or test is None or saved.step != step:
         return None
-    word, value = next(iter(test.values.items()))
-    cases = found.overall.samples + found.overall.left_out
-    is_same = (found.overall.metric, found.overall.together, cases) == (word, value, len(test.patients))
-    return found if is_same and (found.personal is not None) == site.settings.run.personal else None
+    metric, value = next(iter(test.values.items()))
+    cases = saved.overall.samples + saved.overall.left_out
+    is_same = (saved.overall.metric, saved.overall.together, cases) == (metric, value, len(test.patients))
+    return saved if is_same and (saved.personal is not None) == site.settings.run.personal else None
 
 
 def _judge(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[], None]) -> Verdict:
@@ -106,17 +106,17 @@ def _judge(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[
     if torch.cuda.is_initialized():
         torch.cuda.empty_cache()
     with tempfile.TemporaryDirectory(prefix="degan-") as folder:
-        again = _Reruns(site, step, Path(folder), together, evidence.has_repeated, tick)
-        alone = again.run("alone", step)
-        done = again.progress()
+        reruns = _Reruns(site, step, Path(folder), together, evidence.has_repeated, tick)
+        alone = reruns.run("alone", step)
+        progress = reruns.progress()
         # If the last pass was the best one, selection on the validation cases gave the lone model no advantage.
-        if done.is_tested_on_validation and (site.settings.run.personal or done.best_at != done.passes):
+        if progress.is_tested_on_validation and (site.settings.run.personal or progress.best_at != progress.passes):
             return Verdict(step=step, why_not=SAME_CASES)
-        found = comparison.compared(alone.rows, together.rows, tick) if isinstance(alone, Scores) else alone
-        chosen = again.personal(alone) if isinstance(alone, Scores) and site.settings.run.personal else None
-    if isinstance(found, str):
-        return Verdict(step=step, why_not=found, personal=chosen)
-    return Verdict(step=step, overall=found, batches=done.passes, best_batches=done.best_at, personal=chosen)
+        overall = comparison.compared(alone.rows, together.rows, tick) if isinstance(alone, Scores) else alone
+        chosen = reruns.personal(alone) if isinstance(alone, Scores) and site.settings.run.personal else None
+    if isinstance(overall, str):
+        return Verdict(step=step, why_not=overall, personal=chosen)
+    return Verdict(step=step, overall=overall, batches=progress.passes, best_batches=progress.best_at, personal=chosen)
 
 
 class _Reruns:
@@ -157,9 +157,9 @@ class _Reruns:
         rows = alone.rows
         gain = comparison.compared(rows, rows if chosen.chosen == ALONE else tested.rows, self._tick)
         value = number(comparison.ranking(self._together.rows)[1].value)
-        of_joint = comparison.compared(rows, self._together.rows, self._tick)
-        found = [None if isinstance(one, str) else one for one in (gain, of_joint)]
-        return msgspec.structs.replace(chosen, gain=found[0], joint=value, of_joint=found[1])
+        joint_gain = comparison.compared(rows, self._together.rows, self._tick)
+        comparisons = [None if isinstance(one, str) else one for one in (gain, joint_gain)]
+        return msgspec.structs.replace(chosen, gain=comparisons[0], joint=value, of_joint=comparisons[1])
 
     def run(self, name: Name, passes: int) -> Scores | str:
         """Rerun the script for about `passes` passes; returns its test scores, or why there are none."""

@@ -107,8 +107,8 @@ def _keyring(settings: Experiment, worker: int, options: argparse.Namespace, log
     privacy = settings.privacy
     least = max(LEAST_SITES, options.min_sites, privacy.least_sites(settings.workers) if privacy.has_secure_sum else 0)
     privacy = msgspec.structs.replace(privacy, secure_sum=least, identities=(*privacy.identities, *options.identities))
-    of_sum = msgspec.structs.replace(settings, privacy=privacy)
-    return Keyring(of_sum, worker, 1, Identities(of_sum, worker, options.site_folder), log)
+    sum_settings = msgspec.structs.replace(settings, privacy=privacy)
+    return Keyring(sum_settings, worker, 1, Identities(sum_settings, worker, options.site_folder), log)
 
 
 def _fingerprints(text: str) -> tuple[str, ...]:

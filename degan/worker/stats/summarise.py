@@ -156,8 +156,8 @@ def _left_out(reasons: Mapping[str, tuple[int, str]], min_count: int) -> tuple[i
 
 def _sizes(samples: SiteSamples, min_count: int) -> tuple[tuple[int, ...], tuple[int, int] | None]:
     """`Summary.sizes` and `Summary.usual_size`."""
-    of_parts = [one.file_sizes or [(one.sample_shape[2], one.sample_shape[1])] * len(one) for one in samples.sources]
-    sizes = np.array([of_parts[part][index] for part, index in zip(samples.parts, samples.indices, strict=True)])
+    by_part = [one.file_sizes or [(one.sample_shape[2], one.sample_shape[1])] * len(one) for one in samples.sources]
+    sizes = np.array([by_part[part][index] for part, index in zip(samples.parts, samples.indices, strict=True)])
     bins = np.searchsorted(SIZE_EDGES, sizes.min(axis=1), side="right") - 1
     counts = tuple(
         _rounded(int(is_in.sum()), min_count) if samples.count_patients(is_in) >= min_count else 0

@@ -28,8 +28,8 @@ def play(world: World) -> None:
 
 def play_to_the_end(world: World) -> None:
     """Train the workers of an `OnEnd`."""
-    gifts = SimulatedBundles(world)
-    run(world, [BundleWorker(world, worker, gifts) for worker in world.workers])
+    bundles = SimulatedBundles(world)
+    run(world, [BundleWorker(world, worker, bundles) for worker in world.workers])
 
 
 class SimulatedBundles:
@@ -83,28 +83,28 @@ class BundleWorker(LeaderlessWorker):
         self._gifts = gifts
 
     def finish(self) -> None:
-        world, worker, gifts = self.world, self.worker, self._gifts
-        given = copied(self.driver.give())
+        world, worker, bundles = self.world, self.worker, self._gifts
+        vectors = copied(self.driver.give())
         world.clock.sleep_until(worker.time_s)
-        gifts.add(worker.number, given)
+        bundles.add(worker.number, vectors)
         world.clock.wake(worker.listeners)
 
         until_s = world.clock.now_s + world.settings.mode_as(AtTheEnd).deadline_s
-        givers = []
+        senders = []
         for peer in world.workers:
-            if peer.number not in gifts.vectors:
+            if peer.number not in bundles.vectors:
                 world.clock.at(until_s, functools.partial(world.clock.wake, peer.listeners))
-            while peer.number not in gifts.vectors and world.clock.now_s < until_s and world.await_peer(peer):
+            while peer.number not in bundles.vectors and world.clock.now_s < until_s and world.await_peer(peer):
                 pass
-            if peer.number in gifts.vectors:
-                givers.append(peer.number)
+            if peer.number in bundles.vectors:
+                senders.append(peer.number)
                 if peer is not worker:
-                    worker.time_s = max(worker.time_s, world.send(peer, worker, gifts.size_bytes, world.clock.now_s))
+                    worker.time_s = max(worker.time_s, world.send(peer, worker, bundles.size_bytes, world.clock.now_s))
             elif peer.is_here:
                 world.left_out.append(Counter(late=1))
 
         world.enter(worker)
-        received = gifts.received(givers)
+        received = bundles.received(senders)
         if len(received) >= quorum(world.settings.mode_as(AtTheEnd).quorum, len(world.workers)):
             self.driver.begin(world.settings.run.steps + 1, worker.next_batch)
             self.driver.finish(received)

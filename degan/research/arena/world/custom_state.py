@@ -85,12 +85,12 @@ def modules_of(files: Collection[Path]) -> dict[str, ModuleType]:
     """The imported modules of these files, by name."""
     # Thousands of modules are imported, and resolving a path is slow.
     names = tuple({file.name for file in files})
-    found = {}
+    modules = {}
     for name, module in list(sys.modules.items()) if files else ():
         file = vars(module).get("__file__") if isinstance(module, ModuleType) else None
         if isinstance(file, str) and file.endswith(names) and Path(file).resolve() in files and name != "__main__":
-            found[name] = module
-    return found
+            modules[name] = module
+    return modules
 
 
 def import_again(modules: Iterable[ModuleType]) -> None:

@@ -176,8 +176,8 @@ class SimulatedRounds:
         if successor is None:
             return False
         world.await_peer(dead.worker)
-        beside = [*names.of_average(world.learner.sizes), *moments_of(world.learner, world.rehearsed)]
-        world.hand_over(dead.worker, successor.worker, beside)
+        extra_vectors = [*names.of_average(world.learner.sizes), *moments_of(world.learner, world.rehearsed)]
+        world.hand_over(dead.worker, successor.worker, extra_vectors)
         successor.hold(dead.shared.model)
         successor.shared.receipts.rounds = list(dead.shared.receipts.rounds)
         self._leader = successor

@@ -43,12 +43,12 @@ class SecureSums:
         answers: dict[int, np.ndarray],
     ) -> SecureAggregator:
         """The sum of the answers that have arrived in time; their first upload has been counted."""
-        found = self._world.rehearsed
+        rehearsal = self._world.rehearsed
         cards = {}
-        asked = names.split(question, found.asked or found.given, found.asked or found.given)
+        asked = names.split(question, rehearsal.asked or rehearsal.given, rehearsal.asked or rehearsal.given)
         for number, answer in answers.items():
             with contextlib.suppress(RangeError):
-                update = self._encoding.update(names.split(answer, found.answer, found.answer), asked)
+                update = self._encoding.update(names.split(answer, rehearsal.answer, rehearsal.answer), asked)
                 self._maskers[number].hold(b"", update)
                 cards[number] = self._keyrings[number].card
 

@@ -309,17 +309,17 @@ class World:
     def remarks(self) -> list[str]:
         """After the run: caveats about its results, each as the rest of a sentence about the algorithm."""
         counts = sum(self.left_out, Counter())
-        found = [f"had {text.many(counts[why], 'message')} {what}" for why, what in LEFT_OUT.items() if counts[why]]
+        caveats = [f"had {text.many(counts[why], 'message')} {what}" for why, what in LEFT_OUT.items() if counts[why]]
         if skipped := counts["own_not_finite"]:
-            found.append(f"skipped {text.many(skipped, 'step')} whose gradient was not finite")
+            caveats.append(f"skipped {text.many(skipped, 'step')} whose gradient was not finite")
         if shared := self.shared():
-            found.append(
+            caveats.append(
                 f"changes {', '.join(shared)}, which is too large to copy or cannot be copied. All simulated workers "
                 "share it, unlike real ones, so a real run may differ; put state on self in start()"
             )
         if self._rehearsed_state:
-            found.append(
+            caveats.append(
                 f"keeps state in {', '.join(self._rehearsed_state)}. Each simulated worker has its own; in a real run "
                 "the rehearsal writes there too and no checkpoint has it, so put it on self in start()"
             )
-        return found
+        return caveats

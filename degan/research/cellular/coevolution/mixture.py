@@ -56,14 +56,14 @@ def greedy(score: Score, members: int, size: int) -> np.ndarray:
     best = math.inf
     while True:
         is_full = np.count_nonzero(weights) == size
-        found = [
+        candidates = [
             (score(changed), changed)
             for member in range(members)
             if weights[member] or not is_full
             for share in (SHARES if weights.any() else (1.0,))
             for changed in [(1 - share) * weights + share * np.eye(members)[member]]
         ]
-        lowest, changed = min(found, key=lambda one: (math.isnan(one[0]), one[0]))
+        lowest, changed = min(candidates, key=lambda one: (math.isnan(one[0]), one[0]))
         if weights.any() and not lowest < best:
             return weights
         weights, best = changed, lowest

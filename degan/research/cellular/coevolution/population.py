@@ -90,8 +90,8 @@ def tournament(fitness: np.ndarray, size: int, random: np.random.Generator) -> i
     that ruin a generation. With fewer individuals than `size` all of them take part.
     """
     fit = np.flatnonzero(np.isfinite(fitness))
-    able = fit if fit.size else np.arange(len(fitness))
-    drawn = np.sort(random.choice(able, min(size, able.size), replace=False))
+    eligible = fit if fit.size else np.arange(len(fitness))
+    drawn = np.sort(random.choice(eligible, min(size, eligible.size), replace=False))
     return int(drawn[np.argmin(fitness[drawn])])
 
 

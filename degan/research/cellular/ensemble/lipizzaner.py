@@ -56,7 +56,7 @@ def bring_over(folder: Path, out: Path) -> dict[str, float]:
         UsageError: the mixture or a generator cannot be read, or a generator has a different architecture.
         OSError: `out` cannot be written.
     """
-    listed = _listed(folder)
+    listed = _read_weights(folder)
     shares = normalised(np.array(list(listed.values()))).tolist()
     weights = {name: share for name, share in zip(listed, shares, strict=True) if share}
     settings = degan.settings.build(EXPERIMENT)
@@ -71,7 +71,7 @@ def bring_over(folder: Path, out: Path) -> dict[str, float]:
     return weights
 
 
-def _listed(folder: Path) -> dict[str, float]:
+def _read_weights(folder: Path) -> dict[str, float]:
     """The weights in `mixture.yml` by the name of the generator's file. Raises UsageError."""
     path = folder / FILE
     if not path.exists():
@@ -82,16 +82,16 @@ def _listed(folder: Path) -> dict[str, float]:
             else f"give the folder of one client, such as {inner.parent}"
         )
         raise UsageError(f"{folder} has no {FILE}; {hint}")
-    found = degan.settings.parse(text_files.read(path, str(path)), str(path))
-    if not isinstance(found, dict) or not all(
+    weights = degan.settings.parse(text_files.read(path, str(path)), str(path))
+    if not isinstance(weights, dict) or not all(
         isinstance(name, str) and type(weight) in (int, float) and 0 <= weight < math.inf
-        for name, weight in found.items()
+        for name, weight in weights.items()
     ):
         raise UsageError(f"{path}: expected a line FILE.pkl: WEIGHT for each generator, with weights of 0 or more")
-    for name in found:
+    for name in weights:
         if Path(name).name != name:
             raise UsageError(f"{path}: {name} is not in the folder; copy the generator there, and give its name alone")
-    return found
+    return weights
 
 
 def _tensors(settings: Experiment, path: Path) -> dict[str, torch.Tensor]:

@@ -83,12 +83,12 @@ class GeneratorPool:
     def mix(self, size: int, steps: int) -> WeightedGenerators:
         """Choose at most `size` generators greedily, then evolve their weights for `steps` generations."""
         origins = list(self._moments)
-        first = greedy(self._distance(origins), len(origins), size)
-        chosen = [origins[one] for one in np.flatnonzero(first)]
+        initial = greedy(self._distance(origins), len(origins), size)
+        chosen = [origins[one] for one in np.flatnonzero(initial)]
         sigma = self._rules.sigma
         began = time.monotonic()
         random = np.random.default_rng(self._seed)
-        weights, score = evolve(first[first > 0], self._distance(chosen), sigma, steps, random)
+        weights, score = evolve(initial[initial > 0], self._distance(chosen), sigma, steps, random)
         return WeightedGenerators(dict(zip(chosen, weights.tolist(), strict=True)), score, time.monotonic() - began)
 
     def _distance(self, origins: Sequence[Origin]) -> Score:
@@ -96,15 +96,15 @@ class GeneratorPool:
 
     def best_cell(self) -> tuple[int | None, float]:
         """The cell whose own mixture is best, by the same samples, and its distance."""
-        found = []
+        scored = []
         for cell in self._cells:
             shares = {
                 one: weight for one, weight in zip(cell.origins, cell.weights, strict=True) if one in self._moments
             }
             if shares:
                 weights = normalised(np.array(list(shares.values())))
-                found.append((self._distance(list(shares))(weights), cell.cell))
-        score, best = min(found)
+                scored.append((self._distance(list(shares))(weights), cell.cell))
+        score, best = min(scored)
         return best, score
 
     def write(self, folder: Path, found: WeightedGenerators) -> None:
