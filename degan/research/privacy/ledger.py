@@ -10,7 +10,6 @@ A patient's spending is the sum over all accounts that contain one of the patien
 the highest such sum. So adding images changes nothing for the existing ones. Gaussian releases compose in mu^2, even if
 each is chosen adaptively (Smith and Thakurta, "Fully Adaptive Composition for Gaussian Differential Privacy", 2022).
 
-
 Invariants: a charge is on the disk before `charge` returns, and none takes a patient beyond the budget.
 """
 
