@@ -127,7 +127,7 @@ def _local_redis() -> Finding:
     try:
         return Finding("redis", OK, printable(f"the local launcher would use {servers.find('auto').about()}"))
     except UsageError as error:
-        return Finding("redis", FAIL, "the local launcher has none to start", printable(str(error)))
+        return Finding("redis", FAIL, "the local launcher has no server to start", printable(str(error)))
 
 
 # --- this host --------------------------------------------------------------------------------------

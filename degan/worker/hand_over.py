@@ -80,7 +80,7 @@ class HandOver:
             and (settings.mode.traits.evolves or settings.mode.traits.distils)
             and outgoing.is_sent(settings, "final")
         ):
-            with self._warning_of("the organiser has not got this site's model, and the same command sends it again"):
+            with self._warning_of("the organiser did not receive this site's model; repeat the command to send it"):
                 self._give_own(mode.bus)
 
     def give_best(self, step: int, is_needed: bool = False, is_taken: bool = False) -> None:

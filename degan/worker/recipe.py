@@ -207,7 +207,7 @@ def recipe(
         try:
             pretrained.fetch(RESNET)
         except WeightsError as error:
-            warnings.append(f"{error}; the run needs them")
+            warnings.append(f"{error}; the run needs these pretrained weights")
         return result | {"mode": mode, "warnings": warnings, "proposed": proposed}
 
     try:

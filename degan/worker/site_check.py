@@ -43,4 +43,6 @@ def check_patients(setup: Setup, out: Path) -> None:
     patients = len(setup.shard) if setup.settings.is_script else len(np.unique(setup.shard.groups))
     if patients < least:
         (out / service_terms.TOO_FEW_PATIENTS).touch()
-        raise DataError(f"min_patients: this site's policy needs {least:,}, and it has {patients:,}; lower that")
+        raise DataError(
+            f"min_patients: this site's policy needs {least:,}, and it has {patients:,}; lower min_patients"
+        )

@@ -265,6 +265,6 @@ def _check_people(train: Source, test: Source) -> None:
         return
     if test.people is None or not np.array_equal(np.unique(train.people), np.unique(test.people)):
         raise UsageError(
-            "the held-out samples are from other users than the training samples, so no attack can tell a member by "
-            "them; use data in which each user's samples are divided (LEAF's preprocess.sh -t sample)"
+            "the held-out samples are from other users than the training samples, so an attack would detect users, not "
+            "members; use data in which each user's samples are divided (LEAF's preprocess.sh -t sample)"
         )

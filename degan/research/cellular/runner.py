@@ -110,7 +110,7 @@ class CellsRunner(GraphRunner):
         neighbours = () if mode.neighbourhood == "none" else self.graph.neighbours(me)
         individuals = mode.population * (1 + len(neighbours))
         if mode.selection == "tournament" and mode.tournament > individuals:
-            log(f"mode.tournament: {mode.tournament}, and there are {individuals} individuals; all of them take part")
+            log(f"mode.tournament: {mode.tournament}, but only {individuals} individuals exist; all of them take part")
         return (
             f"cell ({me % width}, {me // width}) of {width} x {height}, with the neighbours "
             f"{', '.join(map(str, neighbours)) or 'none'}"

@@ -203,7 +203,7 @@ class Cooperation:
         try:
             self._bus.put_state(fields)
         except BusError as error:
-            self._log(f"the others do not get images of this worker: {error}")
+            self._log(f"cannot share this worker's images with the other students: {error}")
 
     def _path(self, number: int) -> Path:
         return self._folder / f"{number}.batch"

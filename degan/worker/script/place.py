@@ -67,7 +67,7 @@ class RoundsCall:
         if replaced:
             raise UsageError(
                 f"{replaced[0]} is replaced inside the loop, and degan.rounds shares the network that it was given; "
-                "change that in place, as load_state_dict does"
+                "modify that network in place, as load_state_dict does"
             )
 
     def _is_other(self, found: nn.Module | None, network: nn.Module | None) -> bool:

@@ -161,7 +161,7 @@ class MaskedSum:
         try:
             cards = [msgspec.msgpack.decode(card, type=Card) for card in cohort.values()]
             if [card.seat for card in cards] != list(cohort):
-                raise RefusedError("a card is of another seat")
+                raise RefusedError("a card was posted for one seat, but names a different seat")
             masks = self._keyring.pair_masks(cards, ["statistics", self._request, self._offer.layout])
         except (RefusedError, UntrustedError, msgspec.MsgspecError) as error:
             self._log(f"warning: this site takes no part in the sum: {error}")

@@ -79,7 +79,7 @@ class Neighbour(LeaderlessWorker, GraphExchange):
         self._exchanges = 0
         self.driver.step(step, self.worker.next_batch)
         if self._exchanges != expected:
-            raise UsageError(f"step {step} has {self._exchanges} exchanges; give each the {expected} of the first")
+            raise UsageError(f"step {step} has {self._exchanges} exchanges; expected {expected}, as in the first step")
         learner.average((0, learner.size), max(self.training.taken.values(), default=1))
 
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received:
@@ -97,7 +97,7 @@ class Neighbour(LeaderlessWorker, GraphExchange):
     def _exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors, is_offered: bool) -> Received:
         step, index = self.driver.algorithm.t, self._exchanges
         if index == self.world.rehearsed.exchanges:
-            raise ValueError(f"too many exchanges: every step must have the {index} of the first")
+            raise ValueError(f"too many exchanges: every step must make as many as the first step did ({index})")
         self._exchanges += 1
         if is_offered:
             received = self._offer(self._checked(vectors))

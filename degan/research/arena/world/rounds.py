@@ -224,7 +224,7 @@ class SimulatedRounds:
             return []
         cohort = sorted(set(live).intersection(leader.driver.choose(live, self._choices)))
         if not cohort:
-            raise UsageError(f"{self._mode.algorithm}.choose returns no worker that is here; choose among `live`")
+            raise UsageError(f"{self._mode.algorithm}.choose returns no live worker; choose among `live`")
         leader.driver.set_cohort(cohort)
         return cohort
 

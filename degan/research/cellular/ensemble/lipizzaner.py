@@ -115,7 +115,7 @@ def _tensors(settings: Experiment, path: Path) -> dict[str, torch.Tensor]:
         network.get_submodule("body").load_state_dict(state)
     except RuntimeError:
         raise UsageError(
-            f"{path} is of another network; of Lipizzaner's generators only the four_layer_perceptron for MNIST can be "
-            "read (64 latents, 784 pixels)"
+            f"{path} has a different architecture; of Lipizzaner's generators only the four_layer_perceptron for "
+            "MNIST can be read (64 latents, 784 pixels)"
         ) from None
     return network.state_dict()
