@@ -1,7 +1,7 @@
-"""A worker's part in choosing the best round: its validation metric, and the common choice.
+"""Selects the best round by the validation metric.
 
-Workers that end with one model choose together (`degan.runtime.validation_board`). Any other worker chooses by its own
-metric, as does one whose metrics must not leave because the run has noise.
+Workers that end with the same model choose together (`degan.runtime.validation_board`). Any other worker chooses by its
+own metric, as does a worker that must not send its metrics because the run has noise.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from peers.bus.interface import Bus
 
 
 class BestRound:
-    """One worker's view of the choice. Not thread-safe.
+    """Tracks the best round for one worker. Not thread-safe.
 
     Args:
         home: the worker's folder.
         is_stopped: whether the user has asked this worker to leave.
 
     Attributes:
-        choice: the newest one.
+        choice: the latest choice of the best round.
     """
 
     def __init__(
@@ -68,27 +68,27 @@ class BestRound:
 
     def judge(self, step: int, metric: Metric | None) -> None:
         """Update the choice after a step's evaluation; `metric` is this worker's, if it has one. Raises BusError."""
-        figure = None
-        before = self.choice
+        score = None
+        previous = self.choice
         if metric is not None and isinstance(metric.value, float):
             kind = kind_of(metric.name)
-            before = msgspec.structs.replace(before, metric=kind.word, better=kind.better)
+            previous = msgspec.structs.replace(previous, metric=kind.word, better=kind.better)
             if abs(metric.value) < math.sqrt(LARGEST):
-                figure = ValidationScore(self._setup.worker, metric.value, sum(self._setup.found.valid))
+                score = ValidationScore(self._setup.worker, metric.value, sum(self._setup.found.valid))
                 self._curve[step] = metric.value
             else:
                 user_code.warn(
                     f"{kind.word} is not finite on this worker's validation data, so it cannot select the best model"
                 )
 
-        if before.step >= step:
+        if previous.step >= step:
             # A resumed run evaluates its last step again, and a slow worker may already have a later round's choice.
             return
         if self._board is not None:
-            self.choice = self._board.judge(step, before, figure)
+            self.choice = self._board.judge(step, previous, score)
         elif metric is not None:
-            self.choice = before.after(step, [figure] if figure else [], self._settings.run.patience)
-        if before.is_outdated(self.choice.figures):
+            self.choice = previous.after(step, [score] if score else [], self._settings.run.patience)
+        if previous.is_outdated(self.choice.figures):
             unit = self._settings.unit
             self._log(f"warning: the validation data has changed, so the best {unit} is chosen from {unit} {step:,} on")
         if self.choice.step:
@@ -116,7 +116,7 @@ class BestRound:
 
     @property
     def values(self) -> dict[str, Any]:
-        """The choice as values of a checkpoint."""
+        """The choice, as entries for `Checkpoint.values`."""
         return {choices.IN_CHECKPOINT: msgspec.to_builtins(self.choice)} if self.choice.step else {}
 
     def _write(self) -> None:
@@ -128,7 +128,7 @@ class BestRound:
         return frozenset(one.worker for one in self.choice.figures) & (self._board.present() if self._board else set())
 
     def learn(self, bus: Bus, last_step: int) -> None:
-        """Adopt the best round that the finished workers name; for a worker that was absent at the end."""
+        """Adopt the best round that the finished workers report; for a worker that was absent at the end."""
         votes = final_model.vote(bus, self._settings, BEST)
         if (best := votes.step) is not None and best != self.choice.best:
             self.choice = BestRoundChoice(step=last_step, best=best)

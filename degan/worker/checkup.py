@@ -47,7 +47,7 @@ def check(settings: degan.settings.Experiment, file: str, out: Path) -> list[Sec
     """Check everything; the first section is this host.
 
     Args:
-        file: the experiment file of the settings.
+        file: the experiment file that the settings were loaded from.
         out: the run folder that will be used.
     """
     source, data = _data(settings)
@@ -73,13 +73,13 @@ def check(settings: degan.settings.Experiment, file: str, out: Path) -> list[Sec
 
 
 def _nodes(settings: degan.settings.Experiment) -> dict[str, tuple[int, ...]]:
-    """The URL of each node, once, with the node's workers; empty where `peers` is a number."""
+    """The URL of each node, once, with the node's workers; empty if `peers` is a number."""
     if isinstance(settings.peers, int):
         return {}
     workers: dict[DatabaseAddress, list[int]] = {}
     urls: dict[DatabaseAddress, str] = {}
     for worker, url in enumerate(settings.peers):
-        # Workers of one node may differ in their login, and in whether they name its socket.
+        # Workers of one node may differ in their login, and in whether they specify its Unix socket.
         node = RedisUrl.of(url)
         workers.setdefault(node.place, []).append(worker)
         if node.near != node.far or node.place not in urls:
@@ -109,13 +109,13 @@ def is_here(url: str) -> bool:
     if not place.port:
         return True
     try:
-        found = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)
+        addresses = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError, ValueError):
         return False
-    for family, kind, protocol, _, where in found:
+    for family, kind, protocol, _, address in addresses:
         try:
             with socket.socket(family, kind, protocol) as probe:
-                probe.bind(where)
+                probe.bind(address)
                 return True
         except OSError:
             continue
@@ -123,11 +123,11 @@ def is_here(url: str) -> bool:
 
 
 def _local_redis() -> Finding:
-    """The server program that the local launcher would start."""
+    """Check for the server program that the local launcher would start."""
     try:
         return Finding("redis", OK, printable(f"the local launcher would use {servers.find('auto').about()}"))
     except UsageError as error:
-        return Finding("redis", FAIL, "the local launcher has none to start", printable(str(error)))
+        return Finding("redis", FAIL, "the local launcher has no server to start", printable(str(error)))
 
 
 # --- this host --------------------------------------------------------------------------------------
@@ -142,28 +142,28 @@ def _settings(settings: degan.settings.Experiment, file: str) -> Finding:
 
 
 def _data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
-    """The training data, or None, and the finding. Downloads nothing; image metadata is cached."""
-    is_there = False
+    """Return the training data (None on failure) and a finding. Downloads nothing; image metadata is cached."""
+    is_present = False
     try:
         # The dry run of the launcher checks the other folders of a list.
         settings = settings.at_site(0)
-        found = sources.prepare(msgspec.structs.replace(settings.data, download=False))
-        is_there = True
+        summary = sources.prepare(msgspec.structs.replace(settings.data, download=False))
+        is_present = True
         source = sources.load(settings.data, settings.image_size, "train")
         check_fit(settings, source)
     except UsageError as error:
         why, _, fix = printable(str(error)).partition("; ")
-        if settings.data.download and settings.data.root is not None and not is_there:
+        if settings.data.download and settings.data.root is not None and not is_present:
             return None, Finding("data", WARN, f"not here yet: {why}", "nothing to do: data.download fetches it")
         return None, Finding("data", FAIL, why, fix)
-    seen = printable("; ".join([found.summary(), *found.details(), *found.warnings]))
-    if found.warnings:
+    seen = printable("; ".join([summary.summary(), *summary.details(), *summary.warnings]))
+    if summary.warnings:
         return source, Finding("data", WARN, seen, "check these files; the run uses them unchanged")
     return source, Finding("data", OK, seen)
 
 
 def _learner(settings: degan.settings.Experiment, source: Source | None) -> Learner:
-    """The networks that a worker trains, on the CPU."""
+    """Build the networks that a worker trains, on the CPU."""
     side = settings.image_size
     guessed = WITHOUT_IMAGES.get(settings.data.name) or (CHANNELS.get(settings.data.name, 3), side, side)
     shape, classes = (guessed, CLASSES) if source is None else (source.sample_shape, len(source.classes))
@@ -184,10 +184,10 @@ def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes
     run = settings.run
     kept = 0
     if settings.checkpoint_every:
-        # The best checkpoint stays beside the newest ones.
+        # The best checkpoint is kept in addition to the newest ones.
         kept = run.keep_checkpoints + bool(run.keep_best and run.evaluate_every)
     # One more checkpoint exists while it is written. The last one is written in any case.
-    wanted = here * (kept + 1) * saved_bytes
+    needed_bytes = here * (kept + 1) * saved_bytes
     folder = next((path for path in (out, *out.absolute().parents) if path.exists()), Path("/"))
     where = printable(str(folder))
     if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):
@@ -196,7 +196,7 @@ def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes
         free = shutil.disk_usage(folder).free
     except OSError as error:
         return Finding("disk", WARN, printable(f"the free space is unknown ({where}: {error.strerror})"))
-    seen = f"{mib(free)} free in {where}; the checkpoints that are kept take about {mib(wanted)}"
-    if free < wanted:
+    seen = f"{mib(free)} free in {where}; the checkpoints that are kept take about {mib(needed_bytes)}"
+    if free < needed_bytes:
         return Finding("disk", FAIL, seen, "choose another --out, or lower run.keep_checkpoints")
     return Finding("disk", OK, seen)

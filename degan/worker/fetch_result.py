@@ -33,7 +33,7 @@ from degan.utils.atomic import write_atomically
 from peers.bus.interface import Bus
 from peers.errors import PeersError
 
-# In the checkpoint of a mixture: the sites whose generators it has.
+# A key in the values of a mixture's checkpoint: the sites whose generators it contains.
 MEMBERS = "members"
 OFFER_AGAIN = (
     "a site that has finished offers its result again when it repeats `degan join`, or, under `degan serve`, after "
@@ -42,13 +42,13 @@ OFFER_AGAIN = (
 
 
 def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RESULT) -> None:
-    """Save the model on which the sites agree in the organiser's folder, as that of worker 0.
+    """Save the model on which the sites agree in the organiser's folder, as worker 0's checkpoint.
 
-    The votes come from the folder's `sites.json`, so the model matches the table beside it. If the relay has no model,
-    the folder keeps the one that it has.
+    The votes come from the folder's `sites.json`, so the model matches the table of results. If the relay has no model,
+    the folder keeps its current model.
 
     Raises:
-        UsageError: neither has the model.
+        UsageError: neither the relay nor the folder has the model.
         PeersError: the relay does not answer, or its models are damaged.
     """
 
@@ -63,12 +63,12 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
     checkpoints = Checkpoints(run / "w0" / "checkpoints", keep=1)
     of_best = sites.vote(study.sites, provenance.BEST)
     chosen = {choice.IN_CHECKPOINT: {"step": step, "best": of_best.step}} if of_best.step else {}
-    before = checkpoints.values(step) if step in checkpoints.steps() else None
+    saved_values = checkpoints.values(step) if step in checkpoints.steps() else None
 
     if sites.is_mixed_by_organiser(settings):
         mixed = organisers_mixture.rebuild(bus, settings, learner_for, _warn)
         members = mixed[2] if mixed else []
-        earlier = (before or {}).get(MEMBERS, [])
+        earlier = (saved_values or {}).get(MEMBERS, [])
         seats = provenance.seats_of(settings)
         if lost := [site for site in earlier if site not in members and (site in seats or not mixed)]:
             if set(members) - set(earlier):
@@ -79,11 +79,11 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
             print(f"the mixture has the generators of {', '.join(members)}")
         else:
             raise _missing(settings, votes)
-    elif found := final_model.rebuild(bus, settings, learner_for, votes, board):
-        _save(checkpoints, settings, step, found.learner, found.form, {sites.WEIGHTS: found.weights, **chosen})
-        if found.alone_steps:
-            _warn(f"one site has trained {found.alone_steps} of this model's {step} {settings.unit}s alone")
-    elif before is None:
+    elif final := final_model.rebuild(bus, settings, learner_for, votes, board):
+        _save(checkpoints, settings, step, final.learner, final.form, {sites.WEIGHTS: final.weights, **chosen})
+        if final.alone_steps:
+            _warn(f"one site has trained {final.alone_steps} of this model's {step} {settings.unit}s alone")
+    elif saved_values is None:
         raise _missing(settings, votes)
 
     if of_best.step and of_best.step < step:
@@ -116,7 +116,7 @@ def _save(
     if form.blueprint:
         values[FROZEN] = Layout.unpacked(form.blueprint).frozen
     checkpoints.save(Checkpoint(step, learner.model_tensors(), {}, values, degan.settings.agreed(settings)))
-    # Names that the study does not declare stay at the sites.
+    # Class names that the study does not declare stay at the sites.
     write_atomically(
         checkpoints.folder.parents[1] / SHARDS, json.dumps({"classes": settings.data.classes, "counts": []})
     )

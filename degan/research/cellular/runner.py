@@ -35,7 +35,7 @@ from degan.utils.cache import locked
 from peers.bus.interface import Bus
 from peers.vectors.graph import Graph, lattice
 
-# The learning rate of a neighbour's individual may be at most this many times that of the settings.
+# The learning rate of a neighbour's individual may be at most this many times the configured rate.
 MOST_RATE = 100.0
 
 
@@ -50,15 +50,15 @@ def grid_of(settings: Experiment) -> Graph:
 def offered_by(settings: Experiment, learner: Learner) -> Rehearsal:
     """The vectors that a cell offers: its individuals, and their details."""
     parts = packed_parts(settings, learner)
-    given = {name: names.size_of(learner.sizes, of_one) for name, of_one in parts.items()}
-    return Rehearsal({**given, DETAILS: DETAIL_VALUES * len(parts)}, is_offered=True)
+    sizes = {name: names.size_of(learner.sizes, vector_names) for name, vector_names in parts.items()}
+    return Rehearsal({**sizes, DETAILS: DETAIL_VALUES * len(parts)}, is_offered=True)
 
 
 class CellsRunner(GraphRunner):
-    """See `degan.runtime.mode.Mode`.
+    """The runner of one cell; see `degan.runtime.mode.Mode`.
 
     Args:
-        context: of this worker; without an evaluator there is no mixture, and without a home no files of it.
+        context: this worker's context. Without an evaluator there is no mixture; without `home` it is not saved.
         bus: the bus to the neighbours; closed by `close`.
     """
 
@@ -83,12 +83,12 @@ class CellsRunner(GraphRunner):
 
     @classmethod
     def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
-        """A cell's individuals in the versions that stay readable, and the state for one joiner."""
+        """Redis must hold each version of a cell's individuals that stays readable, and the state for one joiner."""
         return offers.needs(settings, learner, grid_of(settings), offered_by(settings, learner))
 
     @classmethod
     def check(cls, settings: Experiment) -> None:
-        """The settings have checked the grid."""
+        """Do nothing: the grid is validated with the settings."""
 
     def new_way(self, recorder: Recorder | None) -> Offers:
         settings, optimiser = self.context.settings, self.context.settings.optimiser
@@ -107,13 +107,13 @@ class CellsRunner(GraphRunner):
     def describe(self) -> str:
         mode, me, log = self._mode, self._cell, self.context.log
         width, height = mode.shape(self.context.settings.workers)
-        near = () if mode.neighbourhood == "none" else self.graph.neighbours(me)
-        there = mode.population * (1 + len(near))
-        if mode.selection == "tournament" and mode.tournament > there:
-            log(f"mode.tournament: {mode.tournament}, and there are {there} individuals; all of them take part")
+        neighbours = () if mode.neighbourhood == "none" else self.graph.neighbours(me)
+        individuals = mode.population * (1 + len(neighbours))
+        if mode.selection == "tournament" and mode.tournament > individuals:
+            log(f"mode.tournament: {mode.tournament}, but only {individuals} individuals exist; all of them take part")
         return (
             f"cell ({me % width}, {me // width}) of {width} x {height}, with the neighbours "
-            f"{', '.join(map(str, near)) or 'none'}"
+            f"{', '.join(map(str, neighbours)) or 'none'}"
         )
 
     # --- beginning ----------------------------------------------------------------------------
@@ -162,7 +162,7 @@ class CellsRunner(GraphRunner):
         super().finish()
         if self._mixer is None or self._home is None:
             return
-        # All cells of a folder write it, one after the other, so the last one has seen all mixtures.
+        # All cells of a run folder write best.yaml, one after the other, so the last one has seen all mixtures.
         with contextlib.suppress(OSError, UsageError), locked(self._home.parent / ".best.lock", 10.0, "best.yaml"):
             write_best(self._home.parent)
 
@@ -182,15 +182,15 @@ class CellsRunner(GraphRunner):
 
     def stats(self) -> dict[str, Any]:
         generator, discriminator = (self._bench.own[role][0] for role in ROLES)
-        found = super().stats() | {
+        stats = super().stats() | {
             "g_rate": generator.rate,
             "d_rate": discriminator.rate,
             "g_parent": list(generator.parent),
             "g_generation": generator.origin.generation,
         }
         if self._mixer is None:
-            return found
+            return stats
         by_cell: dict[str, float] = defaultdict(float)
         for (cell, _), weight in self._mixer.weights.items():
             by_cell[str(cell)] += weight
-        return found | {"score": self._mixer.score, "mixture": dict(by_cell)}
+        return stats | {"score": self._mixer.score, "mixture": dict(by_cell)}

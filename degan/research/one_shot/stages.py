@@ -1,4 +1,4 @@
-"""The stages after the exchange: make images, train a student, compare. They need the bundles and no network.
+"""The stages after the exchange: make images, train a student, compare. They need only the bundles.
 
     w2/bundles/      what was exchanged
     w2/pool/         the images
@@ -42,7 +42,7 @@ from degan.training.protocol import Learner
 from degan.utils.atomic import write_atomically
 
 RESULTS = "results.json"
-# Images of a class that are drawn.
+# The number of images per class in the sample grid.
 COLUMNS = 8
 # How many images the weights of a learned ensemble are fitted to.
 FITTED = 1024
@@ -53,17 +53,17 @@ class Stages:
 
     Args:
         home: the folder of its worker in the run folder.
-        bundles: of all teachers that are there.
-        shape: of an image.
+        bundles: the bundles of all available teachers.
+        shape: the shape of an image.
         own: this worker's shard.
-        evaluator: measures on the test samples; it decides nothing.
+        evaluator: computes test metrics, which are only reported.
         log: called with each log line.
         tell: called with what is being done, for the progress line.
         is_leaving: whether to end at the next opportunity.
         others: the students with which this one makes the images; None to make them all.
 
     Raises:
-        UsageError: the files are of another experiment, or a setting does not fit the bundles.
+        UsageError: the files belong to another experiment, or a setting does not fit the bundles.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class Stages:
         is_leaving: Callable[[], bool] = lambda: False,
         others: Cooperation | None = None,
     ) -> Stages:
-        """The stages over the bundles in a worker's folder; `learner` has the teachers' form. Raises UsageError."""
+        """Load the bundles in a worker's folder; `learner` has the teachers' architecture. Raises UsageError."""
         workers = workers_in(home / BUNDLES)
         own = int(home.name[1:]) if settings.mode_as(OneShot).student.own_data else None
         if len(workers) > 1 and own in workers:
@@ -126,8 +126,8 @@ class Stages:
         weights, rest = parts_of(learner, pair_of(settings, learner, workers[0]))
         sizes = weights | rest
         shape = learner.sample_shape
-        found = [Bundle.read(home / BUNDLES, worker, sizes, learner.classes, shape[0]) for worker in workers]
-        return cls(settings, home, found, shape, shard, evaluator, learner.device, log, tell, is_leaving, others)
+        bundles = [Bundle.read(home / BUNDLES, worker, sizes, learner.classes, shape[0]) for worker in workers]
+        return cls(settings, home, bundles, shape, shard, evaluator, learner.device, log, tell, is_leaving, others)
 
     def _check_weights(self, classes: int, own: Shard | None) -> None:
         weights = self._rules.class_weights
@@ -143,9 +143,9 @@ class Stages:
             if own is None
             else self._ensemble.known.cpu().numpy() | own.holds(classes)
         )
-        strange = [label for label, weight in enumerate(weights) if weight not in (0, 1) and not held[label]]
-        if strange:
-            raise UsageError(f"mode.student.class_weights: no worker has class {strange[0]}; give it the weight 1")
+        unheld = [label for label, weight in enumerate(weights) if weight not in (0, 1) and not held[label]]
+        if unheld:
+            raise UsageError(f"mode.student.class_weights: no worker has class {unheld[0]}; give it the weight 1")
 
     @device_memory.explained("distilling", "lower mode.student.batch, or set optimiser.mixed_precision")
     def run(self, stage: str | None = None) -> bool:
@@ -161,7 +161,7 @@ class Stages:
     # --- making images ----------------------------------------------------------------------
 
     def _synthesise(self, batches: int) -> bool:
-        """Fill the pool up to a number of batches, against the student as it is."""
+        """Fill the pool up to a number of batches, against the current student."""
         with evaluating(self._student.network) as network:
             network.requires_grad_(False)
             while len(self._pool.lines) < batches:
@@ -170,7 +170,7 @@ class Stages:
                     return False
                 answers = None
                 if self._rules.labels == "soft":
-                    # Of the images as the pool has them, whoever has made them.
+                    # Use the quantised images, as the pool stores them, so that the logits do not depend on the maker.
                     answers = self._ensemble.logits(to_floats(pixels_of(made.images)).to(self._device))
                 self._save_moments(len(self._pool.lines) + 1)
                 self._pool.add(made, answers)
@@ -203,8 +203,8 @@ class Stages:
     def _load_moments(self) -> None:
         path = self._moments_of(len(self._pool.lines))
         if path.exists():
-            found = load_file(path, device=str(self._device))
-            self._maker.moments = found["exp_avg"], found["exp_avg_sq"], int(found["steps"])
+            saved = load_file(path, device=str(self._device))
+            self._maker.moments = saved["exp_avg"], saved["exp_avg_sq"], int(saved["steps"])
 
     # --- the student --------------------------------------------------------------------------
 
@@ -237,29 +237,29 @@ class Stages:
 
     def _evaluate(self) -> None:
         """Measure teachers, ensembles, the mean of the weights and the student on the test samples."""
-        found: list[dict[str, Any]] = []
+        rows: list[dict[str, Any]] = []
         if not len(self._evaluator.test):
             return
         for teacher in self._teachers:
-            found.append({"who": f"teacher {teacher.worker}", **self._measured(teacher.network)})
+            rows.append({"who": f"teacher {teacher.worker}", **self._measured(teacher.network)})
         if len(self._teachers) > 1:
-            found.append({"who": "mean of the teachers' weights", **self._measured(self._mean_network())})
+            rows.append({"who": "mean of the teachers' weights", **self._measured(self._mean_network())})
             for kind in ("uniform", "counts", "learned"):
                 ensemble = TeacherEnsemble(self._teachers, kind)
                 if kind == "learned":
                     self._fit(ensemble)
-                found.append({"who": f"ensemble, {kind}", **self._measured(ensemble.logits)})
+                rows.append({"who": f"ensemble, {kind}", **self._measured(ensemble.logits)})
         confusion: list[list[int]] = []
         if self._student.epoch:
-            found.append({"who": "student, last", **self._measured(self._student.network.eval())})
+            rows.append({"who": "student, last", **self._measured(self._student.network.eval())})
             best = self._student.best()
-            found.append({"who": "student, best held-out", **self._measured(best)})
+            rows.append({"who": "student, best held-out", **self._measured(best)})
             confusion = self._evaluator.newest_confusion or []
-        results = {"rows": found, "confusion": confusion, "epochs": self._student.lines, "batches": self._pool.lines}
+        results = {"rows": rows, "confusion": confusion, "epochs": self._student.lines, "batches": self._pool.lines}
         write_atomically(self._home / FOLDER / RESULTS, json.dumps(results) + "\n")
         if len(self._pool):
             save_png(self._home / f"fakes-{self._settings.run.steps:06d}.png", self._pool.overview(COLUMNS))
-        for row in found:
+        for row in rows:
             self._log(f"{row['who']}: accuracy {row['accuracy']:.1%}")
 
     def _logits_of(self, network: Callable[[torch.Tensor], torch.Tensor]) -> Callable[[torch.Tensor], torch.Tensor]:
@@ -274,7 +274,7 @@ class Stages:
         return {name: _plain(metrics[name]) for name in ("accuracy", "loss", "accuracy_by_class")}
 
     def _mean_network(self) -> nn.Module:
-        """The network with the mean of the teachers' weights, by the numbers of their samples."""
+        """The network with the mean of the teachers' weights, weighted by their sample counts."""
         totals = torch.stack([teacher.counts.sum() for teacher in self._teachers])
         shares = (totals / totals.sum()).tolist()
         states = [teacher.network.state_dict() for teacher in self._teachers]

@@ -7,9 +7,9 @@ of its noise:
     mu^2 = (|d| / std)^2 h' A_u' (B B')^+ A_u h      where A g + B z is all that they have seen
 
 A and B are never built. `exposure` returns mu for |d| = std. The result is for the worse of two changes: the same d
-in each step, and a d whose sign alternates. The first shows more at distant workers, which see averages, and the second
-at neighbours. Other changes of the same norm give at most a few per cent more (`tests/degan/research/privacy`
-compares).
+in each step, and a d whose sign alternates. The constant change reveals more to distant workers, which see averages,
+and the alternating one to neighbours. Other changes of the same norm give at most a few per cent more
+(`tests/degan/research/privacy` compares).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import numpy as np
 
 from degan.research.privacy.view import StepView
 
-# Less noise than this, relative to the others', is rounding.
+# Less noise than this, relative to the others', is rounding error.
 ROUNDING = 1e-10
 # A larger signal in a noise-free direction reveals the updates exactly.
 SHOWS = 1e-5
@@ -68,10 +68,10 @@ def exposure(
     Raises:
         TooLongError: the deadline has passed.
     """
-    one, nothing = np.identity(workers), np.zeros((workers, workers))
+    identity, zeros = np.identity(workers), np.zeros((workers, workers))
     # The covariance of the attackers' prediction, and the error that each worker's change causes in it.
-    unsure, error = nothing, np.hstack([nothing, nothing])
-    found, before, sign, step = np.zeros(2 * workers), np.full(2 * workers, np.inf), 1.0, 0
+    unsure, error = zeros, np.hstack([zeros, zeros])
+    mu_squared, before, sign, step = np.zeros(2 * workers), np.full(2 * workers, np.inf), 1.0, 0
     is_revealed = np.zeros(2 * workers, dtype=bool)
     while step < steps:
         gained, last = np.zeros(2 * workers), unsure
@@ -79,7 +79,7 @@ def exposure(
             deadline.check()
             now = view(step)
             if step % every == 0:
-                error, sign = error + np.hstack([one, sign * one]), -sign
+                error, sign = error + np.hstack([identity, sign * identity]), -sign
             missed, carried = now.sees @ error, now.keeps @ unsure
             sizes, directions = np.linalg.eigh(now.sees @ unsure @ now.sees.T + now.blur)
             is_noisy = sizes > ROUNDING * max(1.0, sizes[-1])
@@ -91,11 +91,11 @@ def exposure(
             unsure = carried @ now.keeps.T + now.drift - gain @ gain.T
             error = now.keeps @ error - gain @ missed
             step += 1
-        found += gained
+        mu_squared += gained
         is_steady = is_fixed and step >= workers and np.abs(unsure - last).max() < STEADY
         if is_steady and (np.abs(gained - before) <= STEADY * gained + ROUNDING).all():
-            found += gained * math.ceil((steps - step) / every)
+            mu_squared += gained * math.ceil((steps - step) / every)
             break
         before = gained
-    found[is_revealed] = np.inf
-    return np.asarray(np.sqrt(found.reshape(2, workers).max(axis=0)))
+    mu_squared[is_revealed] = np.inf
+    return np.asarray(np.sqrt(mu_squared.reshape(2, workers).max(axis=0)))

@@ -39,8 +39,8 @@ def epsilon_of(mu: ArrayLike, delta: float) -> np.ndarray:
     finite = np.where(np.isinf(mu), 0.0, mu)
     # The epsilon that follows from the Renyi divergences is never smaller.
     most = finite**2 / 2 + finite * math.sqrt(2 * math.log(1 / delta))
-    found = _crossing(most, lambda epsilon: delta_of(finite, epsilon) > delta)
-    return np.where(np.isinf(mu), np.inf, np.where(delta_of(finite, 0.0) <= delta, 0.0, found))[()]
+    crossing = _crossing(most, lambda epsilon: delta_of(finite, epsilon) > delta)
+    return np.where(np.isinf(mu), np.inf, np.where(delta_of(finite, 0.0) <= delta, 0.0, crossing))[()]
 
 
 def mu_of(epsilon: float, delta: float) -> float:
@@ -52,7 +52,7 @@ def mu_of(epsilon: float, delta: float) -> float:
 
 
 def _crossing(most: np.ndarray, is_below: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
-    """By bisection, the values between 0 and `most` up to which `is_below` holds."""
+    """Find by bisection the values between 0 and `most` up to which `is_below` holds."""
     low, high = np.zeros_like(most), most
     for _ in range(HALVINGS):
         middle = (low + high) / 2

@@ -12,10 +12,10 @@ RESUMES = "resumes"
 def at_resume(
     record: dict[str, Any], earlier: Mapping[str, Any], step: int, log: Callable[[str], None]
 ) -> dict[str, Any]:
-    """The record of a run that all workers begin at `step`; after a resume, logs what epsilon omits.
+    """Return the privacy record for a run that starts at `step`; after a resume, log what epsilon omits.
 
     After a crash the steps since the checkpoint are sent a second time, with new noise. Their number is not known,
-    because a crash leaves no last line.
+    because a crash does not record its last step.
 
     Args:
         earlier: the record in the run folder; empty at the first start.
@@ -26,8 +26,8 @@ def at_resume(
         f"the run resumes from step {step}; if it had gone further, it sends these steps twice, and epsilon counts "
         "them once; python -m degan.privacy RUN --set run.steps=N gives the true epsilon, where N counts all steps sent"
     )
-    found = with_resumes(record, earlier)
-    return found | {RESUMES: [*found.get(RESUMES, []), step]}
+    merged = with_resumes(record, earlier)
+    return merged | {RESUMES: [*merged.get(RESUMES, []), step]}
 
 
 def with_resumes(record: dict[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The account at the start of a run. The run does not wait for it much longer than a second."""
+"""Computes the privacy guarantee at the start of a run, within about a second."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def at_start(
     Args:
         log: called with one line for the user.
         wait_s: the time limit for the epsilons of pairs, which `degan privacy` computes otherwise.
-        releases: of an algorithm that is not gossip.
+        releases: the noised vectors per step, for an algorithm other than gossip.
     """
     if noise_of(settings) is None:
         return None
@@ -30,10 +30,10 @@ def at_start(
     from degan.research.privacy.text import line
 
     try:
-        found = account(settings, wait_s=wait_s, releases=releases)
+        result = account(settings, wait_s=wait_s, releases=releases)
     except TooLongError:
         log("the noise's guarantee takes long to compute; run `python -m degan.privacy` for it")
         return None
-    assert found is not None, "there is noise"
-    log(line(found))
-    return found.as_record()
+    assert result is not None, "there is noise"
+    log(line(result))
+    return result.as_record()

@@ -3,8 +3,8 @@
     seen  = sees (x + g) + blur
     x'    = keeps (x + g) + drift
 
-x are the states of all workers before the step, g their clipped updates, and x' the states after it. All are of one
-coordinate, because all coordinates behave alike. `blur` and `drift` are normal noise, and the two may share some of it.
+x are the states of all workers before the step, g their clipped updates, and x' the states after it. All refer to one
+coordinate, because all coordinates behave alike. `blur` and `drift` are Gaussian noise, and may be correlated.
 
 With `gaussian` and `muffliato` the noise z is added before anything is sent. In K rounds with weights W a neighbour
 posts rows of 1, W, ..., W^(K-1), times x + g + z, and with `chebyshev` combinations of these rows. No round adds
@@ -49,9 +49,9 @@ class Mixing(NamedTuple):
     Attributes:
         noise: gaussian, muffliato, anticorrelated or zip.
         weights: float64 (workers, workers), as `peers.vectors.graph.Graph.matrix`.
-        rounds: of averaging.
-        rho: of `chebyshev`, the second largest modulus of an eigenvalue of `weights`; None for plain rounds.
-        own_noise: of zip.
+        rounds: the number of averaging rounds per step.
+        rho: for `chebyshev`, the second largest modulus of an eigenvalue of `weights`; None for plain rounds.
+        own_noise: the setting `own_noise` of zip.
     """
 
     noise: str
@@ -61,7 +61,7 @@ class Mixing(NamedTuple):
     own_noise: bool = False
 
     def view(self, attackers: Collection[int], absent: Collection[int] = ()) -> StepView:
-        """One step as the attackers see it together, who know their own states, updates and noise.
+        """One step as the colluding attackers see it; they know their own states, updates and noise.
 
         Args:
             absent: workers whose states enter no other's average in this step, although they are sent.
@@ -69,18 +69,18 @@ class Mixing(NamedTuple):
         weights = without(self.weights, absent)
         if self.noise == "zip":
             return self._zip(attackers, weights)
-        one = np.identity(len(weights))
+        identity = np.identity(len(weights))
         watched = sorted({*attackers, *np.flatnonzero(self.weights[list(attackers)].any(axis=0)).tolist()})
         if self.noise == "anticorrelated":
             # x is the state without the noise that the next step takes back.
-            sees, keeps, passed = one[watched], weights, weights - one
+            sees, keeps, passed = identity[watched], weights, weights - identity
         else:
             sees = _visible(weights, watched, self.rounds)
             keeps = passed = _average(weights, self.rounds, self.rho)
         return StepView(sees, keeps, sees @ sees.T, passed @ passed.T, passed @ sees.T)
 
     def _zip(self, attackers: Collection[int], weights: np.ndarray) -> StepView:
-        """Zip: each receiver gets noise of its own, and the state stays without noise."""
+        """Zip: each receiver gets different noise, and the sender's state is not noised."""
         workers = len(weights)
         edges = [
             (sender, attacker)
@@ -109,21 +109,21 @@ class Mixing(NamedTuple):
         if not self.own_noise:
             taken.pop(sender, None)
         draws = iter(np.identity(len(taken)))
-        found = np.zeros((len(self.weights), len(taken)))
+        noise_weights = np.zeros((len(self.weights), len(taken)))
         for receiver, added in noise.cancelling(len(taken), 1.0, taken, lambda size: next(draws)).items():
-            found[receiver] = added
-        return found
+            noise_weights[receiver] = added
+        return noise_weights
 
 
 def without(weights: np.ndarray, absent: Collection[int]) -> np.ndarray:
     """The mixing weights with the absent workers disconnected."""
     if not absent:
         return weights
-    found, away = weights.copy(), list(absent)
-    found[away] = found[:, away] = 0.0
-    own = np.arange(len(found))
-    found[own, own] += 1.0 - found.sum(axis=1)
-    return found
+    reduced, away = weights.copy(), list(absent)
+    reduced[away] = reduced[:, away] = 0.0
+    own = np.arange(len(reduced))
+    reduced[own, own] += 1.0 - reduced.sum(axis=1)
+    return reduced
 
 
 def _average(weights: np.ndarray, rounds: int, rho: float | None) -> np.ndarray:
@@ -140,12 +140,12 @@ def _average(weights: np.ndarray, rounds: int, rho: float | None) -> np.ndarray:
 
 def _visible(weights: np.ndarray, watched: Sequence[int], rounds: int) -> np.ndarray:
     """Orthonormal rows (values seen, workers) that span what the posts of the watched workers reveal."""
-    found = newest = np.identity(len(weights))[:, watched]
+    basis = newest = np.identity(len(weights))[:, watched]
     for _ in range(rounds - 1):
         newest = weights.T @ newest
         for _ in range(2):
-            newest = newest - found @ (found.T @ newest)
+            newest = newest - basis @ (basis.T @ newest)
         directions, sizes, _ = np.linalg.svd(newest, full_matrices=False)
         newest = directions[:, sizes > LEAST]
-        found = np.hstack([found, newest])
-    return found.T
+        basis = np.hstack([basis, newest])
+    return basis.T

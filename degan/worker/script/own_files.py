@@ -1,4 +1,4 @@
-"""Keeps the files of a script's second run apart from those of its first.
+"""Keeps the files of a script's second run apart from its first run's files.
 
     python -m degan.worker.script.own_files OUTPUT train.py ARGUMENTS       in a folder that `mirror` has made
 
@@ -103,7 +103,7 @@ class FileGuard:
         )
 
     def install(self) -> None:
-        """For the rest of the process."""
+        """Patch the file functions for the rest of the process."""
         builtins.open = io.open = self._opening(io.open)
         for module, name, keyword in (
             (torch, "save", "f"),
@@ -123,12 +123,12 @@ class FileGuard:
         if str(path).startswith(self._free) or "__pycache__" in path.parts:
             return None
         try:
-            found = path.lstat()
+            status = path.lstat()
         except OSError:
             return None
         # An empty file is a lock, or has nothing to lose.
-        has_content = stat.S_ISDIR(found.st_mode) or stat.S_ISREG(found.st_mode) and found.st_size > 0
-        return path if has_content and found.st_mtime < self._began_s else None
+        has_content = stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode) and status.st_size > 0
+        return path if has_content and status.st_mtime < self._began_s else None
 
     def _private(self, file: Any, is_written: bool, is_kept: bool = False) -> Any:
         """The private copy of a protected file, once it is written; otherwise the file itself."""
@@ -151,7 +151,7 @@ class FileGuard:
         return opening
 
     def _writing(self, original: Callable[..., Any], keyword: str) -> Callable[..., Any]:
-        """For a function whose second parameter is the file that it replaces."""
+        """Wrap a function whose second parameter is the file that it replaces."""
 
         @functools.wraps(original)
         def writing(*given: Any, **named: Any) -> Any:

@@ -15,7 +15,7 @@ from degan.training.script_tensors import unwrapped
 
 
 def at_line(frames: traceback.StackSummary, text: str, script: str = "") -> UsageError:
-    """An error with the innermost of the user's lines; without one, with the name of the script."""
+    """Build an error that cites the innermost line of user code, or the script's name if there is none."""
     text = " ".join(text.split())
     if (place := place_of(frames)) is None:
         return UsageError(f"{script}: {text}" if script else text)
@@ -42,8 +42,8 @@ class RoundsCall:
         self._given = self._entries()
 
     def _variables(self) -> dict[str, nn.Module | None]:
-        found = {**self._frame.f_globals, **self._frame.f_locals} if self._frame else {}
-        return {name: _network(one) for name, one in found.items()}
+        variables = {**self._frame.f_globals, **self._frame.f_locals} if self._frame else {}
+        return {name: _network(one) for name, one in variables.items()}
 
     def _entries(self) -> dict[str, nn.Module | None]:
         return {name: _network(one) for name, one in self._model.items()} if isinstance(self._model, Mapping) else {}
@@ -67,15 +67,15 @@ class RoundsCall:
         if replaced:
             raise UsageError(
                 f"{replaced[0]} is replaced inside the loop, and degan.rounds shares the network that it was given; "
-                "change that in place, as load_state_dict does"
+                "modify that network in place, as load_state_dict does"
             )
 
     def _is_other(self, found: nn.Module | None, network: nn.Module | None) -> bool:
-        # A loop over the networks, or a wrapper of the script's own, replaces nothing.
+        # A loop over the networks, or a custom wrapper around one, replaces nothing.
         return found is not None and found not in self._networks and all(one is not network for one in found.modules())
 
     def refusal(self, error: UsageError) -> UsageError:
-        """The error with the line of this call."""
+        """Add the source line of this call to an error."""
         return at_line(self._frames, str(error))
 
 

@@ -52,9 +52,9 @@ def run(first: Incarnation, command: Sequence[str], starting: StartupLock, is_dr
     """Run the script as the worker; returns the exit code. Raises as `Incarnation.run`, and the script's errors."""
     # The script may change the working directory.
     first = dataclasses.replace(first, out=first.out.absolute())
-    here = ScriptSite(first, [os.path.abspath(command[0]), *command[1:]], starting, is_dry)
-    with contextlib.nullcontext() if is_dry else _announcing_failure(here):
-        return _run(here, first, command, starting)
+    script_site = ScriptSite(first, [os.path.abspath(command[0]), *command[1:]], starting, is_dry)
+    with contextlib.nullcontext() if is_dry else _announcing_failure(script_site):
+        return _run(script_site, first, command, starting)
 
 
 def _run(here: ScriptSite, first: Incarnation, command: Sequence[str], starting: StartupLock) -> int:
@@ -100,7 +100,7 @@ def _announcing_failure(here: ScriptSite) -> Iterator[None]:
 def _announce_failure(here: ScriptSite) -> None:
     if not connect.skips_failed_workers(here.settings):
         return
-    # A launcher's Redis ends with the run. On any other, a lasting notice would mislead the next attempt.
+    # A launcher's Redis ends with the run. On any other Redis, a lasting notice would mislead the next attempt.
     is_launched = here.console.is_launched or environment.LAUNCHED in os.environ
     seconds = int(LONGEST_PASS_S) if is_launched else None
     with (
@@ -113,7 +113,7 @@ def _announce_failure(here: ScriptSite) -> None:
 
 def _execute(command: Sequence[str]) -> BaseException | None:
     """Run a script with its arguments; returns the exception that has ended it."""
-    words = sys.argv
+    saved_argv = sys.argv
     sys.argv = list(command)
     try:
         with importing_from(Path(command[0]).resolve().parent):
@@ -121,12 +121,12 @@ def _execute(command: Sequence[str]) -> BaseException | None:
     except BaseException as ending:
         return ending
     finally:
-        sys.argv = words
+        sys.argv = saved_argv
     return None
 
 
 def _error_of(ending: BaseException | None, script: str) -> UsageError | None:
-    """The one-line error for the exception that ended a script. Prints the traceback from the user's code down."""
+    """Turn the exception that ended a script into a one-line error. Prints the traceback from user code down."""
     if ending is None or isinstance(ending, StopScript) or isinstance(ending, SystemExit) and not ending.code:
         return None
     frames = traceback.extract_tb(ending.__traceback__)

@@ -1,4 +1,4 @@
-"""Simulated `Algorithm` and `OnEnd`: the workers train alone, and may give their vectors to all after the last step."""
+"""Simulated `Algorithm` and `OnEnd`: the workers train alone, and may broadcast their vectors after the last step."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def play(world: World) -> None:
 
 def play_to_the_end(world: World) -> None:
     """Train the workers of an `OnEnd`."""
-    gifts = SimulatedBundles(world)
-    run(world, [BundleWorker(world, worker, gifts) for worker in world.workers])
+    bundles = SimulatedBundles(world)
+    run(world, [BundleWorker(world, worker, bundles) for worker in world.workers])
 
 
 class SimulatedBundles:
-    """The vectors that the workers have given, as they travel."""
+    """The vectors that the workers have published, rounded by the codec."""
 
     def __init__(self, world: World):
         learner = world.learner
@@ -42,7 +42,7 @@ class SimulatedBundles:
         self._layout = BundleLayout(world.rehearsed.given, learner.sizes, (learner.size, learner.statistics().size))
         self.size_bytes = float_bytes(self._layout.rest)
         self.size_bytes += sum(sum(payloads_of(size, self._codec)) for size in self._layout.weights.values())
-        # By giver; None for vectors that are not finite.
+        # By sender; None for vectors that are not finite.
         self.vectors: dict[int, dict[str, np.ndarray] | None] = {}
         # Most workers ask for the same mean.
         self._means: dict[tuple[str, tuple[int, ...]], np.ndarray] = {}
@@ -83,28 +83,28 @@ class BundleWorker(LeaderlessWorker):
         self._gifts = gifts
 
     def finish(self) -> None:
-        world, worker, gifts = self.world, self.worker, self._gifts
-        given = copied(self.driver.give())
+        world, worker, bundles = self.world, self.worker, self._gifts
+        vectors = copied(self.driver.give())
         world.clock.sleep_until(worker.time_s)
-        gifts.add(worker.number, given)
+        bundles.add(worker.number, vectors)
         world.clock.wake(worker.listeners)
 
         until_s = world.clock.now_s + world.settings.mode_as(AtTheEnd).deadline_s
-        givers = []
+        senders = []
         for peer in world.workers:
-            if peer.number not in gifts.vectors:
+            if peer.number not in bundles.vectors:
                 world.clock.at(until_s, functools.partial(world.clock.wake, peer.listeners))
-            while peer.number not in gifts.vectors and world.clock.now_s < until_s and world.await_peer(peer):
+            while peer.number not in bundles.vectors and world.clock.now_s < until_s and world.await_peer(peer):
                 pass
-            if peer.number in gifts.vectors:
-                givers.append(peer.number)
+            if peer.number in bundles.vectors:
+                senders.append(peer.number)
                 if peer is not worker:
-                    worker.time_s = max(worker.time_s, world.send(peer, worker, gifts.size_bytes, world.clock.now_s))
+                    worker.time_s = max(worker.time_s, world.send(peer, worker, bundles.size_bytes, world.clock.now_s))
             elif peer.is_here:
                 world.left_out.append(Counter(late=1))
 
         world.enter(worker)
-        received = gifts.received(givers)
+        received = bundles.received(senders)
         if len(received) >= quorum(world.settings.mode_as(AtTheEnd).quorum, len(world.workers)):
             self.driver.begin(world.settings.run.steps + 1, worker.next_batch)
             self.driver.finish(received)

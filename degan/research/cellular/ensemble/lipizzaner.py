@@ -1,7 +1,7 @@
-"""The results of Lipizzaner's released code, read as an ensemble.
+"""Imports the results of Lipizzaner's released code as an ensemble.
 
-Its master writes one folder for each client. There `mixture.yml` has a line for each generator, and the generators lie
-beside it as state dicts of torch:
+Its master writes one folder for each client. There `mixture.yml` has a line for each generator, and the generators are
+PyTorch state dicts in the same folder:
 
     generator-127.0.0.1-5000.pkl: 0.25
 
@@ -46,17 +46,17 @@ def bring_over(folder: Path, out: Path) -> dict[str, float]:
     """Write the mixture of a client of Lipizzaner as an ensemble.
 
     Args:
-        folder: of the client, with `mixture.yml`.
+        folder: the client's folder, which contains `mixture.yml`.
         out: the new folder.
 
     Returns:
-        The weight of each generator by the name of its file, with a sum of 1; without those that have none.
+        The mixture weights by file name, normalised to sum to 1. Generators with weight 0 are omitted.
 
     Raises:
-        UsageError: the mixture or a generator cannot be read, or is of another network.
+        UsageError: the mixture or a generator cannot be read, or a generator has a different architecture.
         OSError: `out` cannot be written.
     """
-    listed = _listed(folder)
+    listed = _read_weights(folder)
     shares = normalised(np.array(list(listed.values()))).tolist()
     weights = {name: share for name, share in zip(listed, shares, strict=True) if share}
     settings = degan.settings.build(EXPERIMENT)
@@ -65,13 +65,13 @@ def bring_over(folder: Path, out: Path) -> dict[str, float]:
         for number, (name, weight) in enumerate(weights.items())
     ]
     out.mkdir(parents=True, exist_ok=True)
-    # The list of the mixture comes last, so a folder that has one is complete.
+    # The mixture's index file is written last, so its presence marks a complete folder.
     (out / SETTINGS).write_text(degan.settings.dump(settings), encoding="utf-8")
     mixture.write(out, members, SAMPLE_SHAPE)
     return weights
 
 
-def _listed(folder: Path) -> dict[str, float]:
+def _read_weights(folder: Path) -> dict[str, float]:
     """The weights in `mixture.yml` by the name of the generator's file. Raises UsageError."""
     path = folder / FILE
     if not path.exists():
@@ -82,20 +82,20 @@ def _listed(folder: Path) -> dict[str, float]:
             else f"give the folder of one client, such as {inner.parent}"
         )
         raise UsageError(f"{folder} has no {FILE}; {hint}")
-    found = degan.settings.parse(text_files.read(path, str(path)), str(path))
-    if not isinstance(found, dict) or not all(
+    weights = degan.settings.parse(text_files.read(path, str(path)), str(path))
+    if not isinstance(weights, dict) or not all(
         isinstance(name, str) and type(weight) in (int, float) and 0 <= weight < math.inf
-        for name, weight in found.items()
+        for name, weight in weights.items()
     ):
         raise UsageError(f"{path}: expected a line FILE.pkl: WEIGHT for each generator, with weights of 0 or more")
-    for name in found:
+    for name in weights:
         if Path(name).name != name:
             raise UsageError(f"{path}: {name} is not in the folder; copy the generator there, and give its name alone")
-    return found
+    return weights
 
 
 def _tensors(settings: Experiment, path: Path) -> dict[str, torch.Tensor]:
-    """The weights of a generator by the names of the model `mlp`. Raises UsageError."""
+    """Load a generator's state dict, with the keys of the `mlp` model. Raises UsageError."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # torch warns of TorchScript archives; the error below has more detail
@@ -115,7 +115,7 @@ def _tensors(settings: Experiment, path: Path) -> dict[str, torch.Tensor]:
         network.get_submodule("body").load_state_dict(state)
     except RuntimeError:
         raise UsageError(
-            f"{path} is of another network; of Lipizzaner's generators only the four_layer_perceptron for MNIST can be "
-            "read (64 latents, 784 pixels)"
+            f"{path} has a different architecture; of Lipizzaner's generators only the four_layer_perceptron for "
+            "MNIST can be read (64 latents, 784 pixels)"
         ) from None
     return network.state_dict()
