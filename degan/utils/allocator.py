@@ -15,7 +15,7 @@ M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
 MOST, MOST_BEFORE_2_35 = 2**31 - 1, 32 * 2**20
 # A thread allocates from heaps of this size, and keeps an empty one only if the padding is as large.
 THREAD_HEAP_BYTES = 64 * 2**20
-# The user's own tuning takes precedence.
+# If the user has set one of these variables, the allocator is left alone.
 VARIABLES = "MALLOC_TRIM_THRESHOLD_", "MALLOC_TOP_PAD_", "MALLOC_MMAP_THRESHOLD_"
 
 

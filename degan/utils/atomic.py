@@ -31,7 +31,7 @@ def write_atomically(
     Args:
         path: the file, whose folder exists. Several processes and threads may write it at once.
         content: text, bytes, or a function that writes the file at a given path.
-        mode: the permissions from the first byte on, such as `PRIVATE`; None for those of the umask.
+        mode: the permissions, such as `PRIVATE`, restricted before anything is written; None for the umask's default.
         may_replace: whether `path` may already exist.
 
     Raises:
@@ -118,7 +118,7 @@ def restore_earlier(parent: Path) -> None:
 
 
 def beside(path: Path) -> Path:
-    """A new hidden name in the same folder: `.NAME.PID.RANDOM`. Processes of two hosts may have the same pid."""
+    """Return a new hidden name in the same folder, `.NAME.PID.RANDOM`; PIDs alone may clash between hosts."""
     # The name may already have the file system's maximum length.
     return path.with_name(f".{path.name[:50]}.{os.getpid()}.{secrets.token_hex(4)}")
 

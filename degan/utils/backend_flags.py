@@ -1,6 +1,6 @@
 """torch's process-wide flags, passed from the caller of `degan.train` to its worker processes.
 
-A worker imports the caller's file, and so misses what that sets behind `if __name__ == "__main__":`.
+A worker imports the caller's file, so it misses any flags that are set under `if __name__ == "__main__":`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 VARIABLE = "DEGAN_TORCH_FLAGS"
-# Below `torch.backends`. Each `fp32_precision` comes after the older flags and the parents that overwrite it.
+# Attribute paths under `torch.backends`. Order matters: setting a legacy flag or a parent's `fp32_precision`
+# overwrites a child's, so children come last.
 ATTRIBUTES = (
     *(f"cudnn.{name}" for name in ("enabled", "benchmark", "benchmark_limit", "deterministic", "allow_tf32")),
     *(f"cuda.matmul.allow_{name}" for name in ("fp16_reduced_precision_reduction", "bf16_reduced_precision_reduction")),
@@ -55,10 +56,10 @@ def _flags() -> dict[str, _Flag]:
 
 
 def values() -> dict[str, Any]:
-    """The flags of this process by name."""
+    """Return this process's flag values by name."""
     found = {}
     for name, flag in _flags().items():
-        # torch refuses to read an older flag of TF32 after a newer one was set.
+        # torch refuses to read a legacy TF32 flag after a newer one was set.
         with contextlib.suppress(RuntimeError, AttributeError):
             found[name] = flag.get()
     return found

@@ -12,8 +12,8 @@ import re
 from collections.abc import Iterator
 
 VARIABLE = "DEGAN_CALLED"
-# Set for the worker of a site, whose user has an invitation, and neither settings nor a Redis. The value lists the
-# agreed settings in which the site departs from its invitation, separated by spaces.
+# Set for a worker that was started from an invitation: its user has no settings file and no Redis server. The value
+# lists the agreed settings that the site overrides, separated by spaces.
 INVITED = "DEGAN_INVITED"
 _COMMAND = re.compile(r"(?:\S*/)?python[0-9.]* -m (?:launch\b|degan\.(?=[a-z]))")
 _ARGUMENTS_OF_TRAIN = {"--resume latest": "resume=True", "--resume": "resume=True", "--out": "out="}

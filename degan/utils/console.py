@@ -33,7 +33,7 @@ class Parser(argparse.ArgumentParser):
         self.prog, self.epilog = as_called(self.prog), as_called(self.epilog or "") or None
 
     def error(self, message: str) -> NoReturn:
-        """Print the line and exit with code 2."""
+        """Print a one-line error and exit with code 2."""
         hint = "--help shows the options"
         if typed := re.match(r"unrecognized arguments: (?:.*? )??(--[\w-]+)", message):
             options = [name for action in self._actions for name in action.option_strings]

@@ -26,7 +26,7 @@ class _DrawnOnCpu(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        # The device may be a default, so only the result shows it.
+        # The call may use the default device, so only the result shows the device.
         result = func(*args, **(kwargs := kwargs or {}))
         if getattr(func, "__name__", "") not in DRAWS or kwargs.get("generator") is not None:
             return result

@@ -4,7 +4,7 @@ A file that a dataset keeps open (a raw file, tar, zip, npz, HDF5, sqlite) share
 A fork that seeks would make the others read the wrong samples, so each fork reopens such files.
 
 On a machine with an accelerator the first backward pass starts autograd's threads, even if it runs on the CPU, and no
-later fork can run a backward pass. So a process that will fork does its own training `in_fork`.
+later fork can run a backward pass. So a process that will fork runs any training through `in_fork`.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def in_fork(work: Callable[[], object], command: str = "degan") -> None:
 
 
 def descriptors() -> dict[int, int]:
-    """The mode (`st_mode`) of each open file by its descriptor, without the standard streams; {} on other systems."""
+    """Map each open descriptor except the standard streams to its `st_mode`; {} without /proc."""
     modes = {}
     for name in os.listdir(FOLDER) if os.path.isdir(FOLDER) else ():
         # The descriptor that has read the folder is closed by now.
@@ -91,7 +91,7 @@ def reopen_files() -> bool:
     """Give this process its own offset in each readable regular file that it has inherited.
 
     Returns:
-        Whether all could be reopened; the others are unchanged.
+        Whether all files could be reopened; those that could not are left unchanged.
     """
     is_done = True
     for number, mode in descriptors().items():
@@ -114,7 +114,7 @@ def why_not_forked(before: Container[int]) -> str:
     """Why a fork of this process could not train, such as "has used CUDA"; "" if it could.
 
     Args:
-        before: the descriptors before user code ran.
+        before: the descriptors that were open before user code ran.
     """
     import torch
 
@@ -141,7 +141,7 @@ def why_not_forked(before: Container[int]) -> str:
 
 
 def _trial() -> int:
-    """The checks that must run in a fork. Reopening files in the parent would release its locks."""
+    """Run the checks that need a fork. Reopening files in the parent would release its locks."""
     import torch
 
     if not reopen_files():

@@ -1,7 +1,7 @@
 """The names `config`, `launch` and `peers` belong to the user's project, if it has modules of these names.
 
 degan installs three packages beside `degan`, and many projects have a `config.py` or a `launch.py`. Python has one
-module for each name, so degan yields: its own package becomes `degan._launch` or `degan._peers`, and a wrapper of
+module for each name, so degan gives way: its package becomes `degan._launch` or `degan._peers`, and a wrapper of
 `__import__` redirects the imports of degan's modules there. degan never imports `config`. The user's modules
 are neither run nor removed, and in a project without such a module nothing is changed.
 """
@@ -32,7 +32,7 @@ def own_name(module: str) -> str:
 
 
 def avoid_name_clashes() -> None:
-    """Leave each name to the user's module, if one is imported or comes first on `sys.path`."""
+    """Rename degan's packages that clash with a user module that is imported or comes first on `sys.path`."""
     for name in IMPORTED:
         if name in _moved:
             continue
@@ -85,7 +85,7 @@ def _is_loaded(name: str) -> bool:
 
 
 def _move(name: str) -> None:
-    """Give one of degan's packages its private name. Its classes stay the same objects."""
+    """Rename one of degan's packages to `degan._NAME`. Its classes stay the same objects."""
     if not _moved:
         _redirect_imports()
     _moved.add(name)

@@ -1,8 +1,8 @@
 """Integer vectors of an algorithm, packed into the float32 vectors that the runtime handles.
 
-Each float32 carries three bytes below a fixed top byte. It is finite and about 1e-9, so it passes every check for bad
-values and adds nothing to a norm. The carrier's name, `indices:uint16:150`, says how to read it back, and tells the
-wire to use `peers.codecs.octets`, which sends the three bytes as they are.
+Each float32 holds three payload bytes and a fixed top byte. It is finite and about 1e-9, so it passes every check
+for bad values and adds nothing to a norm. Such a vector is called a carrier. Its name, such as `indices:uint16:150`,
+says how to unpack it and selects the codec `peers.codecs.octets`, which sends the payload bytes unchanged.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@
 | event | everything else that happens: peers that come and go, waits, saves, the end |
 | warning, error | what the user should check, and what has ended the command |
 
-`--quiet` is the level of the terminal's handler, and `--log-json` its format; log.txt always has all lines as text.
+`--quiet` is the level of the terminal's handler, and `--log-json` its format; log.txt always gets every record as text.
 Neither a broken pipe (`| head`, a dropped ssh) nor a full disk under log.txt ends a command.
 """
 
@@ -84,10 +84,10 @@ def append_json(path: Path, line: dict[str, Any]) -> None:
 
 
 class JsonLines(logging.Formatter):
-    """The format of `--log-json`: one object with time, kind, worker, text and the fields of the line.
+    """The format of `--log-json`: one object with time, kind, worker, text and the record's extra fields.
 
     Attributes:
-        worker: the worker's number, once it is known; None for the lines of the launcher.
+        worker: the worker's number, once it is known; None for the launcher's records.
     """
 
     worker: int | None = None
@@ -99,7 +99,7 @@ class JsonLines(logging.Formatter):
 
 
 class Piped(logging.Formatter):
-    """For lines that a launcher reads from a process: each line of a warning begins with `WARNED`."""
+    """The format of output that a launcher reads: each line of a warning begins with `WARNED`."""
 
     def format(self, record: logging.LogRecord) -> str:
         lines = record.getMessage().split("\n")
@@ -107,10 +107,10 @@ class Piped(logging.Formatter):
 
 
 class TerminalHandler(logging.Handler):
-    """Prints each line as it is: warnings and errors to standard error, the others to standard output.
+    """Prints warnings and errors to stderr, and all other records to stdout.
 
     Args:
-        stream: receives all lines instead.
+        stream: if given, receives all records instead.
     """
 
     def __init__(self, stream: TextIO | None = None):
@@ -192,12 +192,12 @@ class Log:
         self._logger.addHandler(self._screen)
 
     def log_to(self, path: Path) -> None:
-        """Append all lines to a file as well, the earlier ones included, and the events to one beside it."""
+        """Also log to this file, starting with the buffered lines; events go to `EVENTS` in the same folder."""
         self._file.move_to(path)
         self._events = path.with_name(EVENTS)
 
     def forget_log(self) -> None:
-        """Write no file from now on, because the folder of the log is about to be removed."""
+        """Stop logging to files, because their folder is about to be removed."""
         self._file.move_to(None)
         self._events = None
 
@@ -224,11 +224,11 @@ class Log:
         self.write("error", text)
 
     def record(self, event: EventName, worker: int | None = None, why: str = "") -> None:
-        """Record an event for programs; no effect before there is a file.
+        """Append a machine-readable event to `EVENTS`; does nothing before `log_to`.
 
         Args:
             worker: the worker that a launcher's event concerns.
-            why: for the user; its first line is kept.
+            why: the reason, for the user; only its first line is kept.
         """
         line: dict[str, Any] = {}
         if worker is not None:
@@ -241,7 +241,7 @@ class Log:
         """Record for the launcher what a worker does instead of training steps; None when that has ended.
 
         Args:
-            done: the finished share of the activity, if known.
+            done: the completed fraction of the activity, if known.
         """
         self._append_event("activity", {"activity": activity} | ({} if done is None else {"done": round(done, 3)}))
 
@@ -261,7 +261,7 @@ class Log:
 
     @contextlib.contextmanager
     def taking_over(self, is_thread_only: bool = False) -> Iterator[None]:
-        """A context in which the loggers of degan's modules, and Python's warnings where they are captured, write here.
+        """A context in which degan's module loggers and captured Python warnings write to this log.
 
         Args:
             is_thread_only: forward only the calling thread's records, because other threads have logs of their own.
@@ -292,7 +292,7 @@ class _Forward(logging.Handler):
 
 
 class _Loggers:
-    """The process's loggers. They pass INFO while any log is attached: worker threads end in any order."""
+    """The process's loggers. Their level is INFO until the last log detaches; worker threads end in any order."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -8,10 +8,10 @@ from degan.errors import UsageError
 
 
 def expand(path: str | Path, where: str) -> Path:
-    """The path with `~` and `~user` replaced.
+    """Expand `~` and `~user` in a path.
 
     Args:
-        where: the setting, option or variable that has the path, for the error.
+        where: the setting, option or variable that supplied the path, for the error message.
 
     Raises:
         UsageError: the home folder is not known: HOME is not set, and the user has no entry in the passwd file.

@@ -1,4 +1,4 @@
-"""Files that a process holds while it lives: the `pid` of a worker or a server.
+"""PID files, which a worker or a server holds while it runs.
 
 The process writes its ID into the file, and keeps the file open and locked. `holder` checks whether the process with
 that ID has this very file open, because IDs are reused. It uses no timestamps, which may come from another machine's
@@ -13,7 +13,7 @@ from typing import IO
 
 from degan.utils.locks import NoLocksError, acquire, is_locked
 
-# A check of the lock, such as by a report, holds it for a moment.
+# Checking the lock (as a report does) holds it briefly, so `hold` waits this long.
 LOCK_TIMEOUT_S = 0.2
 
 
@@ -38,7 +38,7 @@ def hold(path: Path) -> IO[str] | None:
 
 
 def hand_over(file: IO[str], pid: int) -> None:
-    """Write the id of a child into a held file, which the child has inherited and holds after this process."""
+    """Write a PID into a held file. A child that has inherited the file keeps holding it after this process exits."""
     file.seek(0)
     file.write(f"{pid}\n")
     file.truncate()
@@ -46,7 +46,7 @@ def hand_over(file: IO[str], pid: int) -> None:
 
 
 def holder(path: Path) -> int | None:
-    """The process of this host that holds a file; None if there is none."""
+    """The PID of the local process that holds a file; None if there is none."""
     try:
         pid, held = int(path.read_text(encoding="ascii")), path.stat()
     except (OSError, ValueError):

@@ -15,7 +15,7 @@ SIZES = ("WORLD_SIZE", "SLURM_NTASKS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_
 
 
 def worker_number(given: str | None, workers: int, environment: Mapping[str, str], host: str) -> tuple[int, str]:
-    """The worker number and its source.
+    """Return the worker number and a description of where it came from.
 
     Args:
         given: the number on the command line, or None.
@@ -58,7 +58,7 @@ def _number(text: str, source: str, workers: int) -> int:
 
 
 def size_warnings(workers: int, environment: Mapping[str, str]) -> list[str]:
-    """A line for each variable with another number of workers than the experiment has."""
+    """Return a warning for each scheduler variable whose world size differs from the experiment's."""
     return [
         f"{name} is {environment[name]!r}, but this experiment has {workers} workers; `peers` decides"
         for name in SIZES

@@ -16,7 +16,7 @@ from numpy.random import bit_generator
 
 
 def spawn_seed(seed: int, *path: int | str) -> int:
-    """A seed for one purpose, e.g. `spawn_seed(1, "latents", worker)`; 63 bits."""
+    """Derive a 63-bit seed for one purpose, e.g. `spawn_seed(1, "latents", worker)`."""
     text = repr((seed, *path)).encode()
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little") >> 1
 
@@ -25,7 +25,7 @@ def seed_libraries(seed: int, others: Iterable[Any] = ()) -> None:
     """Seed the global generators of numpy and Python, and each of `others` with its own derived seed.
 
     Args:
-        others: generators of numpy, Python or torch.
+        others: numpy, Python or torch random generators.
     """
     _seed_each(seed, others)
     random.seed(seed)

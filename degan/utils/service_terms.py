@@ -8,11 +8,11 @@ from pathlib import Path
 
 import msgspec
 
-# Names a file with the JSON list of the workers that are not expected. The service keeps it current.
+# The path of a JSON file that lists the workers not expected to take part. The service keeps it current.
 ABSENT = "DEGAN_ABSENT"
 # The policy's `min_patients`.
 MIN_PATIENTS = "DEGAN_MIN_PATIENTS"
-# A worker with fewer patients leaves this file in its run folder.
+# A worker with fewer patients creates this file in its run folder.
 TOO_FEW_PATIENTS = "too-few-patients"
 
 

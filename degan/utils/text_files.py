@@ -27,7 +27,7 @@ _COMMENT = re.compile("#(?!(?:REF|DIV/0|VALUE|NAME|NUM|NULL|N/A))")
 
 
 def read(path: Path, where: str, most_bytes: int = -1) -> str:
-    """The text of a file, with `\\n` as the end of each line.
+    """Read a text file, and normalise its line endings to `\\n`.
 
     Args:
         where: the prefix of error messages: the setting or option, and the file.
@@ -73,7 +73,7 @@ def decoded(content: bytes, where: str) -> str:
 
 
 def _without_mark(content: bytes) -> str:
-    """The encoding of a text without a BOM. In UTF-16 every second byte of a first line in ASCII is 0."""
+    """Guess the encoding of a text without a BOM. In UTF-16, every second byte of ASCII text is 0."""
     first = content[:4]
     if len(content) % 2 == 0 and first:
         if not any(first[1::2]) and all(first[::2]):
@@ -84,12 +84,12 @@ def _without_mark(content: bytes) -> str:
 
 
 def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int, list[str]]]:
-    """The rows of a table: each line number with its stripped cells, up to the last non-empty one.
+    """Yield the line number and the stripped cells of each table row, without trailing empty cells.
 
     Empty lines and comments, which begin with `#`, are skipped.
 
     Args:
-        text: as `read` returns it.
+        text: the table, as returned by `read`.
         where: the prefix of error messages.
         separators: the candidates. The one that splits the first lines into the most cells is used, so numbers may
             have a decimal comma. A space stands for any whitespace.
