@@ -1,4 +1,4 @@
-"""A custom model as a function of tensors. Only its loss knows how to call it, so that call is observed."""
+"""Wraps a custom model as a function of tensors. Only the user's loss knows how to call it, so that call is traced."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ OUTPUTS = "outputs"
 
 
 class AsCalled(nn.Module):
-    """A model as a function of the tensors of one call, in their order; all other arguments stay as they were there.
+    """Wraps a model so that it takes only the tensor arguments of a traced call; the other arguments are fixed.
 
-    Its result is `main_output`.
+    `forward` returns the model's `main_output`.
 
     Attributes:
         inputs: the tensors of that call by name.
@@ -48,7 +48,7 @@ class AsCalled(nn.Module):
         return main_output(self.whole(*tensors))
 
     def whole(self, *tensors: torch.Tensor) -> Any:
-        """All that the model returns."""
+        """Call the model and return all of its outputs."""
         given = dict(zip(self._places, tensors, strict=True))
         leaves = [given.get(place, leaf) for place, leaf in enumerate(self._leaves)]
         arguments, named = tree_unflatten(leaves, self._structure)
@@ -64,7 +64,7 @@ def main_output(outputs: Any) -> torch.Tensor:
 
 
 def named_outputs(outputs: Any) -> dict[str, torch.Tensor]:
-    """`main_output` as `outputs`, and the other tensors as `outputs_1` or `outputs_KEY`. Raises UsageError."""
+    """Name the output tensors: `outputs` for the main one, else `outputs_1` or `outputs_KEY`. Raises UsageError."""
     main = main_output(outputs)
     named = {OUTPUTS: main}
     for path, leaf in tree_flatten_with_path(outputs)[0]:
@@ -74,7 +74,7 @@ def named_outputs(outputs: Any) -> dict[str, torch.Tensor]:
 
 
 class _CalledError(UsageError):
-    """Ends a loss at its first call of the model. `user_code.call` lets a UsageError pass."""
+    """Aborts a loss at its first call of the model. It is a UsageError because `user_code.call` does not wrap those."""
 
 
 def observed(step: Callable[[nn.Module, Any], Any], network: nn.Module, batch: Any) -> AsCalled:
@@ -101,13 +101,13 @@ def observed(step: Callable[[nn.Module, Any], Any], network: nn.Module, batch: A
 
 
 def tensors_of(batch: Any) -> list[torch.Tensor]:
-    """The tensors of a batch, as `Input.of_batch` counts them."""
+    """The tensors of a batch, in the order that `Input.of_batch` indexes."""
     plain = dict(batch) if hasattr(batch, "keys") else batch
     return [leaf for leaf in tree_leaves(plain) if isinstance(leaf, torch.Tensor)]
 
 
 def as_called(saved: Saved) -> tuple[AsCalled, tuple[Input, ...]]:
-    """The network of a checkpoint as its loss calls it, and its inputs. Raises UsageError: no data, or no such call."""
+    """Trace how the loss calls the saved network, and describe its inputs. Raises UsageError without data or a call."""
     settings, network = saved.settings, saved.network
     step = task.task_of(settings, network, saved.sample_shape).step
     test = load(settings.data, settings.image_size, "test") or load(settings.data, settings.image_size, "train")
@@ -125,5 +125,5 @@ def as_called(saved: Saved) -> tuple[AsCalled, tuple[Input, ...]]:
 
 
 def input_of(name: str, tensor: torch.Tensor, of_batch: int | None = 0) -> Input:
-    """The description of an input with a batch like this one."""
+    """Describe a model input from an example batch."""
     return Input(name, str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape[1:]), of_batch)

@@ -1,9 +1,9 @@
 """Checkpoints: one folder for each step, written atomically and read without executing anything.
 
     checkpoints/000500/model.safetensors      generator.*, discriminator.*, ema.*; the class names as metadata
-                       optimiser.safetensors  Adam's moments, random generators, the mode's arrays
+                       optimiser.safetensors  optimiser state, RNG states, the mode's arrays
                        manifest.json          step, counters, data position, cursors, sha256 of the files
-    frozen-DIGEST.safetensors                 frozen parameters that the checkpoints leave out, where they are saved
+    frozen-DIGEST.safetensors                 frozen parameters, which checkpoints omit; saved once, if at all
 
 A checkpoint is synced to disk before it is renamed. A folder whose files do not match the checksums of its manifest is
 skipped and logged.
@@ -59,8 +59,8 @@ class Checkpoint:
         model, optimiser: tensors by name.
         values: small state, as plain JSON values.
         agreed: the settings of its experiment (`config.agreed`).
-        frozen: the parameters that `model` leaves out, where they are to be saved once; `values` has their digest.
-        home: the worker's folder, of a checkpoint that was read.
+        frozen: the parameters that `model` omits, if they are to be saved separately; `values` has their digest.
+        home: the worker's folder; set only if the checkpoint was read from disk.
     """
 
     step: int
@@ -72,10 +72,10 @@ class Checkpoint:
     home: Path | None = None
 
     def completed(self, network: torch.nn.Module) -> dict[str, torch.Tensor]:
-        """`model` with the frozen parameters that it leaves out: those of this new network, or else the saved ones.
+        """Return `model` plus the frozen parameters that it omits, taken from `network` or else from disk.
 
         Raises:
-            ValueError: neither are those of the training.
+            ValueError: neither source matches the frozen parameters used in training.
         """
         digest = self.values.get(FROZEN)
         if not digest:
@@ -99,11 +99,11 @@ class Checkpoints:
 
     Args:
         folder: usually RUN/wN/checkpoints.
-        keep: how many of the newest checkpoints stay.
+        keep: how many of the newest checkpoints to keep.
         log: called with a message for the user.
-        keeps_best: whether the best checkpoint stays as well.
-        written: called with each file after its write; may raise OSError, as a full disk does.
-        hides_best: whether `whole_steps` leaves out a checkpoint that stays only because it is the best. The other
+        keeps_best: whether to keep the best checkpoint as well.
+        written: called with each file's path after it is written; may raise OSError, as a full disk does.
+        hides_best: whether `whole_steps` omits a checkpoint that is kept only because it is the best. The other
             workers see these steps, and which one is the best depends on this worker's data.
         unit: `Experiment.unit`, for messages.
     """
@@ -134,7 +134,7 @@ class Checkpoints:
         """Write a checkpoint; returns its folder. An old checkpoint of the same step is replaced.
 
         Args:
-            may_prune: whether checkpoints beyond the number to keep are deleted.
+            may_prune: whether to delete checkpoints beyond the newest `keep`.
 
         Raises:
             UsageError: the checkpoint cannot be written (a full disk); the earlier checkpoints stay as they were.
@@ -213,7 +213,7 @@ class Checkpoints:
         return sorted(int(name) for name in names if re.fullmatch(r"\d{6,}", name))
 
     def whole_steps(self) -> list[int]:
-        """Steps of the checkpoints whose files have the checksums of their manifest. Raises as `steps`.
+        """Steps of the intact checkpoints, whose checksums match their manifest. Raises as `steps`.
 
         Only the worker that writes them may call this.
         """
@@ -230,9 +230,9 @@ class Checkpoints:
             return False
 
     def best_step(self) -> int | None:
-        """The step of the best checkpoint; None where there is none.
+        """The step of the best checkpoint; None if there is none.
 
-        It is the round that was chosen on validation data, and without such data the one with the lowest `score`.
+        This is the round chosen on validation data or, without validation data, the one with the lowest `score`.
 
         Raises:
             UsageError: a file may not be read.
@@ -261,7 +261,7 @@ class Checkpoints:
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:
-    """The manifest of a checkpoint, after a check of its own checksum and those of its files.
+    """Read a checkpoint's manifest, and verify the checksums of the manifest and of the files.
 
     Raises:
         DamagedError: no checkpoint, or a damaged one.
@@ -297,9 +297,9 @@ def read(folder: Path) -> Checkpoint:
 
 
 def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where: str) -> None:
-    """Refuse a checkpoint of another experiment; settings that change no result may differ, and the number of workers.
+    """Refuse a checkpoint of another experiment. Only the worker count and settings that change no result may differ.
 
-    A setting that an earlier version did not have may only be off.
+    A setting that did not exist when the checkpoint was written must be disabled.
 
     Raises:
         UsageError: names the key that differs.
@@ -324,7 +324,7 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
 
 
 def named_data(found: DatasetSummary) -> dict[str, Any]:
-    """The values by which a checkpoint names the data of its training."""
+    """The checkpoint values that identify the training data."""
     return {"data_digest": found.digest, "data_summary": found.summary()}
 
 
@@ -340,13 +340,13 @@ def check_same_data(
     """Refuse a checkpoint of other data: one curve would mix two datasets. Data that has only grown is accepted.
 
     Args:
-        step, values: of the checkpoint.
-        log: called if the checkpoint is too old to name its data, or if the data has grown.
+        step, values: the checkpoint's step and values.
+        log: called if the checkpoint is too old to identify its data, or if the data has grown.
         history, changes: as in `degan.data.data_set.DataSet`.
         unit: `Experiment.unit`, for messages.
 
     Raises:
-        UsageError: names both.
+        UsageError: the data differs; the message describes both datasets.
     """
     digest = values.get("data_digest")
     if digest is None:

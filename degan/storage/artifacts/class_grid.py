@@ -13,7 +13,7 @@ from PIL import Image, ImageDraw, ImageFont
 
 from degan.storage.artifacts.image_grids import grid
 
-# Images in a row. More than `FEW_CLASSES` have shorter rows, in several blocks side by side.
+# Images per row. With more than `FEW_CLASSES` classes, rows are short and arranged in blocks side by side.
 LONG_ROW, SHORT_ROW, FEW_CLASSES = 8, 4, 12
 MOST_CLASSES = 100
 # In pixels.
@@ -26,12 +26,12 @@ Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 def class_grid(
     names: Sequence[str], shape: Sequence[int], take: Callable[[int, int], torch.Tensor | None], absent: str
 ) -> np.ndarray:
-    """The grid of the first `MOST_CLASSES` classes, uint8 `(height, width, 3)`.
+    """Render a grid of the first `MOST_CLASSES` classes, uint8 `(height, width, 3)`.
 
     Args:
-        names: of all classes, in label order.
+        names: all class names, in label order.
         shape: `(1 or 3, height, width)` of an image.
-        take: `(label, count)` to at most that many images of the class in [-1, 1]; None where there is none.
+        take: maps `(label, count)` to at most `count` images of that class in [-1, 1], or to None if there are none.
         absent: the text in a row without images.
     """
     shown = names[:MOST_CLASSES]
@@ -58,14 +58,14 @@ def class_grid(
 
 
 def legible(name: str) -> str:
-    """The name on one line, without accents if the font lacks them; "" where the font cannot show it."""
+    """The name on one line, without accents if the font lacks them; "" if the font cannot show it."""
     name = " ".join(name.split())
     plain = "".join(each for each in unicodedata.normalize("NFKD", name) if not unicodedata.combining(each))
     return next((text for text in (name, plain) if all(map(_has_glyph, text))), "")
 
 
 def _write(sheet: Image.Image, text: str, left: int, top: int, width: int) -> None:
-    """Write a line. A long one is shortened in the middle, because similar names often differ at their end."""
+    """Draw a line of text. Long text is shortened in the middle, because similar names often differ at their end."""
     fitting = text
     kept = min(len(text), width)
     while kept > 2 and _font().getlength(fitting) > width - 2 * _MARGIN:
@@ -76,7 +76,7 @@ def _write(sheet: Image.Image, text: str, left: int, top: int, width: int) -> No
 
 @functools.cache
 def _font() -> Font:
-    """DejaVu Sans, which has most alphabets, where the system has it; else Pillow's own font."""
+    """DejaVu Sans, which covers most alphabets, if it is installed; else Pillow's default font."""
     try:
         return ImageFont.truetype("DejaVuSans.ttf", _FONT_SIZE)
     except (OSError, ImportError):

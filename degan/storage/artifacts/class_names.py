@@ -1,13 +1,13 @@
-"""Class names that survive as folder names and as cells of a CSV file.
+"""Makes class names safe to use as folder names and as CSV cells.
 
-Most names stay as they are. A name changes where a file system, a spreadsheet, torchvision, Hugging Face `datasets` or
+Most names stay as they are. A name changes if a file system, a spreadsheet, torchvision, Hugging Face `datasets` or
 degan's own reader would fail on it or read something else:
 
 | name | read as | becomes |
 | --- | --- | --- |
 | `T-shirt/top`, `-A1`, `..` | a path, a formula | `T-shirt_top`, `class_-A1`, `class_2` (its index) |
 | `007`, `1e3`, `None`, `true`, `aux` | a number, a missing value, a boolean, a device | `class_007` and so on |
-| `train`, `test tube` | a part of the dataset | `trainclass`, `testclass tube` |
+| `train`, `test tube` | a dataset split | `trainclass`, `testclass tube` |
 | `Cat` and `cat` | one folder on macOS and Windows | `Cat` and `cat_1` (its index) |
 """
 
@@ -30,13 +30,13 @@ _RESERVED = re.compile(
 )
 # A run of letters; camelCase is two.
 _WORD = re.compile(r"(?:[^\W\d_](?<![a-z][A-Z]))+|[A-Z](?:[^\W\d_](?<![a-z][A-Z]))*")
-# degan takes `strain` and `contest` for parts only where both kinds occur.
+# degan reads names such as `strain` and `contest` as splits only if a train-like and a test-like name both occur.
 _LIKE_TRAIN = re.compile(r"tr|.*train(ing)?")
 _LIKE_TEST = re.compile(r"ts|.*(test(ing)?|valid(ation)?)")
 
 
 def portable(names: Sequence[str]) -> list[str]:
-    """The name of each class's folder; they differ in more than case."""
+    """Return a folder name for each class; the names are unique even if case is ignored."""
     cleaned = [_cleaned(name, index) for index, name in enumerate(names)]
     words = [word.casefold() for name in cleaned for word in _WORD.findall(name)]
     has_test = any(_LIKE_TEST.fullmatch(word) for word in words)
@@ -53,7 +53,7 @@ def portable(names: Sequence[str]) -> list[str]:
 
 
 def _cleaned(name: str, index: int) -> str:
-    """A name of harmless characters, which a reader of CSV files takes for text, or for the same integer."""
+    """Replace unsafe characters, and make sure that a CSV reader reads the name as text or as the same integer."""
     characters = [
         character if character in _PUNCTUATION or unicodedata.category(character)[0] in "LMN" else "_"
         for character in unicodedata.normalize("NFC", name)
@@ -68,7 +68,7 @@ def _cleaned(name: str, index: int) -> str:
 
 
 def _without_parts(name: str, has_test: bool) -> str:
-    """A name in which no word is that of a training, validation or test part."""
+    """Append `class` to each word that would be read as a train, validation or test split."""
 
     def changed(word: re.Match[str]) -> str:
         is_part = role(word[0]) or (has_test and _LIKE_TRAIN.fullmatch(word[0].casefold()))

@@ -1,8 +1,8 @@
 """A model's description: its classes, its inputs and their preprocessing, its outputs, and how it is built.
 
 A checkpoint's description follows from the records of its run. An export carries it as JSON, so the file needs no run
-folder. It leaves the site with the file: it has no path, no address, no name of a run or a site, and of the data
-only its classes and the ranges of its values.
+folder. The description is shared with the file, so it has no path, address, run name or site name. About the data it
+reveals only the classes and the value ranges.
 """
 
 from __future__ import annotations
@@ -43,20 +43,21 @@ FORMAT = 1
 # The settings that affect neither the network nor its inputs; and the data settings that do.
 _OF_TRAINING = ("name", "peers", "mode.", "bus.", "security.", "run.", "optimiser.", "script.", "keep_local")
 _OF_DATA = ("name", "classes", "channels", "size", "window", "plane", "batch_size")
+# The number of trial samples from which a classifier's output type is inferred.
 _TRIED = 5
 
 Kind = Literal["classifier", "generator", "recommender", "model"]
-# What a classifier gives for each class. `sigmoids` are those of its logits; `values` are of no known meaning.
+# A classifier's output type. `sigmoids` is the sigmoid of each logit; `values` means that the type is unknown.
 Outputs = Literal["logits", "probabilities", "sigmoids", "values"]
 Side = Annotated[int, msgspec.Meta(ge=0, le=2**31)]
 
 
 class Input(msgspec.Struct, frozen=True):
-    """One input of a file.
+    """One input of an exported model.
 
     Attributes:
-        shape: of one sample, without the batch.
-        of_batch: which tensor of a batch it is, counted from 0; None where the loss computes it.
+        shape: the shape of one sample, without the batch dimension.
+        of_batch: its index among the tensors of a batch; None if the loss computes the input.
     """
 
     name: str
@@ -69,10 +70,10 @@ class TrainingOrigin(msgspec.Struct, frozen=True):
     """Where the weights come from.
 
     Attributes:
-        model: by which name it was chosen; None for the newest checkpoint.
-        is_alone: whether this worker's data alone has trained it.
-        unseen: of such a classifier, the classes that the worker has no samples of.
-        untrained: the patterns of `keep_local` in the model of a study's organiser.
+        model: the name by which the model was selected; None for the newest checkpoint.
+        is_alone: whether the model was trained on this worker's data only.
+        unseen: for a classifier trained alone, the classes of which the worker has no samples.
+        untrained: the `keep_local` patterns in a study organiser's model, in which these tensors are untrained.
     """
 
     model: Name | None
@@ -93,11 +94,11 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     """A model without its weights.
 
     Attributes:
-        classes: how many; 1 for a model without classes.
-        class_names: in the order of the outputs; empty where the run does not record them.
+        classes: the number of classes; 1 for a model without classes.
+        class_names: in the order of the outputs; empty if the run does not record them.
         sample_shape: as in `degan.data.base.Source`.
         inputs: empty for a custom model whose call has not been traced.
-        scaling: the rule of the values in words; "" where the run does not record it.
+        scaling: a description of how values are scaled; "" if the run does not record it.
         settings: the part of the experiment that builds the network.
     """
 
@@ -118,7 +119,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"it has {len(self.class_names)} names for {self.classes} classes")
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, as in the JSON of a file."""
+        """Convert to plain values, as stored in an export's JSON."""
         return dict(json.loads(msgspec.json.encode(self)))
 
     def as_metadata(self) -> dict[str, str]:
@@ -142,7 +143,7 @@ def of_checkpoint(
     classes: int,
     class_names: Sequence[str],
 ) -> Description:
-    """The description of a model in the worker's folder `home`. A damaged record is ignored."""
+    """Describe a model in the worker's folder `home`. A damaged record is ignored."""
     try:
         record = history.of_home(home)
     except DataError:
@@ -158,7 +159,7 @@ def of_checkpoint(
     kind: Kind = "classifier" if has_classes(settings, sample_shape) else "model"
     if settings.classifier is None or isinstance(settings.classifier, MatrixFactorisation):
         kind = "generator" if settings.classifier is None else "recommender"
-    # A checkpoint of one_shot is a teacher.
+    # A checkpoint of one_shot holds a teacher.
     is_teacher = settings.mode.traits.distils and training.model in (None, "best") and not is_organiser
     is_alone = training.is_alone or is_teacher or model_names.trains_alone(settings)
     # The initial weights of a warm start may know the other classes.
@@ -172,7 +173,7 @@ def of_checkpoint(
     )
     steps = preprocessing.of_run(settings.data, sample_shape, record, found, is_current)
     if settings.has_epsilon:
-        # The site's pixel formats are not public. Without a window it can only have trained on 8-bit images.
+        # The site's pixel formats are not public. Without `data.window` it can only have trained on 8-bit images.
         steps = msgspec.structs.replace(steps, ranges={preprocessing.EIGHT_BITS: (0.0, 255.0)})
         steps = steps.with_window(settings.data.window) if settings.data.window else steps
     return Description(
@@ -189,7 +190,7 @@ def of_checkpoint(
 
 
 def _counts(settings: Experiment, home: Path, worker: int, found: DatasetSummary | None) -> Sequence[Any]:
-    """A worker's training samples of each class; empty where the folder does not record them."""
+    """A worker's number of training samples per class; empty if the folder does not record them."""
     if not settings.deals_samples:
         return found.train if found else ()
     rows = read_object(home.parent / SHARDS).get("counts")
@@ -197,7 +198,7 @@ def _counts(settings: Experiment, home: Path, worker: int, found: DatasetSummary
 
 
 def _of_network(settings: Experiment) -> dict[str, Any]:
-    """The agreed settings without those of the training, as blocks."""
+    """The agreed settings that define the network and its inputs, as nested dicts."""
     blocks: dict[str, Any] = {"mode": {"name": "mixture" if settings.mode.mixes_generators else "local"}}
     for key, value in degan.settings.agreed(settings).items():
         *path, last = key.split(".")
@@ -213,7 +214,7 @@ def _of_network(settings: Experiment) -> dict[str, Any]:
 
 
 def of_metadata(metadata: Mapping[str, str], file: Path) -> Description:
-    """The inverse of `Description.as_metadata`. Raises UsageError: the file has none, or a damaged one."""
+    """The inverse of `Description.as_metadata`. Raises UsageError if the description is missing or damaged."""
     if KEY not in metadata:
         raise foreign(file)
     try:
@@ -239,7 +240,7 @@ def foreign(file: Path) -> UsageError:
 
 
 def probabilities_of(outputs: torch.Tensor, meaning: Outputs) -> torch.Tensor:
-    """float64 (batch, classes) that add up to 1."""
+    """Convert outputs to probabilities, float64 (batch, classes); each row sums to 1."""
     outputs = outputs.double()
     if meaning == "probabilities":
         return outputs
@@ -247,11 +248,11 @@ def probabilities_of(outputs: torch.Tensor, meaning: Outputs) -> torch.Tensor:
 
 
 def with_outputs(described: Description, network: nn.Module, is_corrected: bool) -> Description:
-    """The description with the meaning of a custom classifier's outputs, which a pass on some samples shows.
+    """Infer a custom classifier's output type from a forward pass, and return the updated description.
 
     Args:
-        network: as it trains, with the corrections of `degan.models.endings`.
-        is_corrected: whether the outputs are described with these, or without.
+        network: the network as trained, with the corrections of `degan.models.endings`.
+        is_corrected: whether to describe the outputs with or without these corrections.
     """
     if described.kind != "classifier" or not isinstance(described.experiment().classifier, AnyOwn):
         return described
@@ -264,7 +265,7 @@ def with_outputs(described: Description, network: nn.Module, is_corrected: bool)
     with contextlib.suppress(UsageError):
         if outputs_of(samples).isfinite().all():
             return msgspec.structs.replace(described, outputs=_meaning(outputs_of, samples, network, is_corrected))
-    # It may take only some values; with zeros it has been built.
+    # The network may accept only certain values, but it was built with a batch of zeros.
     zeros = torch.zeros_like(samples[:2])
     return msgspec.structs.replace(described, outputs=_meaning(outputs_of, zeros, network, is_corrected))
 

@@ -21,10 +21,10 @@ SEED = 1
 
 
 def export(saved: Saved, out: Path) -> tuple[Description, float | None]:
-    """Write the network as its author wrote it, in the format of `out`'s suffix; `saved` is unchanged.
+    """Export the network without degan's corrections, in the format of `out`'s suffix; `saved` is unchanged.
 
     Returns:
-        The description in the file, and how far its outputs are from the network's; None where they cannot be compared.
+        The exported description, and the largest difference from the network's outputs (None if not compared).
 
     Raises:
         UsageError, OSError: as `formats.write`.
@@ -46,7 +46,7 @@ def export(saved: Saved, out: Path) -> tuple[Description, float | None]:
 
 
 def for_user(path: Path, worker: int | None, model: Name | None) -> torch.nn.Module:
-    """The network of a run or of any export as its author wrote it, with its description. Raises as `Saved.load`."""
+    """Load a run or an export without degan's corrections, and attach its description. Raises as `Saved.load`."""
     network: torch.nn.Module
     if model_file.is_onnx(path):
         check_no_choice(path, worker, model)
@@ -66,7 +66,7 @@ def for_user(path: Path, worker: int | None, model: Name | None) -> torch.nn.Mod
 
 
 def _described(saved: Saved) -> Description:
-    """The description of the network as its author wrote it, with its inputs where these need no tracing."""
+    """Describe the network without degan's corrections, including its inputs unless they need tracing."""
     described = with_outputs(saved.description, saved.network, is_corrected=False)
     if described.kind == "model":
         return described

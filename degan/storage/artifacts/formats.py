@@ -1,4 +1,4 @@
-"""A network as a file for other programs: ONNX, TorchScript, or its tensors alone.
+"""Writes a network for other programs: ONNX, TorchScript, or its tensors alone.
 
 The file gets its final name only after its outputs have been compared with the network's.
 
@@ -28,7 +28,7 @@ from degan.storage.artifacts import model_file
 from degan.storage.artifacts.as_called import AsCalled
 from degan.utils.atomic import write_atomically
 
-# The largest difference that rounding can make.
+# The tolerance for rounding errors when outputs are compared.
 LARGEST = 1e-5
 
 # The arguments of a network, by the names that they have in the file.
@@ -74,7 +74,7 @@ def write_tensors(network: nn.Module, out: Path, metadata: Metadata = NONE) -> N
 def _as_bytes(network: nn.Module, metadata: Metadata) -> bytes:
     # Copies, because layers may share a tensor.
     tensors = {name: tensor.contiguous().clone() for name, tensor in network.state_dict().items()}
-    # Hugging Face refuses a file whose metadata does not name its format.
+    # Hugging Face refuses a file whose metadata has no `format`.
     return save(tensors, {"format": "pt", **metadata} if metadata else None)
 
 
@@ -132,7 +132,7 @@ def _onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) ->
 
 def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
     traced = torch.jit.trace(network, tuple(inputs.values()))
-    # A custom model's tensors have the names of the model, without its wrapper.
+    # Use the custom model's tensor names, without the wrapper's prefix.
     tensors = (network.network if isinstance(network, AsCalled) else network).state_dict()
     index = model_file.index_of(tensors)
     extras: dict[str, str | bytes] = {**metadata, model_file.TENSORS: json.dumps(index)}
@@ -146,7 +146,7 @@ def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metad
     content = saved()
     with zipfile.ZipFile(content) as archive:
         present = model_file.entries_of(archive)
-    # A view, or a tensor that the trace does not use, has no entry of its own.
+    # A view, or a tensor that the trace does not use, has no separate entry in the archive.
     missing = {digest: name for name, (digest, _, _) in index.items() if digest not in present}
     extras |= {f"tensor-{digest}": model_file.bytes_of(tensors[name]) for digest, name in missing.items()}
     file.write_bytes((saved() if missing else content).getvalue())

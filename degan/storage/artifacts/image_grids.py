@@ -13,8 +13,8 @@ from torch.nn import functional as F
 from degan.utils.atomic import write_atomically
 
 TILE_PIXELS = 56  # small images are magnified to at least this; a 28 x 28 digit becomes 56 x 56
-LARGEST_TILE = 128  # larger images are shrunk in a grid, which a report has to have room for
-GAP = 96  # grey between the tiles
+LARGEST_TILE = 128  # larger images are shrunk so that the grid fits in a report
+GAP = 96  # the grey level between tiles
 PLOT_PIXELS = 512
 PLOT_LIMIT = 1.25  # half the side of a scatter plot, in the units of the points
 _INK = np.array([24, 90, 188], dtype=np.float32)
@@ -22,7 +22,7 @@ _STRAY = np.array([200, 30, 30], dtype=np.float32)
 
 
 def to_uint8(samples: torch.Tensor | np.ndarray) -> np.ndarray:
-    """Images as bytes: -1 becomes 0, 1 becomes 255, rounded; values outside are clipped, NaN is black.
+    """Convert images to uint8: -1 becomes 0, 1 becomes 255, rounded; values outside are clipped, NaN is black.
 
     Args:
         samples: float (n, channels, height, width) in [-1, 1].
@@ -90,7 +90,7 @@ def _numpy(samples: torch.Tensor | np.ndarray) -> np.ndarray:
 
 
 def _shrunk(images: np.ndarray) -> np.ndarray:
-    """Images (n, channels, height, width) with no side above `LARGEST_TILE`: each pixel is the mean of an area."""
+    """Downsample images (n, channels, height, width) by area averaging until no side exceeds `LARGEST_TILE`."""
     height, width = images.shape[2:]
     factor = max(height, width) / LARGEST_TILE
     if factor <= 1:
@@ -105,7 +105,7 @@ def magnification(height: int, width: int) -> int:
 
 
 def tiles(images: np.ndarray, columns: int) -> np.ndarray:
-    """The grid of images, uint8 (n, height, width, channels); see `grid`."""
+    """Arrange uint8 images (n, height, width, channels) in a grid; see `grid`."""
     factor = magnification(*images.shape[1:3])
     count = len(images)
     height = images.shape[1] * factor
@@ -116,7 +116,7 @@ def tiles(images: np.ndarray, columns: int) -> np.ndarray:
     for index, image in enumerate(images):
         top = index // columns * (height + 1)
         left = index % columns * (width + 1)
-        # One channel spreads over three.
+        # A single channel is broadcast to three.
         sheet[top : top + height, left : left + width] = image.repeat(factor, axis=0).repeat(factor, axis=1)
     return sheet
 
@@ -129,7 +129,7 @@ def _scatter(points: np.ndarray) -> np.ndarray:
         line = _pixel(np.array(value, np.float32))
         sheet[line, :] = sheet[:, PLOT_PIXELS - 1 - line] = 215.0 if value else 235.0
     for chosen, colour in ((~stray, _INK), (stray, _STRAY)):
-        # Each point covers a small disc with half its ink, so that dense places are darker.
+        # Each point is a small disc with 50% opacity, so that dense regions are darker.
         clear = np.ones((PLOT_PIXELS, PLOT_PIXELS), dtype=np.float32)
         x = _pixel(points[chosen, 0])
         y = PLOT_PIXELS - 1 - _pixel(points[chosen, 1])

@@ -1,12 +1,12 @@
-"""A learner in a checkpoint: one tensor for each tensor of its networks, Adam's moments, and its random generators.
+"""Saves and loads a learner's state: network tensors, optimiser state and RNG states.
 
 The one place that converts between a learner's vectors and the names in a checkpoint's files:
 
-    model.safetensors      NETWORK.TENSOR: parameters and buffers of every network, the average included
+    model.safetensors      NETWORK.TENSOR: parameters and buffers of every network, including the EMA
     optimiser.safetensors  NETWORK.exp_avg, NETWORK.exp_avg_sq, the same for NETWORK.local, random.GENERATOR;
-                           custom.*: the state of the user's optimiser, as `degan.training.state_tree` has it
+                           custom.*: the state of the user's optimiser, flattened by `degan.training.state_tree`
 
-The network of a task is there without its frozen parameters; see `degan.training.frozen`.
+The network of a custom task is saved without its frozen parameters; see `degan.training.frozen`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def frozen_tensors(learner: Learner) -> State:
 
 
 def model_tensors(learner: Learner, frozen: State | None = None) -> State:
-    """Every tensor of the networks as NETWORK.TENSOR, copied to the CPU; without `frozen_tensors`, if given."""
+    """Every tensor of the networks as NETWORK.TENSOR, copied to the CPU; omits the tensors in `frozen`."""
     return learner.model_tensors(but=(f"{CLASSIFIER}.{name}" for name in frozen or ()))
 
 
@@ -51,7 +51,7 @@ def counters(learner: Learner) -> Counters:
 
 
 def load(learner: Learner, model: State, optimiser: State, counted: Counters) -> None:
-    """The inverse of the three functions above.
+    """Restore a learner from the results of `model_tensors`, `optimiser_tensors` and `counters`.
 
     Raises:
         ValueError: a tensor is missing, or has another shape.
@@ -81,7 +81,7 @@ def load(learner: Learner, model: State, optimiser: State, counted: Counters) ->
 
 
 def below(prefix: str, tensors: State) -> State:
-    """The tensors whose names begin with `prefix`, by the rest of their names."""
+    """Select the tensors whose names begin with `prefix`, and strip the prefix."""
     return {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
 
 

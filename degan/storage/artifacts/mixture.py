@@ -1,13 +1,13 @@
 """A mixture of generators on disk: `mixture.yaml`, and one safetensors file per member beside it.
 
-    score: 3.21                  the Frechet distance of the mixture, where it was measured
+    score: 3.21                  the Frechet distance of the mixture, if it was measured
     cell: 4, generation: 60      its origin
     sample_shape: [1, 28, 28]
     members:
       - {file: mixture/4-0-60.safetensors, weight: 0.7, cell: 4, place: 0, generation: 60}
 
-A cell of a cellular run writes its own into its folder, and `degan.ensemble` writes one of a whole grid. The settings
-of the networks are in the `experiment.yaml` of the run, of which an ensemble has a copy.
+Each cell of a cellular run writes its mixture into its folder; `degan.ensemble` writes a mixture of the whole grid.
+The networks' settings are in the run's `experiment.yaml`, of which an ensemble has a copy.
 
 Invariant: `mixture.yaml` names only complete files.
 """
@@ -45,9 +45,9 @@ class MixtureMember(NamedTuple):
     """A generator of a mixture.
 
     Attributes:
-        weight: its share of the samples.
+        weight: the fraction of the samples that it generates.
         cell, place, generation: the cell that has it, its index there, and the generation of its last training.
-        tensors: of its network, by name.
+        tensors: its state dict.
     """
 
     weight: float
@@ -110,16 +110,16 @@ def write(folder: Path, members: Sequence[MixtureMember], sample_shape: Sequence
 
 @dataclass(frozen=True)
 class Mixture:
-    """A mixture that was read.
+    """A mixture loaded from disk.
 
     Attributes:
-        settings: of its run.
-        weights: of the members, with a sum of 1.
+        settings: the run's settings.
+        weights: the members' mixture weights, which sum to 1.
         networks: the generators, in evaluation mode on the CPU.
-        origins: the cell, place and generation of each.
-        sample_shape: of one sample.
-        score: as measured; NaN where it was not.
-        cell: whose mixture it is; None for an ensemble.
+        origins: the cell, place and generation of each member.
+        sample_shape: the shape of one sample.
+        score: the mixture's Frechet distance; NaN if it was not measured.
+        cell: the cell that owns the mixture; None for an ensemble.
     """
 
     settings: Experiment
@@ -132,10 +132,10 @@ class Mixture:
 
     @classmethod
     def load(cls, run: Path, cell: int | None = None) -> Mixture:
-        """The mixture of an ensemble or of a run's cell; without a cell, the one with the best score.
+        """Load the mixture of an ensemble or of a cell; by default the cell with the best score.
 
         Raises:
-            UsageError: there is none, or it cannot be read.
+            UsageError: there is no mixture, or it cannot be read.
         """
         settings = settings_of(run)
         is_ensemble = cell is None and (run / FILE).is_file()
@@ -152,7 +152,7 @@ class Mixture:
         except UsageError:
             if _read(folder / FILE, _MixtureFile).members == listing.members:
                 raise
-            # Its worker has written the next one meanwhile.
+            # The worker has written a newer mixture in the meantime.
             return cls.load(run, cell)
         return cls(
             settings,
@@ -165,7 +165,7 @@ class Mixture:
         )
 
     def passes(self, total: int, random: torch.Generator) -> Iterator[tuple[torch.nn.Module, torch.Tensor]]:
-        """The latents of `total` samples in batches, each with its generator; each member has its share, in order."""
+        """Yield (generator, batch of latents) for `total` samples, member by member in proportion to the weights."""
         assert self.settings.model is not None, "`load` has seen that the run has a generator"
         latent = latent_of(self.networks[0], self.settings.model.latent)
         for network, count in zip(self.networks, counts(self.weights, total), strict=True):
@@ -174,12 +174,12 @@ class Mixture:
 
     @torch.no_grad()
     def batches(self, total: int, random: torch.Generator) -> Iterator[torch.Tensor]:
-        """`total` samples, float32 (batch, *sample_shape) in [-1, 1], with all classes in turn."""
+        """Yield `total` samples in batches, float32 (batch, *sample_shape) in [-1, 1], cycling through the classes."""
         for network, latents in self.passes(total, random):
             yield generated(network, latents)
 
     def measure(self, evaluator: Any, random: torch.Generator) -> Any:
-        """The metrics of an evaluator, of as many samples as it takes."""
+        """Evaluate the mixture on as many samples as the evaluator requests."""
         coming = self.batches(evaluator.count, random)
         waiting = torch.empty(0, *self.sample_shape)
 
@@ -194,19 +194,19 @@ class Mixture:
 
 
 def write_best(run: Path) -> None:
-    """Name the cell with the best mixture in `best.yaml`. Raises UsageError, OSError."""
+    """Record the cell with the best mixture in `best.yaml`. Raises UsageError, OSError."""
     cell = best_cell(run)
     path = f"w{cell}/{FILE}"
     write_atomically(run / BEST, dump({"cell": cell, "score": _read(run / path, _MixtureScore).score, "mixture": path}))
 
 
 def of_cells(run: Path) -> list[Mixture]:
-    """The mixtures of all cells that have one, in order. Raises UsageError: none has, or one cannot be read."""
+    """Load the cells' mixtures, in order. Raises UsageError if there is none or one is unreadable."""
     return [Mixture.load(run, cell) for cell in sorted(_scores(run))]
 
 
 def best_cell(run: Path) -> int:
-    """The cell whose mixture has the best score; the lowest with a mixture where none was measured.
+    """The cell whose mixture has the best score; the lowest-numbered cell if no score was measured.
 
     Raises:
         UsageError: no cell has a mixture.
@@ -216,7 +216,7 @@ def best_cell(run: Path) -> int:
 
 
 def _scores(run: Path) -> dict[int, float]:
-    """The score of each cell's mixture, infinite where it was not measured. Raises UsageError: there is none."""
+    """The score of each cell's mixture, infinite if it was not measured. Raises UsageError without mixtures."""
     scores = {}
     for path in run.glob(f"w[0-9]*/{FILE}"):
         with contextlib.suppress(UsageError, ValueError):
@@ -228,7 +228,7 @@ def _scores(run: Path) -> dict[int, float]:
 
 
 def _read(path: Path, wanted: type[_Content]) -> _Content:
-    """A mixture's file, or a part of it. Raises UsageError."""
+    """Parse the fields of `wanted` from a mixture file. Raises UsageError."""
     values = degan.settings.parse(text_files.read(path, str(path)), str(path))
     try:
         return msgspec.convert(values, wanted, strict=False)
@@ -243,7 +243,7 @@ def _no_mixture(path: Path) -> UsageError:
 def _network(settings: Experiment, shape: tuple[int, ...], path: Path) -> torch.nn.Module:
     try:
         tensors = load_file(path)
-        # A class has a row of its own.
+        # `places.weight` has one row per class.
         classes = len(tensors["places.weight"]) if settings.conditional else 1
         return rebuilt(settings, shape, classes, tensors)
     except (OSError, SafetensorError, RuntimeError, KeyError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""Reads a file that `degan export` has written. Nothing of a file is unpickled or run as Python.
+"""Reads a file that `degan export` has written. Nothing in the file is unpickled or run as Python.
 
 TorchScript is a pickled program, so degan never loads it. It reads the description and the raw tensors from the
 archive, and builds the network itself, as it does for safetensors. An ONNX graph runs in ONNX Runtime.
@@ -23,7 +23,7 @@ from degan.storage.artifacts import description
 from degan.storage.artifacts.description import Description
 
 ONNX, TORCHSCRIPT, SAFETENSORS = KINDS = (".onnx", ".pt", ".safetensors")
-# The extra file of TorchScript that lists the network's tensors: by name the digest of the bytes, the type, the shape.
+# The TorchScript extra file that maps each tensor's name to the digest of its bytes, its dtype and its shape.
 TENSORS = "tensors"
 _DTYPES = {str(one).removeprefix("torch."): one for one in vars(torch).values() if isinstance(one, torch.dtype)}
 
@@ -40,7 +40,7 @@ def is_onnx(path: Path) -> bool:
 
 
 def read(file: Path) -> tuple[Description, State]:
-    """The description and the tensors of a file. Raises UsageError: it is foreign, damaged, or ONNX."""
+    """Read an export's description and tensors. Raises UsageError if it is not degan's, damaged, or ONNX."""
     kind = _kind(file)
     if kind == ONNX:
         raise UsageError(f"{file}: an ONNX file can only predict; name the run, or export it as .safetensors")
@@ -69,7 +69,7 @@ def _unreadable(file: Path, error: Exception) -> UsageError:
 def _of_safetensors(file: Path) -> tuple[Description, State]:
     with safe_open(file, "pt") as stored:
         described = description.of_metadata(stored.metadata() or {}, file)
-        # Copies, which outlive a change of the file.
+        # Clone, so that the tensors stay valid if the file changes.
         return described, {name: stored.get_tensor(name).clone() for name in stored.keys()}  # noqa: SIM118
 
 
@@ -77,7 +77,7 @@ def _of_safetensors(file: Path) -> tuple[Description, State]:
 
 
 def bytes_of(tensor: torch.Tensor) -> bytes:
-    """The values of a tensor, as an archive of torch holds them."""
+    """The raw bytes of a tensor, as stored in a torch archive."""
     return tensor.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes()
 
 
@@ -125,7 +125,7 @@ def _of_torchscript(file: Path) -> tuple[Description, State]:
 
 
 def runtime() -> Any:
-    """ONNX Runtime. Raises UsageError: it is not installed."""
+    """Import ONNX Runtime. Raises UsageError if it is not installed."""
     try:
         import onnxruntime
     except ModuleNotFoundError as error:
@@ -137,10 +137,10 @@ class OnnxNetwork(nn.Module):
     """An ONNX file as a network from CPU tensors to a CPU tensor, without parameters and gradients.
 
     Args:
-        device: on which ONNX Runtime computes.
+        device: the device on which ONNX Runtime runs.
 
     Raises:
-        UsageError: the file is foreign or damaged; ONNX Runtime does not have the device.
+        UsageError: the file is not a degan export or is damaged, or ONNX Runtime does not support the device.
     """
 
     def __init__(self, file: Path, device: torch.device | None = None) -> None:
@@ -159,9 +159,9 @@ class OnnxNetwork(nn.Module):
         options.log_severity_level = 4
         options.intra_op_num_threads = torch.get_num_threads()
         try:
-            # From bytes, a graph cannot name other files as its weights.
+            # Loading from bytes stops the graph from referring to other files as external weights.
             self._session = onnxruntime.InferenceSession(file.read_bytes(), options, providers=providers)
-        except Exception as error:  # ONNX Runtime has no common class of errors.
+        except Exception as error:  # ONNX Runtime has no common exception base class.
             raise _unreadable(file, error) from None
         self.described = description.of_metadata(self._session.get_modelmeta().custom_metadata_map, file)
         self._file = file
@@ -169,7 +169,7 @@ class OnnxNetwork(nn.Module):
 
     @staticmethod
     def can_use(device: torch.device) -> bool:
-        """Whether the installed ONNX Runtime computes on this accelerator."""
+        """Whether the installed ONNX Runtime supports this accelerator."""
         return device.type == "cuda" and "CUDAExecutionProvider" in runtime().get_available_providers()
 
     def forward(self, *tensors: torch.Tensor) -> torch.Tensor:

@@ -1,7 +1,7 @@
-"""The models that stay at a worker: its lone one and its personal one.
+"""Stores a worker's lone model (trained without peers) and its personal model (selected on its validation data).
 
 Each is a checkpoint without an optimiser, in `wN/alone/STEP` or `wN/personal/STEP`. It has the values of the final
-checkpoint and the checksum of its weights, so a run that has trained on is never shown beside an outdated one.
+checkpoint and the checksum of its weights, so an outdated model is detected if training continues.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from degan.storage.artifacts.checkpoints import MODEL, Checkpoint, Checkpoints, 
 from degan.training.protocol import State
 
 Own = Literal["alone", "personal"]
-# Among the values: the checksum of the final checkpoint's weights, and the candidate that the personal model is.
+# Keys in a checkpoint's values: the checksum of the final weights, and the candidate chosen as the personal model.
 OF_JOINT, CHOSEN = "of_joint", "chosen"
 
 
 def save(home: Path, name: Own, step: int, tensors: State, **values: Any) -> None:
-    """Save a model in place of an earlier one.
+    """Save a model and replace any earlier one.
 
     Args:
         home: the worker's folder, with the checkpoint of `step`.
-        tensors: by their names in that checkpoint; those that it leaves out, as frozen, are left out here too.
+        tensors: named as in that checkpoint. Frozen parameters that the checkpoint omits are omitted here too.
 
     Raises:
         UsageError: it cannot be written.
@@ -47,7 +47,7 @@ def remove(home: Path, name: Own) -> None:
 
 
 def is_current(home: Path, model: Checkpoint) -> bool:
-    """Whether a model belongs to the worker's newest checkpoint. Raises UsageError: that is damaged."""
+    """Whether a model belongs to the worker's newest checkpoint. Raises UsageError if the checkpoint is damaged."""
     checkpoints = Checkpoints(home / "checkpoints", keep=1)
     if checkpoints.steps()[-1:] != [model.step]:
         return False

@@ -34,7 +34,7 @@ STUDENT = Path("student", "best.safetensors")
 
 
 def settings_of(run: Path) -> Experiment:
-    """The settings of a run folder. Raises UsageError: it is not a run folder."""
+    """The settings of a run folder. Raises UsageError if it is not a run folder."""
     if not (run / FILE).is_file():
         raise UsageError(f"{run} is not a run folder (it has no {FILE}); name one, such as runs/NAME")
     return degan.settings.load(run / FILE, is_start=False)
@@ -48,17 +48,17 @@ def rebuilt(
     is_mixture: bool = False,
     stream: str = "weights",
 ) -> torch.nn.Module:
-    """The generator or the classifier of a run with these tensors, in evaluation mode on the CPU.
+    """Build a run's generator or classifier and load these tensors; it is returned in eval mode on the CPU.
 
     Args:
-        tensors: or the checkpoint of a task.
-        is_mixture: whether the tensors are those of a `ClassMixture` of such generators.
-        stream: of the random numbers with which the worker has built it.
+        tensors: a state dict or, for a classifier or custom task, a checkpoint.
+        is_mixture: whether the tensors belong to a `ClassMixture` of such generators.
+        stream: the name of the RNG stream with which the worker built the network.
 
     Raises:
-        ValueError: the tensors are of another network.
+        ValueError: the tensors belong to a different architecture.
     """
-    # As the worker built it: a network may have random state that it does not save.
+    # Use the worker's seed: a network may have random state that it does not save.
     with seeded(spawn_seed(settings.seed, stream)):
         if settings.classifier is None:
             network, _ = models.pair_of(settings, sample_shape, classes)
@@ -82,13 +82,13 @@ def rebuilt(
 @device_memory.explained("generating", "add --device cpu")
 @torch.no_grad()
 def generated(network: torch.nn.Module, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
-    """The samples of a generator on any device, in one pass; inputs and samples are on the CPU."""
+    """Run a generator on its device in one forward pass; inputs and outputs are on the CPU."""
     device = device_of(network)
     return called(network, latents.to(device), None if labels is None else labels.to(device)).cpu()
 
 
 def of_export(file: Path) -> tuple[Description, torch.nn.Module]:
-    """The network of a .safetensors or .pt file, as `rebuilt`. Raises UsageError: it has none that can be built."""
+    """Rebuild the network of a .safetensors or .pt export, like `rebuilt`. Raises UsageError if it cannot be built."""
     described, tensors = model_file.read(file)
     settings = described.experiment()
     stream = "student" if described.training.model == "student" else "weights"
@@ -104,7 +104,7 @@ def of_export(file: Path) -> tuple[Description, torch.nn.Module]:
 
 
 def student_of(settings: Experiment, home: Path, shape: tuple[int, ...], classes: int) -> torch.nn.Module | None:
-    """The student in a worker's folder, as `rebuilt`; None where it has none. Raises UsageError: it is damaged."""
+    """Rebuild the student in a worker's folder; None if there is none. Raises UsageError if it is damaged."""
     path = home / STUDENT
     if not path.is_file():
         return None

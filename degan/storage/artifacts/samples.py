@@ -1,6 +1,6 @@
-"""Samples of a generator on disk: a grid, an array, a folder of images, or a dataset with one folder per class.
+"""Writes generated samples: a grid, an array, a folder of images, or a dataset with one folder per class.
 
-Samples come in batches, so the memory does not depend on their number. The first batch gives an estimate of the disk
+Samples come in batches, so memory use does not depend on their number. The first batch gives an estimate of the disk
 space. Every output is written under another name first, so after Ctrl-C, an error or a full disk nothing looks
 complete.
 """
@@ -46,10 +46,10 @@ class SampleStream:
     """A stream of samples to be written.
 
     Attributes:
-        count: of all samples, at least 1.
-        shape: of one sample, (C, H, W) or (2,).
-        batches: together `count` samples in [-1, 1], with their labels.
-        classes: the names of the classes; empty where the generator is not conditional, and all labels are 0.
+        count: the total number of samples, at least 1.
+        shape: the shape of one sample, (C, H, W) or (2,).
+        batches: a total of `count` samples in [-1, 1], with their labels.
+        classes: the names of the classes; empty if the generator is not conditional (all labels are then 0).
     """
 
     count: int
@@ -64,7 +64,7 @@ class SampleStream:
 
     @property
     def name(self) -> str:
-        """The name of their array."""
+        """The name of the samples' array in an .npz file."""
         return "images" if self.are_images else "points"
 
     @property
@@ -84,7 +84,7 @@ class SampleStream:
 
 
 def write_grid(path: Path, samples: SampleStream) -> None:
-    """One square grid, or a scatter plot of points, as a PNG.
+    """Write one square grid, or a scatter plot of points, as a PNG.
 
     Raises:
         UsageError: the image would be too large.
@@ -103,7 +103,7 @@ def write_grid(path: Path, samples: SampleStream) -> None:
 
 
 def write_array(path: Path, samples: SampleStream) -> None:
-    """One array, as `numpy.savez_compressed` writes it; with classes also `labels` and `class_names`.
+    """Write one array in the format of `numpy.savez_compressed`; with classes also `labels` and `class_names`.
 
     Raises:
         UsageError: the disk is too small.
@@ -112,7 +112,7 @@ def write_array(path: Path, samples: SampleStream) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
 
     def write(temporary: Path) -> None:
-        # An archive takes one member at a time, so the labels wait in a file.
+        # A zip archive is written one member at a time, so the labels are buffered in a file.
         with (
             zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as archive,
             tempfile.TemporaryFile(dir=path.parent) as waiting,
@@ -142,12 +142,12 @@ def _write_header(file: IO[bytes], first: np.ndarray, count: int) -> None:
 
 
 def write_folder(path: Path, samples: SampleStream) -> None:
-    """One PNG per sample, in a folder that has no samples yet; with classes also `metadata.csv`.
+    """Write one PNG per sample into a folder that has no samples yet; with classes also `metadata.csv`.
 
-    Other files in the folder stay as they are, also a `metadata.csv` of the user's: see `has_other_labels`.
+    Other files in the folder are left alone, including a user's `metadata.csv`; see `has_other_labels`.
 
     Raises:
-        UsageError: points, a folder that has samples, or a disk that is too small.
+        UsageError: the samples are points, the folder already has samples, or the disk is too small.
         OSError: a file cannot be written.
     """
     check_images(samples)
@@ -163,7 +163,7 @@ def write_folder(path: Path, samples: SampleStream) -> None:
         if not lists:
             (temporary / LABELS).unlink()
         if is_ours:
-            # The labels of samples that have been removed would be taken for those of the new ones.
+            # Stale labels of deleted samples would be mistaken for the labels of the new samples.
             (path / LABELS).unlink(missing_ok=True)
 
 
@@ -178,13 +178,13 @@ def has_other_labels(path: Path) -> bool:
 
 
 def write_dataset(path: Path, samples: SampleStream, card: Callable[[Path], str]) -> None:
-    """One folder per class, `metadata.csv` and `README.md`, in a new or empty folder.
+    """Write one folder per class, `metadata.csv` and `README.md` into a new or empty folder.
 
     Args:
         card: returns the text of `README.md`, given the folder with all other files.
 
     Raises:
-        UsageError: points, a folder that is not empty, or a disk that is too small.
+        UsageError: the samples are points, the folder is not empty, or the disk is too small.
         OSError: a file cannot be written.
     """
     check_images(samples)
@@ -219,7 +219,7 @@ def _filling(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
             yield temporary
         return
 
-    # Within the folder, so that the moves stay on its disk.
+    # Inside the target folder, so that the renames stay on one file system.
     with tempfile.TemporaryDirectory(prefix=".samples.", dir=path) as hidden:
         yield Path(hidden)
 
@@ -232,7 +232,7 @@ def _filling(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
 
 
 def _write_images(temporary: Path, samples: SampleStream, path: Path, in_folders: bool) -> int:
-    """Write the images that are meant for `path`, and their labels, into a folder on its disk; returns their number."""
+    """Write the images and labels for `path` into `temporary`, on the same disk; returns the number of images."""
     folders = samples.folders
     written = 0
     with open(temporary / LABELS, "w", encoding="utf-8", newline="") as file:
@@ -258,7 +258,7 @@ def _columns(count: int) -> int:
 
 
 def _most_tiles(tiles: int) -> int:
-    """The most samples whose grid has at most `tiles` places; the last row is padded."""
+    """The largest number of samples whose grid has at most `tiles` cells; the last row is padded."""
     side = math.isqrt(tiles)
     return side * (side + 1) if side * (side + 1) <= tiles else side**2
 

@@ -1,4 +1,4 @@
-"""The result of a run: `Saved.load` gives any of its named models (`degan.storage.runs.model_names`), ready for use."""
+"""Loads a run's models by name (see `degan.storage.runs.model_names`), ready for use."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ class Saved:
     """One model of a run.
 
     Attributes:
-        settings: the run's.
+        settings: the run's settings.
         worker, step: the worker of the checkpoint, and the last step before it.
         network: the generator's EMA, or the classifier; in evaluation mode, on the CPU.
-        sample_shape: of one sample, (C, H, W) or (2,); of ratings (users, films).
-        classes: how many the network knows; 1 for a generator that is not conditional.
-        data_digest, data_summary: of the data of the training; None in a checkpoint of an earlier version.
-        class_names: in label order; empty for a network without classes, and where the run does not record them.
+        sample_shape: the shape of one sample: (C, H, W) or (2,); for ratings, (users, films).
+        classes: the network's number of classes; 1 for a generator that is not conditional.
+        data_digest, data_summary: identify the training data; None in a checkpoint of an earlier version.
+        class_names: in label order; empty for a network without classes, or if the run does not record them.
         name: the requested model name; None for the newest checkpoint.
-        chosen: of a personal model, the candidate that it is.
-        mixture: of a cellular run or an ensemble; `network` has the same members.
+        chosen: for a personal model, the candidate that was selected.
+        mixture: the mixture of a cellular run or an ensemble; `network` has the same members.
         origin: the run folder, or the description in an export.
     """
 
@@ -99,12 +99,12 @@ class Saved:
         """Read a model of a worker.
 
         Args:
-            run: its folder; or a .safetensors or .pt file of `degan export`.
-            worker: None for the lowest that has a checkpoint, and of a mixture for the best cell.
+            run: the run folder, or a .safetensors or .pt file written by `degan export`.
+            worker: None for the lowest-numbered worker with a checkpoint or, for a mixture, the best cell.
             model: None for the newest intact checkpoint.
 
         Raises:
-            UsageError: no run folder, or the model is not in it; says how to get it.
+            UsageError: no run folder, or the model is not in it; the message says how to get it.
         """
         if is_of_script(run):
             raise UsageError(f"{run} was trained by a script: {ONLY_TENSORS}")
@@ -127,7 +127,7 @@ class Saved:
 
     @staticmethod
     def stored_as(run: Path, model: Name | None) -> Name | None:
-        """As `model_names.resolved`, for a folder. The organiser's checkpoint is the joint model of any mode."""
+        """Like `model_names.resolved`, for a run folder. The organiser's checkpoint is the joint model of any mode."""
         if model is None:
             return None
         settings = settings_of(run)
@@ -187,7 +187,7 @@ class Saved:
 
     @classmethod
     def _newest(cls, settings: Experiment, worker: int, checkpoints: Checkpoints, best: bool) -> Saved | None:
-        """The newest intact checkpoint of a worker, or the best one; None where there is none.
+        """The newest intact checkpoint of a worker, or the best one; None if there is none.
 
         Raises:
             DamagedError: all are damaged.
@@ -202,7 +202,7 @@ class Saved:
         if damage is None:
             return None
         if checkpoints.steps() != steps:
-            # The worker has written a new one meanwhile, and removed this one.
+            # The worker has written a new checkpoint in the meantime, and removed this one.
             return cls._newest(settings, worker, checkpoints, best)
         raise damage
 
@@ -236,7 +236,7 @@ class Saved:
     @classmethod
     @torch.no_grad()
     def mean(cls, workers: Sequence[Saved]) -> tuple[Saved, float]:
-        """The network that has the mean of all workers' weights, and how far the workers are from it.
+        """Average the workers' weights, and measure how far the workers are from the average.
 
         Returns:
             The mean, labelled as the first worker; and the RMS of the workers' distances from it, over all parameters
@@ -252,7 +252,7 @@ class Saved:
                 "resume the run to its end"
             )
         states = [saved.network.state_dict() for saved in workers]
-        # Counts and indices have no mean, and infinities no distance.
+        # Integer tensors cannot be averaged, and non-finite values have no distance.
         weights = [name for name, first in states[0].items() if first.is_floating_point() and first.isfinite().all()]
         mean = states[0] | {
             name: torch.stack([state[name] for state in states]).mean(0, dtype=torch.float64).to(states[0][name].dtype)
@@ -265,7 +265,7 @@ class Saved:
 
     @device_memory.explained("loading the model", "add --device cpu")
     def move_to(self, device: torch.device) -> None:
-        """Compute on this device from now on; samples are still returned on the CPU."""
+        """Move the networks to this device; samples are still returned on the CPU."""
         for network in (self.network, *(self.mixture.networks if self.mixture else ())):
             network.to(device)
 
@@ -273,12 +273,12 @@ class Saved:
         """Refuse data whose sample shape or number of classes differs from the network's.
 
         Args:
-            settings: of the data, which may differ from the run's.
-            sample_shape: of one sample of the data.
-            classes: how many the data has.
+            settings: the data's settings, which may differ from the run's.
+            sample_shape: the data's sample shape.
+            classes: the data's number of classes.
 
         Raises:
-            UsageError: names both.
+            UsageError: they differ; the message gives both values.
         """
         network = f"the network of {self.label}"
         is_generator = self.settings.classifier is None
@@ -295,7 +295,7 @@ class Saved:
 
     @torch.no_grad()
     def sample(self, count: int, random: torch.Generator) -> torch.Tensor:
-        """New samples, float32 (count, *sample_shape) in [-1, 1]; `count` is at least 1.
+        """Generate samples, float32 (count, *sample_shape) in [-1, 1]; `count` is at least 1.
 
         Raises:
             UsageError: the network is a classifier.
@@ -303,10 +303,10 @@ class Saved:
         return torch.cat([self.generate(latents) for latents in self.latents(count, random)])
 
     def latents(self, count: int, random: torch.Generator) -> Iterator[torch.Tensor]:
-        """The latents of one draw of `count`, in pieces of at most 256.
+        """Yield `count` latents in chunks of at most 256, with the same values as a single draw.
 
         `torch.randn` fills groups of 16 values, and uses another algorithm for fewer. So a remainder below 16 is drawn
-        together with the preceding piece.
+        together with the preceding chunk.
 
         Raises:
             UsageError: the network is a classifier.
@@ -327,7 +327,7 @@ class Saved:
 
     @torch.no_grad()
     def generate(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
-        """The samples for latents (n, latent) and, if conditional, labels (n,); None for the classes in turn."""
+        """Generate samples from latents (n, latent) and, if conditional, labels (n,); None cycles the classes."""
         if labels is None and self.settings.conditional:
             labels = in_turns_of(_BATCH, len(latents), self.drawn_classes)
         return in_passes(
@@ -336,10 +336,10 @@ class Saved:
 
     @torch.no_grad()
     def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics], random: torch.Generator) -> Metrics:
-        """The evaluator's metrics of the network; as `degan.training.protocol.Learner.measure`.
+        """Evaluate the network, like `degan.training.protocol.Learner.measure`.
 
         Args:
-            random: draws a generator's latents.
+            random: the RNG for a generator's latents.
         """
         if self.settings.model is None:
             return evaluate(self.network)
@@ -347,7 +347,7 @@ class Saved:
 
 
 def check_no_choice(file: Path, worker: int | None, model: Name | None) -> None:
-    """Refuse to choose among the models of an export. Raises UsageError."""
+    """Refuse `--worker` and `--model` for an export, which holds one model. Raises UsageError."""
     if worker is not None or model is not None:
         raise UsageError(f"{file} holds one model; leave out --worker and --model, or name the run folder")
 

@@ -1,4 +1,4 @@
-"""The result of a script's run: tensors by name. Only the script has the networks that they belong to."""
+"""Loads the result of a run that a user's script trained: named tensors. Only the script defines the networks."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ class ScriptOrigin(msgspec.Struct, frozen=True):
 
     Attributes:
         model: the name by which they were chosen; None for the newest checkpoint.
-        is_single: whether they are those of one network, and not of a dict.
+        is_single: whether they belong to a single network rather than a dict of networks.
         frozen: the digest of the frozen parameters, if these are missing; else "".
-        is_shared_only: whether they are the organiser's, who has only what the sites have sent.
-        keep_local: the patterns of the run.
+        is_shared_only: whether this is the organiser's copy, which has only the tensors that the sites sent.
+        keep_local: the run's `keep_local` patterns.
     """
 
     worker: int
@@ -57,7 +57,7 @@ class ScriptOrigin(msgspec.Struct, frozen=True):
 
 
 def is_of_script(path: Path) -> bool:
-    """Whether a run folder or an exported file is that of a script."""
+    """Whether a run folder or an exported file comes from a script's run."""
     if (path / FILE).is_file():
         return settings_of(path).is_script
     with contextlib.suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
@@ -73,7 +73,7 @@ class ScriptModel(NamedTuple):
 
     @classmethod
     def load(cls, path: Path, worker: int | None = None, model: Name | None = None) -> ScriptModel:
-        """Read a model of a run, or an export. Raises UsageError: it is not there."""
+        """Read a model of a run, or an export. Raises UsageError if it is not there."""
         if not path.is_dir():
             if worker is not None or model is not None:
                 raise UsageError(f"{path} has one model; choose a worker or a model when you export it")
@@ -126,7 +126,7 @@ class ScriptModel(NamedTuple):
 
     @property
     def lacks(self) -> str:
-        """The tensors that are not here, in words; "" for none."""
+        """A description of the missing tensors; "" if none are missing."""
         origin = self.origin
         frozen = ["the frozen parameters"] if origin.frozen else []
         return " and ".join(frozen + ([f"{', '.join(origin.keep_local)} (keep_local)"] if self._lacks_local else []))
@@ -153,7 +153,7 @@ class ScriptModel(NamedTuple):
         """Load these values into the user's networks, in place; a dict may hold a subset of the networks.
 
         Raises:
-            UsageError: they have other layers or frozen parameters; they are unchanged then.
+            UsageError: the networks' layers or frozen parameters differ; the networks are left unchanged.
         """
         networks = networks_of(model)
         origin = self.origin
@@ -172,7 +172,7 @@ class ScriptModel(NamedTuple):
                 "model as the script does, with the same pretrained weights"
             )
 
-        # The organiser has no buffer that a site keeps to itself, such as an integer one.
+        # The organiser lacks the buffers that sites never send, such as integer buffers.
         buffers = [name for name, one in absent.items() if not isinstance(one, nn.Parameter) and origin.is_shared_only]
         copy_into(tensors, saved, optional=[*frozen, *local, *buffers])
         if local:
@@ -180,7 +180,7 @@ class ScriptModel(NamedTuple):
 
 
 def _newest(checkpoints: Checkpoints) -> Checkpoint:
-    """The newest intact checkpoint. Raises DamagedError: there is none."""
+    """The newest intact checkpoint. Raises DamagedError if there is none."""
     oldest, *others = checkpoints.steps()
     for step in reversed(others):
         with contextlib.suppress(DamagedError):
@@ -189,7 +189,7 @@ def _newest(checkpoints: Checkpoints) -> Checkpoint:
 
 
 def _frozen(path: Path, digest: str) -> Tensors:
-    """The frozen parameters in a worker's folder; none where they are missing or damaged."""
+    """The frozen parameters in a worker's folder; empty if they are missing or damaged."""
     with contextlib.suppress(OSError, SafetensorError):
         if digest and digest_of(tensors := load_file(path)) == digest:
             return tensors

@@ -18,7 +18,7 @@ OUTDATED = "outdated"
 
 
 def upgrade(manifest: dict[str, Any]) -> dict[str, Any]:
-    """The manifest of a checkpoint of format 1 as one of format 2.
+    """Convert a format 1 manifest to format 2.
 
     Raises:
         KeyError, TypeError, ValueError: not a manifest of format 1.

@@ -1,4 +1,4 @@
-"""The findings of attacks on a run: attacks.jsonl, one line per measure, written by `python -m degan.attack`."""
+"""The results of privacy attacks: attacks.jsonl, one record per measure, written by `python -m degan.attack`."""
 
 from __future__ import annotations
 
@@ -40,16 +40,16 @@ class AttackFinding(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         attack: the kind of the attack.
-        case: the variant of the attack; "" where there is only one.
+        case: the variant of the attack; "" if there is only one.
         measure: `auc`, `tpr_at_fpr_0.01`, `top_5` and the like.
         value: null for a curve.
         chance: the expected value of an attacker who guesses.
-        low, high: the 95% interval of the value, by bootstrap; null where there is none.
+        low, high: the 95% interval of the value, by bootstrap; null if there is none.
         step: the step of the newest vector that was attacked.
-        sender: the attacked worker; null for all together.
+        sender: the attacked worker; null for all workers.
         label: the class of the samples; null for all classes.
-        points: of a `roc`, pairs of false and true positive rate.
-        counts: of a true positive rate.
+        points: for a `roc` measure, pairs of false and true positive rates.
+        counts: for a true positive rate, the underlying counts.
     """
 
     attack: str
@@ -87,7 +87,7 @@ class AttackFinding(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def as_line(finding: AttackFinding) -> str:
-    """The JSON object of a finding, without its empty fields."""
+    """Serialise a finding as JSON, without its empty fields."""
     return msgspec.json.encode(finding).decode()
 
 

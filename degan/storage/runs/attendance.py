@@ -1,4 +1,4 @@
-"""The steps in which a worker took part, in a run whose workers come and go: `wN/attendance.json`."""
+"""The steps in which a worker took part, in a run where workers join and leave: `wN/attendance.json`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from degan.utils.atomic import write_atomically
 FILE = "attendance.json"
 
 Step = Annotated[int, msgspec.Meta(ge=0)]
-# Disjoint and ascending; each is the first and the last step.
+# Disjoint, ascending (first step, last step) ranges, both inclusive.
 Spans = list[tuple[Step, Step]]
 
 
@@ -26,7 +26,7 @@ class Attendance(msgspec.Struct):
 
     Attributes:
         took_part: the steps in which it trained.
-        alone: those of them that no other worker shared.
+        alone: the steps in which it trained without any other worker.
         giver: the worker whose final model it took after an absence; None if it has taken none.
         giver_alone_steps: how many steps that worker had trained alone.
     """
@@ -37,7 +37,7 @@ class Attendance(msgspec.Struct):
     giver_alone_steps: int = 0
 
     def note(self, step: int, is_alone: bool) -> None:
-        """Add a step, which is later than all others."""
+        """Add a step, which must be later than all recorded steps."""
         _add(self.took_part, step, step)
         if is_alone:
             _add(self.alone, step, step)
@@ -53,16 +53,16 @@ class Attendance(msgspec.Struct):
 
 
 def is_kept(settings: Experiment) -> bool:
-    """Whether the workers of this experiment are expected to come and go."""
+    """Whether the workers of this experiment are expected to join and leave."""
     bus = settings.bus
     return settings.security.study is not None or bus.begin_with is not None or bus.on_isolation == "wait"
 
 
 def read(home: Path, log_every: int) -> Attendance:
-    """The record in a worker's folder.
+    """Read the attendance record in a worker's folder.
 
-    A run of an earlier version has none. There a line of statistics counts for all of its `log_every` steps, if the
-    worker has drawn samples since the line before.
+    Runs of earlier versions have no such file. For them, a stats.jsonl record counts for all of its `log_every` steps
+    if the worker has trained on samples since the previous record.
     """
     with contextlib.suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((home / FILE).read_bytes(), type=Attendance)
@@ -80,7 +80,7 @@ def read(home: Path, log_every: int) -> Attendance:
 
 
 def size(spans: Spans) -> int:
-    """The number of steps."""
+    """The total number of steps in the spans."""
     return sum(last - first + 1 for first, last in spans)
 
 

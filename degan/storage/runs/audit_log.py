@@ -1,10 +1,10 @@
-"""The record of what has left a worker, `wN/sent.jsonl`: one line for each day, kind, receiver and incarnation.
+"""The audit log of a worker's messages, `wN/sent.jsonl`: one line per day, message kind, receiver and incarnation.
 
 A line has the number of messages, their bytes, and SHA-256 over their payloads in order, before encryption. It is
-written before the message is sent, so the record is complete after a crash too.
+written before the message is sent, so the log is complete even after a crash.
 
 Each line has a fixed length and is updated in place. So a message costs one small write, and the file grows by a few
-lines a day, however many messages there are. A writer touches only its own lines; several may share a file.
+lines a day, however many messages there are. A writer touches only its own lines, so writers may share a file.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-# The end of a line, which changes. JSON allows the padding before the numbers.
+# The mutable end of a line. JSON allows the padding before the numbers.
 SUMS = b', "messages": %12d, "bytes": %18d, "sha256": "%b"}\n'
 
 
 class AuditLine:
-    """The sums of one day, kind and receiver.
+    """The running totals for one day, message kind and receiver.
 
     Attributes:
         head: the part of the line that stays the same.
-        offset: of the sums in the file; None if the line is not in the file yet.
+        offset: the position of the totals in the file; None if the line is not in the file yet.
     """
 
     def __init__(self, fields: Mapping[str, Any]):
@@ -42,12 +42,12 @@ class AuditLine:
 
 
 class AuditLog:
-    """The lines of one writer. Thread-safe.
+    """Writes one writer's lines of the audit log. Thread-safe.
 
     Args:
         path: the file; it is created with the first line.
-        incarnation: of the worker.
-        today: the local date.
+        incarnation: the worker's incarnation.
+        today: returns the local date.
     """
 
     def __init__(self, path: Path, incarnation: str, today: Callable[[], datetime.date] = datetime.date.today):
@@ -68,7 +68,7 @@ class AuditLog:
         """Record a message that is about to be sent.
 
         Args:
-            what: the content of this kind, for the user.
+            what: a description of this message kind, for the user.
 
         Raises:
             OSError: the message is not recorded, and must not be sent.
@@ -95,7 +95,7 @@ class AuditLog:
             self._lines[kind, receiver] = line
 
     def _open(self) -> int:
-        """The open file. One that was deleted, replaced or truncated gets today's lines again."""
+        """Return the file descriptor. If the file was deleted, replaced or truncated, rewrite today's lines."""
         try:
             found = os.stat(self.path)
             is_same = found.st_ino == self._inode and found.st_size >= self._size
@@ -124,7 +124,7 @@ class AuditLog:
         # A full disk or a crash may have left half a line.
         size = os.fstat(handle).st_size
         text = (b"\n" if size and os.pread(handle, 1, size - 1) != b"\n" else b"") + line.head + sums
-        # A handle of its own: with O_APPEND, Linux ignores the offset of `pwrite`.
+        # Use a separate descriptor: with O_APPEND, Linux ignores the offset of `pwrite`.
         with open(self.path, "ab", buffering=0) as file:
             _check_written(file.write(text), text)
             os.fsync(file.fileno())

@@ -1,6 +1,6 @@
 """The selection of a run's best round from its workers' validation metrics, and its record `wN/validation.json`.
 
-A round replaces the best one if its mean metric, weighted by cases, is better at the workers that evaluated both.
+A round replaces the best one if its mean metric, weighted by cases, is better over the workers that evaluated both.
 So a round does not win because a site with hard cases was absent.
 """
 
@@ -32,14 +32,14 @@ class ValidationScore(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
-    """What the workers of a run have decided.
+    """The state of the best-round selection and of early stopping, on which the workers agree.
 
     Attributes:
-        step: of the newest round that was evaluated; 0 before the first.
-        metric, better: the name and the direction of the figures.
-        best: the step of the best round; None without any figure.
-        figures: of the best round.
-        stale: how many rounds with figures have followed it.
+        step: the step of the newest evaluated round; 0 before the first evaluation.
+        metric, better: the metric's name, and whether higher or lower is better.
+        best: the step of the best round; None if no round has a score.
+        figures: the workers' validation scores in the best round.
+        stale: the number of evaluated rounds since the best round.
         ended: the step at which `run.patience` has ended the run; None while it has not.
     """
 
@@ -53,16 +53,16 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def value(self) -> float:
-        """The mean figure of the best round."""
+        """The mean score of the best round."""
         return mean_of(self.figures)
 
     def is_outdated(self, figures: list[ValidationScore]) -> bool:
-        """Whether a worker has other validation cases than in the best round, so the selection restarts."""
+        """Whether a worker's validation case count has changed since the best round, which restarts the selection."""
         cases = {one.worker: one.cases for one in self.figures}
         return any(cases.get(one.worker, one.cases) != one.cases for one in figures)
 
     def after(self, step: int, figures: list[ValidationScore], patience: int | None) -> BestRoundChoice:
-        """The choice after one more round. A tie, or a round without metrics, does not count as progress."""
+        """Return the state after one more round. A tie, or a round without metrics, does not count as progress."""
         common = {one.worker for one in figures} & {one.worker for one in self.figures}
         new, old = (mean_of([one for one in some if one.worker in common]) for some in (figures, self.figures))
         if figures and (
@@ -76,20 +76,20 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ValidationRecord(msgspec.Struct, frozen=True):
-    """A worker's record: the choice, and the worker's own figure by step."""
+    """A worker's record: the choice, and the worker's validation score by step."""
 
     choice: BestRoundChoice
     curve: dict[int, Value] = {}
 
 
 def mean_of(figures: list[ValidationScore]) -> float:
-    """Weighted by cases, and independent of the order; NaN without figures."""
+    """The mean score, weighted by cases and independent of the order; NaN without scores."""
     cases = sum(one.cases for one in figures)
     return math.fsum(one.value * one.cases for one in figures) / cases if cases else math.nan
 
 
 def of_checkpoint(values: Mapping[str, object]) -> BestRoundChoice:
-    """The choice among the values of a checkpoint; an empty one where there is none."""
+    """Read the choice from a checkpoint's values; an empty choice if there is none."""
     try:
         return msgspec.convert(values.get(IN_CHECKPOINT, {}), BestRoundChoice)
     except msgspec.ValidationError:
@@ -97,12 +97,12 @@ def of_checkpoint(values: Mapping[str, object]) -> BestRoundChoice:
 
 
 def write(home: Path, record: ValidationRecord) -> None:
-    """Raises OSError."""
+    """Write the record into a worker's folder. Raises OSError."""
     write_atomically(home / FILE, msgspec.json.format(msgspec.json.encode(record), indent=1))
 
 
 def read(home: Path) -> ValidationRecord | None:
-    """The record in a worker's folder; None where it is missing or damaged."""
+    """The record in a worker's folder; None if it is missing or damaged."""
     try:
         return msgspec.convert(read_object(home / FILE), ValidationRecord, str_keys=True)
     except msgspec.ValidationError:

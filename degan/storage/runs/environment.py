@@ -1,6 +1,6 @@
-"""The host and the software versions of one start: the text of environment.json.
+"""Records the host and the software versions at each start, in environment.json.
 
-The launcher writes one into the run folder, and each worker writes its own into `wN`, because the workers of a run may
+The launcher writes this file into the run folder, and each worker writes one into `wN`, because a run's workers may
 be on different hosts.
 """
 
@@ -42,7 +42,7 @@ GIT_S = 5.0
 
 
 def describe(command_line: Sequence[str], redis: Mapping[str, Any]) -> str:
-    """The record of this start, as JSON without passwords. It reads package versions without importing them.
+    """Describe this start as JSON, without passwords. It reads package versions without importing them.
 
     Args:
         command_line: the arguments that the user typed.
@@ -64,7 +64,7 @@ def describe(command_line: Sequence[str], redis: Mapping[str, Any]) -> str:
 
 @functools.cache
 def version_of(name: str) -> str | None:
-    """The version of a package; None where it is not installed."""
+    """The version of a package; None if it is not installed."""
     try:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:

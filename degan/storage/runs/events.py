@@ -2,7 +2,7 @@
 
 | file | event | fields | meaning |
 | --- | --- | --- | --- |
-| both | started | | earlier events are of an earlier start |
+| both | started | | earlier events belong to an earlier start |
 | a worker's | finished, stopped | | it exited cleanly: at the last step, or earlier |
 | a worker's | failed | why | it has ended with an error |
 | a worker's | activity | activity, done | it runs an `evaluation` or trains its `baseline`, until the next event |
@@ -25,7 +25,7 @@ from degan.utils.logs import EVENTS, undated
 
 
 class LifecycleEvent(NamedTuple):
-    """A line of `events.jsonl`; `why` is for the user."""
+    """A record of `events.jsonl`; `why` is the reason, for the user."""
 
     name: str
     worker: int | None = None
@@ -55,7 +55,7 @@ class Activities:
 
     Attributes:
         name: `evaluation`, `baseline`, or None.
-        done: its finished share, if known.
+        done: the completed fraction of the activity, if known.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -91,7 +91,7 @@ def _since_start(events: list[LifecycleEvent]) -> list[LifecycleEvent]:
     return events[starts[-1] + 1 :] if starts else events
 
 
-# --- stored runs without events.jsonl: the patterns are the sentences of the versions that wrote them ------
+# --- stored runs without events.jsonl: the patterns match the log messages of older versions ------
 
 
 def _from_worker_log(folder: Path) -> list[LifecycleEvent]:

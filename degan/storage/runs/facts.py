@@ -2,11 +2,11 @@
 
 Three rules hold everywhere:
 
-* Bytes and images are those of all workers together; the time is that of the slowest worker.
-* A run's value of a metric at a step is the worst over the workers that measured there. A value that is not finite,
+* Bytes and images are summed over all workers; the time is the slowest worker's.
+* A run's value of a metric at a step is the worst over the workers that evaluated it. A value that is not finite,
   from a diverged generator, is the worst of all: infinity.
-* In a leader-based mode a step is a round that one worker leads. Every worker's lines have the values of the round;
-  the leader's own lines come first. Only the leader knows the number of answers.
+* In a leader-based mode a step is a round that one worker leads. Every worker logs the round's values, but
+  the leader's log records take precedence. Only the leader knows the number of answers.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from degan.storage.runs import metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, as_count, number
 
-# The current rate is computed over this many lines of a worker.
+# The current rate is computed over this many of a worker's log records.
 RECENT = 10
 # If a worker has more events of one kind, its time is divided into this many intervals with one event each.
 MOST_EVENTS = 100
@@ -47,24 +47,24 @@ class EvaluationPoint:
 
 
 def measured(records: Records, *kinds: metrics.MetricKind) -> list[str]:
-    """The metrics that are shown, in their order, without floors.
+    """The names of the metrics to show, in display order, without their real-data baselines (floors).
 
     Args:
-        kinds: only the metrics of these kinds; all where none is given.
+        kinds: only the metrics of these kinds; all metrics if none is given.
     """
     return [name for name in metrics.shown(records.measures) if not kinds or metrics.kind_of(name) in kinds]
 
 
 def principals(records: Records) -> list[str]:
-    """The metrics that may rank models, in their order."""
+    """The metrics that can rank models, in display order."""
     return [name for name in measured(records) if metrics.kind_of(name).is_principal]
 
 
 def principal(records: Records, votes: Mapping[str, int] | None = None) -> str | None:
-    """The run's main metric, as `metrics.deciding` selects it.
+    """The run's primary metric, as `metrics.deciding` selects it.
 
     Args:
-        votes: how many runs have each metric; the choice is among those with most votes, then most of their kind.
+        votes: the number of runs that have each metric. The most common metric wins, then the most common kind.
     """
     votes = votes or {}
     of_kinds = Counter(map(metrics.kind_of, Counter(votes).elements()))
@@ -74,7 +74,7 @@ def principal(records: Records, votes: Mapping[str, int] | None = None) -> str |
 
 
 def floor(records: Records, name: str) -> float | None:
-    """The value of a metric for real samples: the newest of any worker, because it depends on the data alone."""
+    """A metric's real-data baseline: the newest value from any worker, because it depends only on the data."""
     return newest(records, name + metrics.FLOOR)
 
 
@@ -85,7 +85,7 @@ def newest(records: Records, name: str) -> float | None:
 
 
 def doubt(records: Records, name: str) -> str:
-    """The remark for a distance from few test samples, or for its floor; "" for every other metric."""
+    """A caveat if a distance or its baseline was computed from few test samples; otherwise ""."""
     counts = {each: newest(records, each) for each in records.measures if each.startswith(metrics.TEST_SAMPLES)}
     return metrics.doubt(counts, name)
 
@@ -107,7 +107,7 @@ def ends(samples: Iterable[SeriesPoint]) -> tuple[float | None, float | None]:
 class Measure(NamedTuple):
     """A worker's first, last and best finite value of a metric, and the step of the best.
 
-    The best is that of the round chosen on validation data, and without such data the best test value.
+    `best` is the value at the round chosen on validation data or, without validation data, the best test value.
     """
 
     first: float | None
@@ -129,12 +129,12 @@ def measure(records: Records, name: str | None, worker: int) -> Measure:
 
 
 def best(run: Run, name: str) -> EvaluationPoint | None:
-    """The point of `curve` at the run's best round, in the sense of `Measure`; None where there is none."""
+    """The point of `curve` at the run's best round, in the sense of `Measure`; None if there is none."""
     points = curve(run, name)
     pick = min if metrics.is_lower_better(name) else max
     if not run.best_steps:
         return pick(points, key=lambda point: point.value, default=None)
-    # Workers that train alone each choose for themselves, and the curve is that of the worst.
+    # Workers that train alone each choose their own best round, and the curve shows the worst worker.
     chosen = [measure(run, name, worker) for worker in run.best_steps]
     values = [(one.best, one.best_step) for one in chosen if one.best is not None]
     value, step = (max if pick is min else min)(values, default=(None, None))
@@ -142,7 +142,7 @@ def best(run: Run, name: str) -> EvaluationPoint | None:
 
 
 def best_note(records: Records) -> str:
-    """How the best value of the principal metric was chosen; "" if none was chosen."""
+    """How the best value of the primary metric was chosen; "" if none was chosen."""
     if records.best_steps:
         unit = "round" if has_rounds(records) else "step"
         return f"the best is the test value of the {unit} that was best on validation data"
@@ -165,7 +165,7 @@ def basis_notes(records: Records) -> list[str]:
 
 
 def span(records: Records, name: str) -> list[float]:
-    """The lowest and the highest of the workers' last values of a metric; empty where none has one."""
+    """The minimum and maximum of the workers' last values of a metric; empty if no worker has a value."""
     values = [last for worker in records.workers if (last := measure(records, name, worker).last) is not None]
     return [min(values), max(values)] if values else []
 
@@ -203,7 +203,7 @@ def by_class(records: Records, name: str = "accuracy_by_class") -> dict[int, tup
 
 
 def _seconds_at(run: Run, name: str, step: int) -> float | None:
-    """The seconds of the slowest worker at `step`; before any line reaches `step`, of those that measured there."""
+    """The slowest worker's time at `step`; if no worker has logged `step` yet, among the workers that evaluated it."""
     there = [worker for worker in run.workers.values() if (worker.step or -1) >= step]
     if not there:
         there = [run.workers[index] for index, steps in run.measures[name].items() if step in steps]
@@ -223,7 +223,7 @@ def steps(run: Run) -> int | None:
 
 
 def has_reached_end(run: Run) -> bool:
-    """Whether the run reached its last step; true where the last step is not known."""
+    """Whether the run reached its last step; true if the last step is not known."""
     return run.planned_steps is None or (steps(run) or 0) >= run.planned_steps
 
 
@@ -233,7 +233,7 @@ def seconds(run: Run) -> float | None:
 
 
 def total(run: Records, key: str) -> float | None:
-    """The sum of a counter over the workers that have the counter; None where no worker does."""
+    """The sum of a counter over the workers that have the counter; None if no worker does."""
     return _total(worker.last(key) for worker in run.workers.values())
 
 
@@ -244,7 +244,7 @@ def complete_total(workers: Iterable[WorkerRecord], key: str) -> float | None:
 
 
 def predicted_bytes(run: Run) -> float | None:
-    """The bytes sent by the mode's formula; None unless every worker that sent anything reports them."""
+    """The bytes sent, as predicted by the mode's formula; None unless every worker that sent anything reports them."""
     return complete_total(
         (worker for worker in run.workers.values() if worker.last("sent_bytes") is not None), "predicted_sent_bytes"
     )
@@ -264,10 +264,10 @@ def steps_per_s(worker: WorkerRecord) -> float | None:
 
 
 def rate(worker: WorkerRecord, recent: int | None = None) -> float | None:
-    """Steps per second between lines of the worker's current incarnation; None with fewer than two lines.
+    """Steps per second in the worker's current incarnation; None with fewer than two log records.
 
     Args:
-        recent: only over this many newest lines.
+        recent: use only this many of the newest records.
     """
     lines = worker.lines[worker.incarnation :][-(recent or 0) :]
     if not lines:
@@ -278,7 +278,7 @@ def rate(worker: WorkerRecord, recent: int | None = None) -> float | None:
 
 
 def waiting_share(worker: WorkerRecord, key: str = "wait_s") -> float | None:
-    """The share of the run's step time spent waiting for peers, or with `data_s` for batches."""
+    """The fraction of the step time spent waiting for peers or, with `key="data_s"`, for batches."""
     sums = worker.sums()
     took_s = sums.get("step_s", Sum()).total
     return sums[key].total / took_s if key in sums and took_s > 0 else None
@@ -294,7 +294,7 @@ def lags(worker: WorkerRecord) -> dict[int, float]:
 
 
 def dropped(worker: WorkerRecord) -> int:
-    """Messages that were not applied; without late answers of a round where the worker counts these separately."""
+    """The number of dropped messages, excluding late answers if the worker counts them separately."""
     apart = "late" if worker.last("late") is not None else None
     return int(sum(count for reason, count in worker.dropped.items() if reason != apart))
 
@@ -309,7 +309,7 @@ def offences(worker: WorkerRecord) -> dict[str, int]:
 def alone(worker: WorkerRecord) -> list[tuple[int, int, int]]:
     """The intervals in which the worker trained without peers: first step, last step, number of steps alone.
 
-    A line has only a running count, so the bounds are those of lines, and an interval may include other steps.
+    Log records have only a running count, so the bounds are logged steps, and an interval may include other steps.
     """
     stretches: list[tuple[int, int, int]] = []
     for since, step, _, steps_alone in worker.growths["alone_steps"]:
@@ -328,11 +328,11 @@ def banned(worker: WorkerRecord) -> list[str]:
 
 
 def behind(run: Run) -> set[int]:
-    """The workers whose last line is further behind another worker's than is usual in a running run."""
+    """The workers whose last logged step trails the furthest worker by more than is normal."""
     reached = {index: worker.step for index, worker in run.workers.items() if worker.step is not None}
     furthest = max(reached.values(), default=0)
     planned, every = run.planned_steps, run.log_every
-    # In a running run the workers are a line or two apart; in a finished run all end together.
+    # During a run, workers are a log record or two apart; in a finished run all end at the same step.
     lag = 2 * every if planned is None or furthest + every <= planned else 0
     return {index for index, step in reached.items() if step < furthest - lag}
 
@@ -344,7 +344,7 @@ def restarts(run: Run) -> int:
 
 @dataclass(frozen=True)
 class PeerLoss:
-    """A worker saw `alive` of `peers` alive at `step`; all of them again at `back`, or never."""
+    """At `step`, a worker saw only `alive` of its `peers`. All were back at step `back`; None if they never were."""
 
     step: int
     alive: int
@@ -353,7 +353,7 @@ class PeerLoss:
 
 
 def lost_peers(run: Run, worker: WorkerRecord) -> PeerLoss | None:
-    """The first time that a worker saw fewer live peers than there are, unless the others had only finished earlier."""
+    """The first time that a worker saw fewer live peers than expected, unless they had merely finished earlier."""
     seen = [(step, int(value)) for step, _, value in worker.series("live_peers") if value is not None]
     full = max((value for _, value in seen), default=0)
     if has_rounds(run):
@@ -370,7 +370,7 @@ def lost_peers(run: Run, worker: WorkerRecord) -> PeerLoss | None:
         return None
     back = next((step for step, value in seen if step > fewer[0] and value >= full), None)
     if back is None and not behind(run) - {worker.number}:
-        # The records of an absent peer are elsewhere. Near the last step it may have finished earlier.
+        # An absent peer's records are on another host. Near the last step it may have finished earlier.
         planned = run.planned_steps
         if not run.absent or planned is None or fewer[0] + 2 * run.log_every >= planned:
             return None
@@ -407,7 +407,7 @@ def _restarts(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
 
 
 def _peer_changes(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
-    # Peers that have finished are no longer there either.
+    # The live count also drops when peers finish, which is not a fault.
     if lost_peers(run, worker) is None:
         return
     for before, line in itertools.pairwise(worker.lines):
@@ -461,7 +461,7 @@ def void_rounds(records: Records) -> int | None:
 
 
 def of_the_leader(run: Run, key: str, by_others: bool = True) -> list[SeriesPoint]:
-    """A round's value over the rounds: the leader's own if it exists, else with `by_others` that of any worker."""
+    """The series of `key` over rounds: the leader's value or, if that is missing and `by_others`, any worker's."""
     by_step: dict[int, tuple[bool, SeriesPoint]] = {}
     for index, worker in run.workers.items():
         for line in worker.lines:

@@ -16,7 +16,7 @@ class Feed:
     """Keeps `records` up to date with files; a file that is replaced replaces its records.
 
     Args:
-        metrics: of the run's metrics.jsonl.
+        metrics: the reader of the run's metrics.jsonl.
     """
 
     def __init__(self, metrics: Tail) -> None:
@@ -25,7 +25,7 @@ class Feed:
         self._metrics = metrics
 
     def follow(self, worker: int, stats: Tail) -> None:
-        """Read the statistics of a worker from now on."""
+        """Start following a worker's stats.jsonl."""
         self.stats[worker] = stats
         self.records.workers[worker] = WorkerRecord(worker)
 
@@ -38,7 +38,7 @@ class Feed:
         tail = self.stats[worker]
         start, last = last_bytes(tail.path, thinning.WHOLE // max(1, log_every) + SPARE_LINES)
         if start < len(last):
-            # The checks would take as long as all lines.
+            # The checks would take as long as reading every line.
             return
         checked = WorkerRecord(worker)
         ending = parse(last)[0]

@@ -36,7 +36,7 @@ from degan.utils.logs import LOG
 SETTINGS = FILE
 METRICS, STATS = "metrics.jsonl", "stats.jsonl"
 DATA, ENVIRONMENT, SHARDS, REALS = "data.json", "environment.json", "shards.json", "reals.png"
-# The record of all that has left a worker.
+# The audit log of everything that a worker has sent.
 SENT = "sent.jsonl"
 PRIVACY = "privacy.json"
 # In a worker's folder: the file with a custom algorithm, and the neighbouring files that it imports.
@@ -47,15 +47,15 @@ NEAREST = "nearest.png"
 CONFUSION = "confusion.json"
 # In the folder of a worker with a student.
 STUDENT = "student/results.json"
-# In a worker's folder: what its script has written when it ran again, for the verdict.
+# In a worker's folder: what its script wrote when it was run again without peers, for the verdict.
 WITHOUT_PEERS = "without-peers"
 MAX_SHOWN_IMAGES = 24
 MAX_LOG_LINES, MAX_LOG_BYTES = 100, 20_000
-MAX_WORKERS = 1024  # without records of their own
+MAX_WORKERS = 1024  # limits the workers that the settings list but that have no records here
 
 
 class Shards(NamedTuple):
-    """The samples of each class in each worker's shard; a row is empty where only its own host knows the shard."""
+    """The per-class sample counts of each worker's shard; a row is empty if only that worker's host knows them."""
 
     classes: list[str]
     counts: list[list[float]]
@@ -65,15 +65,22 @@ class Shards(NamedTuple):
 class Run(Records):
     """The content of a run folder.
 
-    `experiment` is None where its file is missing or does not load. `plain` is the readable part of that file even
-    then, and `settings` its text without passwords. `data` has for each worker the record of its data
-    (`degan.data.dataset_summary`). `attacks` are the findings of attacks on the run. `unreadable` counts lines by file.
-    `absent` are the workers that have no folder here, each with the address of its Redis, "" where there is none: their
-    records are on other hosts. `environment` is the launcher's record, and `hosts` are those of the workers. `privacy`
-    is the record of what the noise guarantees. `students` are the comparisons that the students of a one-shot run end
-    with. `files` are the names of the files with the run's settings and records, and `log` the last lines of the
-    launcher's log. `newest` are the newest samples of each worker, and `nearest` its pairs of samples and training
-    images. `verdicts` and `confusions` are by worker. `study` is None except in the folder of a study's organiser.
+    Attributes:
+        experiment: the settings; None if their file is missing or does not load.
+        settings: the text of that file, without passwords.
+        plain: that file as parsed YAML, available even if the settings do not load.
+        environment, hosts: the launcher's environment.json, and each worker's.
+        absent: the workers whose folders are on other hosts, each with its Redis address, or "" if it has none.
+        data: each worker's dataset summary (`degan.data.dataset_summary`).
+        attacks: the findings of privacy attacks on the run.
+        privacy: the content of privacy.json, which states what the noise guarantees.
+        students: the final results of each student of a one-shot run.
+        verdicts, confusions: each worker's verdict and confusion matrix.
+        study: None except in the folder of a study's organiser.
+        files: the names of the files with the run's settings and records.
+        log: the last lines of the launcher's log.
+        newest, nearest: each worker's newest samples, and its samples paired with their nearest training images.
+        unreadable: the number of unreadable lines, by file.
     """
 
     folder: Path = Path()
@@ -106,7 +113,7 @@ class Run(Records):
 
     @property
     def mode(self) -> str:
-        """The mode's name; "" where it is not known."""
+        """The mode's name; "" if it is not known."""
         if self.experiment:
             return str(self.experiment.mode.__struct_config__.tag)
         block = self.plain.get("mode")
@@ -123,12 +130,12 @@ class Run(Records):
 
     @property
     def seed(self) -> Any:
-        """The seed, where the settings could be read."""
+        """The seed, if the settings could be read."""
         return self.experiment.seed if self.experiment else self.plain.get("seed")
 
     @property
     def peers(self) -> list[Any]:
-        """An entry for each worker that the settings name, also where these do not load: its Redis URL, or None."""
+        """The Redis URL, or None, of each worker in the settings; works even if the settings do not load."""
         peers = self.experiment.peers if self.experiment else self.plain.get("peers")
         return peers if isinstance(peers, list) else [None] * min(as_count(peers) or 0, MAX_WORKERS)
 
@@ -150,12 +157,12 @@ class Run(Records):
 
     @property
     def log_every(self) -> int:
-        """Steps between two lines of a worker; 0 where it is not known."""
+        """Steps between two log records of a worker; 0 if it is not known."""
         return self.experiment.run.log_every if self.experiment else self._of_run("log_every") or 0
 
     @property
     def shared_settings(self) -> dict[str, Any]:
-        """The settings that define a run, flat: `{"mode.slack": 2, ...}`; never those private to a host."""
+        """The flattened settings that define a run, such as `{"mode.slack": 2}`, without host-specific settings."""
         if self.experiment is not None:
             return agreed(self.experiment)
         flat = dict(_flat(self.plain))
@@ -169,7 +176,7 @@ class Run(Records):
         return sorted({str(record["digest"]) for record in self.data.values() if record.get("digest")})
 
     def _of_run(self, key: str) -> int | None:
-        """A value from settings that do not load: those of another version of degan, for example."""
+        """Read a `run` setting from the raw file, for settings that do not load, such as those of another version."""
         block = self.plain.get("run")
         return as_count(block.get(key)) if isinstance(block, dict) else None
 
@@ -182,11 +189,11 @@ class RunReader:
         self._feed = Feed(Tail(folder / METRICS))
 
     def read(self, with_images: bool = True, is_ended: bool = False) -> Run:
-        """The run as it is now. The next call changes the records of the run that this one returns.
+        """Read the run's current state. The next call mutates the records of the returned run.
 
         Args:
             with_images: whether to read the images.
-            is_ended: whether a last line that is cut off counts as unreadable; otherwise its rest may still come.
+            is_ended: whether a truncated last line counts as unreadable; otherwise it may still be completed.
 
         Raises:
             UsageError: the folder is missing, or has no file of a run.
@@ -202,14 +209,14 @@ class RunReader:
         return run
 
     def glance(self) -> Run:
-        """The settings, the metrics and the last lines of each worker; as `read` otherwise.
+        """Like `read`, but reads only the settings, the metrics and each worker's last log records.
 
-        Steps, counters, current rates, metrics and symptoms are exact. Curves, events and sums of lines are not.
+        Steps, counters, current rates, metrics and symptoms are exact. Curves, events and sums are not.
         """
         return self._records(is_ended=False, is_brief=True)[0]
 
     def _records(self, is_ended: bool, is_brief: bool) -> tuple[Run, dict[int, Path]]:
-        """The run with its settings and its lines, and the folders of its workers."""
+        """Read the settings and the log records; returns the run and its workers' folders."""
         folder = self.folder
         if not folder.is_dir():
             raise UsageError(f"no run folder {folder}")
@@ -244,12 +251,12 @@ class RunReader:
 
 
 def read_run(folder: Path, with_images: bool = True) -> Run:
-    """Read a run folder once; as `RunReader.read`."""
+    """Read a run folder once; see `RunReader.read`."""
     return RunReader(folder).read(with_images, is_ended=True)
 
 
 def glance(folder: Path) -> Run:
-    """Read the end of a run folder once; as `RunReader.glance`."""
+    """Read only the newest records of a run folder, once; see `RunReader.glance`."""
     return RunReader(folder).glance()
 
 
@@ -288,13 +295,13 @@ def worker_folders(folder: Path) -> dict[int, Path]:
 
 
 def last_of_log(folder: Path, lines: int = MAX_LOG_LINES) -> list[str]:
-    """The last lines of the log in a folder, without a password."""
+    """The last lines of the log in a folder, with passwords removed."""
     text = last_bytes(folder / LOG, lines)[1][-MAX_LOG_BYTES:].decode("utf-8", "replace")
     return without_passwords(text).splitlines()[-lines:]
 
 
 def check_single_run(folder: Path) -> None:
-    """Refuse a folder of run folders.
+    """Refuse a folder that contains several runs instead of being one.
 
     Raises:
         UsageError: the message shows how to name the runs in the folder.
@@ -352,7 +359,7 @@ def _read_settings(run: Run) -> None:
 
 
 def _address(run: Run, worker: int) -> str:
-    """The name of a worker's seat, and the host and the port of its Redis; "" where the settings have none."""
+    """The name of a worker's seat, and the host and the port of its Redis; "" if the settings have none."""
     try:
         parts = urlsplit(str(run.peers[worker] or ""))
         host = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else parts.hostname

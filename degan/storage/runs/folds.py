@@ -1,4 +1,4 @@
-"""The runs of a grid over `data.fold` as one result, without I/O.
+"""Combines the runs of a cross-validation (a grid over `data.fold`) into one result. No I/O.
 
 The mean over the folds is weighted by their test cases, so a mean over cases, such as the accuracy, equals that of the
 pooled out-of-fold predictions. It has no confidence interval: the folds share training data, so their variance has no
@@ -20,14 +20,14 @@ from degan.storage.runs.metrics import Better, kind_of
 from degan.storage.runs.records import as_count, number
 from degan.storage.runs.verdict import Verdict
 
-# In a line of metrics.jsonl: the number of cases in all folds together.
+# The key in a metrics.jsonl record for the number of cases in all folds together.
 POOLED = "of_all_folds"
 # The suffix of a metric's name in a site's report.
 AT_BEST = " at the best step"
 
 
 class FoldRun(NamedTuple):
-    """The final results of one run, by seat; `metrics` has lines of metrics.jsonl by name, as a site's report."""
+    """One run's final results. `metrics` maps seat and metric name to a metrics.jsonl record, as in a site's report."""
 
     settings: Experiment
     metrics: Mapping[str, Mapping[str, Mapping[str, Any]]]
@@ -70,7 +70,7 @@ class _Figure(NamedTuple):
 
 
 def grouped(runs: Sequence[Experiment]) -> list[list[int]]:
-    """The indices of the runs that differ in `data.fold` alone. Of two runs of one fold, the later one counts."""
+    """Group the indices of runs that differ only in `data.fold`. If a fold was run twice, the later run counts."""
     groups: dict[str, dict[int | None, int]] = {}
     for index, settings in enumerate(runs):
         if settings.data.folds:
@@ -79,7 +79,7 @@ def grouped(runs: Sequence[Experiment]) -> list[list[int]]:
 
 
 def combine(runs: Sequence[FoldRun]) -> CrossValidation:
-    """One result of one or more folds. Raises UsageError: the runs are not different folds of one experiment."""
+    """Combine one or more folds. Raises UsageError if the runs are not different folds of one experiment."""
     by_fold = _by_fold(runs)
     folds = runs[0].settings.data.folds or 0
     missing = [fold for fold in range(folds) if fold not in by_fold]
@@ -118,7 +118,7 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
 
 
 def _identity(settings: Experiment) -> dict[str, Any]:
-    """What the runs of one cross-validation have in common. The service gives each run a name of its own."""
+    """What the runs of one cross-validation have in common. The service gives each run a different name."""
     agreed = degan.settings.between_workers(settings)
     decisive = {key: value for key, value in agreed.items() if key not in (*provenance.FREE, "name", "data.fold")}
     weights = settings.security.inputs or settings.init_from
@@ -143,7 +143,7 @@ def _by_fold(runs: Sequence[FoldRun]) -> dict[int, FoldRun]:
 
 def _figures_of(run: FoldRun) -> Iterator[tuple[str, str, _Figure]]:
     for site, lines in run.metrics.items():
-        # A report has no separate line for the best step if that is the last one.
+        # A report has no separate record for the best step if that is the last step.
         at_best = {
             name + AT_BEST: line
             for name, line in lines.items()

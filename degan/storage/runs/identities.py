@@ -2,10 +2,10 @@
 
 | in `RUN/keys/SEAT` | has |
 | --- | --- |
-| `identity.key` | the site's Ed25519 key, made here at its first start; it never leaves |
+| `identity.key` | the site's Ed25519 key, generated at its first start; never sent |
 | `pinned.json` | the public identity of each seat, as this site first saw it, or as its operator has accepted it |
 
-A pinned identity changes only to one that `privacy.identities` lists. Where that lists any, no other one is pinned.
+A pinned identity can change only to one in `privacy.identities`. If that list is not empty, no others are pinned.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ class UntrustedError(UsageError):
 
 
 def fingerprint(content: bytes) -> str:
-    """128 bits of a SHA-256, in groups that are easy to read aloud."""
+    """128 bits of a SHA-256, in hexadecimal groups that are easy to read aloud."""
     digest = Hash(SHA256())
     digest.update(content)
     return digest.finalize()[:16].hex("-", 2)
 
 
 def summary(settings: Experiment, pinned: Mapping[str, bytes]) -> str:
-    """A sentence with one fingerprint of the identities of the seats; it is the same at all sites that have all."""
+    """A sentence with a combined fingerprint of the pinned identities; sites that pinned the same ones get the same."""
     known = {seat: pinned[seat].hex() for seat in seats_of(settings) if seat in pinned}
     which = f"all {len(known)}" if len(known) == settings.workers else f"{len(known)} of {settings.workers}"
     together = fingerprint(json.dumps(known, sort_keys=True).encode())
@@ -47,7 +47,7 @@ def summary(settings: Experiment, pinned: Mapping[str, bytes]) -> str:
 
 
 def read_pinned(folder: Path) -> dict[str, bytes]:
-    """The identities by seat in the folder of a seat; empty before the first. Raises UsageError."""
+    """Read the pinned identities, by seat, from a seat's folder; empty if there are none. Raises UsageError."""
     path = folder / PINNED
     try:
         return {seat: bytes.fromhex(key) for seat, key in json.loads(path.read_bytes()).items()}
@@ -61,7 +61,7 @@ def read_pinned(folder: Path) -> dict[str, bytes]:
 
 
 def summaries(run: Path, settings: Experiment) -> list[str]:
-    """The `summary` of the sites of a run folder: one line where they agree, else one for each."""
+    """The `summary` of each site in a run folder, or a single line if they all agree."""
     found = {}
     for seat in seats_of(settings):
         with contextlib.suppress(UsageError):
@@ -76,11 +76,11 @@ class Identities:
     """The identities that one site knows.
 
     Args:
-        run: the run folder; None to keep nothing.
+        run: the run folder; None to store nothing on disk.
 
     Attributes:
-        key: this site's own.
-        pinned: the public identities by seat, this site's among them.
+        key: this site's private key.
+        pinned: the public identities by seat, including this site's.
 
     Raises:
         UsageError: the files cannot be read or written.
@@ -99,7 +99,7 @@ class Identities:
         return fingerprint(self.pinned[self._seat])
 
     def trust(self, seat: str, identity: bytes) -> bool:
-        """Pin the identity that a seat shows; returns whether it is new. Raises UntrustedError, UsageError."""
+        """Pin the identity that a seat presents; returns whether it is new. Raises UntrustedError, UsageError."""
         before = self.pinned.get(seat)
         found = fingerprint(identity)
         if before == identity:
@@ -128,7 +128,7 @@ class Identities:
 
 
 def _own_key(folder: Path) -> Ed25519PrivateKey:
-    """The key in a seat's folder, which is made if there is none. Raises UsageError."""
+    """Load the private key in a seat's folder, generating it if it is missing. Raises UsageError."""
     path = folder / KEY
     try:
         if not os.path.lexists(path):

@@ -39,7 +39,7 @@ class RunImage(NamedTuple):
 
 
 def read_sample_grids(reals: Path, homes: Mapping[int, Path], most: int) -> tuple[list[RunImage], int]:
-    """The real image grid, the generated ones in order of their steps, and how many of those are omitted.
+    """Read the real grid and the generated grids in step order; also returns the number of grids omitted.
 
     A run's grids are those of its first worker. If that worker is on another host, the first worker in this folder
     supplies the missing steps. The grids are thinned evenly if there are more than `most`, or if they are large.

@@ -1,4 +1,4 @@
-"""The file of weights that `init_from` names."""
+"""Locates the weights file that `init_from` refers to."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ def frozen_files(weights: Path) -> list[Path]:
 
 
 def locate(given: str | Path, worker: int | None = None) -> Path:
-    """The weights of a run folder, a worker's folder or a checkpoint; or the file itself.
+    """Find the weights file, given a run folder, a worker's folder, a checkpoint or the file itself.
 
-    A run gives its newest checkpoint, from the lowest worker that has one at that step.
+    For a run, this is the newest checkpoint, from the lowest-numbered worker that has one at that step.
 
     Args:
         worker: the worker whose newest checkpoint is preferred, if the run has one.

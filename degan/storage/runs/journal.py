@@ -1,4 +1,4 @@
-"""The lines that a worker writes in stats.jsonl and metrics.jsonl."""
+"""Writes a worker's log records to stats.jsonl and metrics.jsonl."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from degan.utils.logs import append_json, for_json
 
 
 class Journal:
-    """Appends to the run folder. A line is one write, so several workers may share a file.
+    """Appends to the run folder. Each record is a single write, so several workers may share a file.
 
     Args:
         run: the run folder.
@@ -34,7 +34,7 @@ class Journal:
     def forget_after(self, step: int) -> None:
         """Drop this worker's statistics after `step`, because the worker trains these steps again.
 
-        All workers write metrics.jsonl, so no line is removed from that file; its readers take a step's last line.
+        All workers write metrics.jsonl, so nothing is removed from that file; readers use a step's last record.
         """
         if self._stats.exists():
             kept = [line for line in read_lines(self._stats) if line.get("step", 0) <= step]
@@ -42,7 +42,7 @@ class Journal:
 
     @property
     def newest(self) -> bytes:
-        """The newest line of statistics, and the newest of each metric by its name, as JSON."""
+        """The newest statistics record, and the newest record of each metric by name, as JSON."""
         return json.dumps(self._newest).encode()
 
     def stats(self, line: dict[str, Any]) -> None:
@@ -57,7 +57,7 @@ class Journal:
         self._write(self._metrics, line)
 
     def _write(self, path: Path, line: dict[str, Any]) -> None:
-        """Append a line to a file. A failed write (a full disk) is logged once, and training continues."""
+        """Append a record to a file. A failed write (a full disk) is logged once, and training continues."""
         try:
             append_json(path, line)
         except OSError as error:

@@ -1,4 +1,4 @@
-"""Reads a JSON Lines file, at once or as it grows; the only parser of a run folder's lines.
+"""Reads a JSON Lines file, at once or as it grows; all JSON Lines files of a run folder are parsed here.
 
 A line that is not a JSON object (after a crash or a full disk) is left out and counted.
 """
@@ -16,19 +16,19 @@ import msgspec
 
 Line = dict[str, Any]
 
-# The most of a file that is in memory at once.
+# Roughly how many bytes of a file are in memory at once.
 BATCH_BYTES = 1 << 18
 
 
 def parse(data: bytes) -> tuple[list[Line], int]:
-    """The objects of the lines, and the number of invalid lines; empty lines are ignored."""
+    """Return the parsed objects and the number of invalid lines; empty lines are ignored."""
     lines = [line for line in data.split(b"\n") if line.strip()]
     rows = [row for line in lines if isinstance(row := _json(line), dict)]
     return rows, len(lines) - len(rows)
 
 
 def read_lines(path: Path) -> list[Line]:
-    """The objects of a whole file.
+    """Read all objects of a JSON Lines file.
 
     Raises:
         OSError: the file cannot be read.
@@ -37,7 +37,7 @@ def read_lines(path: Path) -> list[Line]:
 
 
 def read_object(path: Path) -> Line:
-    """The JSON object in a file; empty where the file is missing or has other content."""
+    """The JSON object in a file; empty if the file is missing or has other content."""
     try:
         content = _json(path.read_bytes())
     except OSError:
@@ -63,7 +63,7 @@ def last_bytes(path: Path, lines: int) -> tuple[int, bytes]:
 
 
 def spot_checks(path: Path, end: int) -> list[Line]:
-    """Some objects from the start of a file to about byte `end`; each is 1.5 times as far in as the one before."""
+    """Sample objects up to about byte `end`, at offsets that grow by a factor of 1.5."""
     lines = []
     with contextlib.suppress(OSError), open(path, "rb") as file:
         while file.tell() < end:
@@ -81,7 +81,7 @@ class Tail:
     Attributes:
         offset: the next byte to read.
         unreadable: how many lines of the current file were skipped.
-        beginnings: how many files have appeared at this path since the start.
+        beginnings: how often the file has been created, replaced or truncated since this object was created.
     """
 
     def __init__(self, path: Path) -> None:
@@ -97,10 +97,10 @@ class Tail:
         self.offset = self.unreadable = 0
 
     def batches(self, is_ended: bool = False) -> Iterator[list[Line]]:
-        """The objects of the lines that were completed since the last call; at least one batch where there is a file.
+        """Yield the objects completed since the last call, in batches; at least one batch if the file exists.
 
         Args:
-            is_ended: whether a last line that is cut off counts as unreadable; otherwise its rest may still come.
+            is_ended: whether a truncated last line counts as unreadable; otherwise it may still be completed.
         """
         with contextlib.suppress(OSError), open(self.path, "rb") as file:
             state = os.fstat(file.fileno())

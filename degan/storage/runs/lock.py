@@ -26,7 +26,7 @@ def held(folder: Path, warn: Callable[[str], None]) -> Iterator[None]:
     """Lock a run folder against other launches, on any host, for the duration of the context.
 
     Args:
-        folder: need not exist yet.
+        folder: the run folder, which need not exist yet.
         warn: called if the file system has no locks; the launch continues without one.
 
     Raises:
@@ -50,7 +50,7 @@ def held(folder: Path, warn: Callable[[str], None]) -> Iterator[None]:
             with contextlib.suppress(OSError):
                 if file is not None:
                     path.unlink()
-                # Only where the run has left nothing there.
+                # Remove the parents created above, if they are still empty.
                 for parent in missing:
                     parent.rmdir()
 
@@ -73,7 +73,7 @@ def _path(folder: Path) -> Path:
 
 
 def _lock(path: Path, folder: Path) -> IO[str]:
-    """The locked file, which names this process. Raises OSError: no lock; UsageError: another process holds it."""
+    """Lock the file and write this process's name. Raises OSError if it cannot be locked, UsageError if it is held."""
     file = acquire(path, LOCK_RETRY_S)
     if file is None:
         raise UsageError(

@@ -1,14 +1,15 @@
 """The table of metrics, and the one parser of their names.
 
 A name on disk is `{family}{samples}_{source}`, as in `fid5000_classifier`, or one word, as `accuracy`. The suffix
-`_floor` names the same metric for real samples.
+`_floor` marks a metric's floor: the same metric computed on real samples, as a baseline. A principal metric is one
+that can rank models.
 
 A new metric is one row in `KINDS`, and one function with its family's name in `degan.metrics.measures`. The evaluators,
 the log, the tables, the pages and the trackers take everything else from the row. A metric of a run folder that has a
 sample count and no row is shown after the others, under the name of its family.
 
-A custom metric has no row. Its line in metrics.jsonl has the user's name, with `better` and `ranks`.
-In memory the name carries these two (`custom_name`), so it clashes with no other, and `kind_of` needs nothing else.
+A custom metric has no row. Its records in metrics.jsonl have the name that the user chose, plus `better` and `ranks`.
+In memory the name encodes both fields (`custom_name`), so it cannot clash, and `kind_of` needs only the name.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 FLOOR, BY_CLASS = "_floor", "_by_class"
-# The number of classes of the data, and the share of the training images that were searched for copies.
+# The number of classes of the data, and the fraction of the training images that were searched for copies.
 CLASSES, SEARCHED = "classes", "searched_dinov2"
-# Prefix of a feature network's name: the number of test samples, where these are too few for a distance.
+# Followed by a feature network's name: the number of test samples, logged if there are too few for a distance.
 TEST_SAMPLES = "test_samples_"
 
 Better = Literal["lower", "higher"]
@@ -34,19 +35,19 @@ NETWORKS: tuple[Network, ...] = ("classifier", "inception")
 
 @dataclass(frozen=True)
 class MetricKind:
-    """A metric, whatever its number of samples.
+    """A row of the metrics table; independent of the number of samples.
 
     Attributes:
-        key: the name on disk without the number; the family alone where the row holds for every source.
+        key: the name on disk without the number; only the family if the row applies to every source.
         word: its display name within a sentence.
         is_principal: whether a better value means a better model.
         reads: the inputs of its function: the features of each of these networks, or a classifier's outputs.
             Empty for a metric that is computed together with others.
-        source: the end of the name on disk, where that is not the network.
-        setting: the word in `run.metrics` that asks for the metric; "" where it is always measured.
+        source: the suffix of the name on disk, if that is not the network's name.
+        setting: the entry in `run.metrics` that enables the metric; "" if it is always measured.
         has_floor: whether the metric is also measured for real samples.
-        needs_floor: whether a value says little alone, so that its floor and its samples stand beside it in a log.
-        beside: the name of a worker's metric that stands beside this one as its reference; "" for none.
+        needs_floor: whether a value means little by itself, so the log shows it with its floor and sample count.
+        beside: the name of a per-worker metric that is shown next to this one as its baseline; "" for none.
         note: what the metric means, for a page.
         caution: why the user should not rely on the metric, for a page.
     """
@@ -67,7 +68,7 @@ class MetricKind:
 
     @property
     def family(self) -> str:
-        """The beginning of the name on disk, and the name of the metric's function."""
+        """The prefix of the name on disk, and the name of the metric's function."""
         return self.key if self.reads == ("answers",) else self.key.partition("_")[0]
 
 
@@ -205,7 +206,7 @@ class Name(NamedTuple):
 
 
 def custom_name(word: str, better: Better, ranks: bool) -> str:
-    """The name in memory of a custom metric; `ranks`: whether it ranks the models."""
+    """Build the in-memory name of a custom metric; `ranks` says whether it ranks models."""
     return f"{word}{_ARROWS[better]}{'*' * ranks}"
 
 
@@ -219,18 +220,18 @@ def plain(name: str) -> str:
 
 
 def as_fields(name: str) -> dict[str, Any]:
-    """What a line of JSON has beside the `plain` name."""
+    """The fields that a JSON record needs in addition to the `plain` name."""
     kind = kind_of(name)
     return {"better": kind.better, "ranks": kind.is_principal} if is_custom(name) else {}
 
 
 def name_in(line: Mapping[str, Any]) -> str:
-    """The name in memory of the metric of a line; the inverse of `plain` and `as_fields`."""
+    """The in-memory name of a record's metric; the inverse of `plain` and `as_fields`."""
     name = str(line.get("metric"))
     better = line.get("better")
     if better not in ("lower", "higher"):
         return name
-    # The line may come from another site.
+    # The record may come from another site.
     return custom_name("".join(char if char.isprintable() else "?" for char in name), better, line.get("ranks") is True)
 
 
@@ -246,7 +247,7 @@ def parse(name: str) -> Name:
 
 
 def kind_of(name: str) -> MetricKind:
-    """The row of a metric or of its floor; a plain row for a metric that the table does not have."""
+    """The row of a metric or of its floor; a default row for a metric that is not in the table."""
     if custom := _CUSTOM.fullmatch(name):
         better: Better = "lower" if custom[2] == _ARROWS["lower"] else "higher"
         return MetricKind(name, custom[1], better, is_principal=bool(custom[3]))
@@ -270,7 +271,7 @@ def is_distance(name: str) -> bool:
 
 
 def shown(names: Iterable[str]) -> list[str]:
-    """The user's metrics; then those that have a row or a sample count, in the table's order, without floors."""
+    """Select and order metrics for display: custom ones, then those with a row or a sample count; no floors."""
     names = list(names)
     custom = sorted(filter(is_custom, names), key=lambda name: (not kind_of(name).is_principal, name))
     places = {kind: place for place, kind in enumerate(KINDS)}
@@ -279,12 +280,12 @@ def shown(names: Iterable[str]) -> list[str]:
 
 
 def deciding(names: Iterable[str]) -> str | None:
-    """The metric that ranks models: the user's first one, else the first principal one of the table; or None."""
+    """The metric that ranks models: the first principal one, with custom metrics first; None if there is none."""
     return next((name for name in shown(names) if kind_of(name).is_principal), None)
 
 
 def doubt(values: Mapping[str, object], name: str) -> str:
-    """The remark beside a distance from few test samples, or its floor; "" in every other case.
+    """A caveat if a distance or its floor was computed from few test samples; otherwise "".
 
     Args:
         values: the newest value of each metric by its name.

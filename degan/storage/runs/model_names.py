@@ -2,10 +2,10 @@
 
 | name | is |
 | --- | --- |
-| `joint` | what the workers have trained together: the final model, in one_shot the student, in cellular the mixture |
+| `joint` | the final model that the workers trained together; the student in one_shot, the mixture in cellular |
 | `best` | the model of the best round |
 | `personal` | the best of a worker's candidates on its own validation data |
-| `alone` | what the worker has trained without its peers |
+| `alone` | the lone model, which the worker trained without its peers |
 | `mixture`, `student` | the joint models of cellular and one_shot |
 
 Without a name, a command takes the worker's newest checkpoint.
@@ -21,7 +21,7 @@ from degan.settings.schema.experiment import Experiment
 
 Name = Literal["joint", "best", "personal", "alone", "mixture", "student"]
 NAMES: tuple[Name, ...] = get_args(Name)
-# These never leave their worker. Each has a folder of its name there.
+# Per-worker models. Each is stored under its name in the worker's folder.
 OWN = ("personal", "alone")
 
 
@@ -36,7 +36,7 @@ def add_option(parser: argparse.ArgumentParser, has_mixture: bool = False) -> No
 
 
 class _ModelSwitch(argparse.Action):
-    """A switch that stands for `--model` with its own name."""
+    """A flag `--NAME` that is short for `--model NAME`."""
 
     def __call__(self, parser: Any, namespace: Any, values: Any, option_string: str | None = None) -> None:
         setattr(namespace, self.dest, True)
@@ -44,7 +44,7 @@ class _ModelSwitch(argparse.Action):
 
 
 def of_arguments(model: str | None, best: bool = False) -> Name | None:
-    """The name that the arguments of a Python function choose. Raises UsageError."""
+    """Resolve the model name from the arguments of a Python API function. Raises UsageError."""
     if best and model not in (None, "best"):
         raise UsageError(f"best=True and name={model!r} choose two models; leave one out")
     known = next((name for name in NAMES if name == model), None)
@@ -54,17 +54,17 @@ def of_arguments(model: str | None, best: bool = False) -> Name | None:
 
 
 def usual(settings: Experiment) -> Name | None:
-    """The model that a user means without a name; the checkpoints of one_shot hold only a teacher."""
+    """The default model; it is the student in one_shot, because the checkpoints hold only a teacher."""
     return "student" if settings.mode.traits.distils else None
 
 
 def trains_alone(settings: Experiment) -> bool:
-    """Whether no worker has a peer, so that its final model is also its lone and its personal one."""
+    """Whether no worker has a peer, so that its final model is also its lone and its personal model."""
     return settings.workers == 1 or settings.mode.traits.trains_alone
 
 
 def resolved(settings: Experiment, name: Name | None) -> Name | None:
-    """The name under which a run stores a model; None for its newest checkpoint. Raises UsageError: it has none."""
+    """The name under which a run stores a model; None for its newest checkpoint. Raises UsageError if there is none."""
     if name == "joint" and settings.mode.traits.trains_alone and settings.workers > 1:
         raise UsageError("the local mode has no joint model, because its workers train alone; use --model alone")
     if name == "joint":

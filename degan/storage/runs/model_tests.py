@@ -20,7 +20,7 @@ Tested = Literal["joint", "best", "given", "alone"]
 
 
 class Estimate(msgspec.Struct, frozen=True):
-    """A metric with its 95% interval, in which each patient counts once; None where the cases give no value."""
+    """A metric with its 95% interval, in which each patient counts once; None if the cases give no value."""
 
     value: Value | None
     low: Value | None = None
@@ -68,12 +68,12 @@ class _Stored(msgspec.Struct, frozen=True):
 
 
 class CrossTestMatrix(NamedTuple):
-    """Each lone model at each site.
+    """The result of each lone model (trained on one site's data only) on each site's test data.
 
     Attributes:
         cells: by owner and site; a model that was not tested at a site has no cell.
-        joint: by site.
-        conflicts: the owners of which the sites tested different models. Only tests of the owner's own model remain.
+        joint: the joint model's result, by site.
+        conflicts: the owners whose model differed between sites. Only tests of the owner's version are kept.
     """
 
     metric: str
@@ -86,7 +86,7 @@ class CrossTestMatrix(NamedTuple):
 
 
 def matrix(tests: Mapping[str, Sequence[ModelTest]]) -> CrossTestMatrix | None:
-    """The matrix of the tests of each seat; None without a lone model."""
+    """Build the matrix from each seat's tests; None without a lone model."""
     cells = {(one.owner, site): one for site, own in tests.items() for one in own if one.model == "alone"}
     if not cells:
         return None
@@ -111,12 +111,12 @@ def matrix(tests: Mapping[str, Sequence[ModelTest]]) -> CrossTestMatrix | None:
 
 
 def write(home: Path, data_digest: str, tests: Sequence[ModelTest]) -> None:
-    """Raises OSError."""
+    """Write the tests into a worker's folder. Raises OSError."""
     write_atomically(home / FILE, msgspec.json.format(msgspec.json.encode(_Stored(data_digest, list(tests))), indent=1))
 
 
 def read(home: Path, data_digest: str | None = None) -> list[ModelTest]:
-    """The tests in a worker's folder; none where the file is missing, damaged, or of other data than the given one."""
+    """Read the tests in a worker's folder; empty if the file is missing, damaged, or for a different `data_digest`."""
     try:
         stored = msgspec.convert(read_object(home / FILE), _Stored)
     except msgspec.ValidationError:

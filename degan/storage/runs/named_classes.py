@@ -20,7 +20,7 @@ CLASS_NAMES = "class_names"
 
 
 def as_metadata(names: Sequence[str]) -> dict[str, str]:
-    """The entry of a file's metadata; none without names."""
+    """The metadata entry for these class names; empty without names."""
     return {CLASS_NAMES: json.dumps(list(names))} if names else {}
 
 
@@ -34,7 +34,7 @@ def of_records(run: Path, home: Path, classes: int) -> tuple[str, ...]:
 
 
 def of_checkpoint(values: Mapping[str, Any], home: Path | None) -> tuple[str, ...]:
-    """The names of a checkpoint with these values in the worker's folder `home`; empty where they are unknown."""
+    """The class names of a checkpoint, from its values or the worker's folder `home`; empty if they are unknown."""
     if CLASS_NAMES in values:
         return tuple(values[CLASS_NAMES])
     # The records of a raw dataset name the groups of its split, which need not be the outputs of the model.
@@ -44,7 +44,7 @@ def of_checkpoint(values: Mapping[str, Any], home: Path | None) -> tuple[str, ..
 
 
 def of_weights(file: Path) -> tuple[str, ...]:
-    """The names of a `.safetensors` file, in a checkpoint or by itself; empty where they are unknown.
+    """The class names of a `.safetensors` file, in a checkpoint or by itself; empty if they are unknown.
 
     Raises:
         OSError, safetensors.SafetensorError: the file cannot be read.
@@ -56,6 +56,6 @@ def of_weights(file: Path) -> tuple[str, ...]:
     try:
         names = json.loads(text)
     except ValueError:
-        # Another program has written the file, with a format of its own.
+        # Another program has written the file, in a different format.
         return ()
     return tuple(map(str, names)) if isinstance(names, list) else ()

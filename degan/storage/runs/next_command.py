@@ -10,7 +10,7 @@ from degan.settings import Experiment
 
 
 def after_finish(folder: Path, settings: Experiment, code: str | None = None) -> str:
-    """The last line of a finished run: `generate` for a GAN, else `export`; "" if the folder has no checkpoint.
+    """The hint after a finished run: `generate` for a GAN, else `export`; "" if the folder has no checkpoint.
 
     Args:
         code: the run's `--code`, which both commands need to build custom networks.
@@ -30,7 +30,7 @@ def after_finish(folder: Path, settings: Experiment, code: str | None = None) ->
 
 
 def after_stop(command_line: Sequence[str]) -> str:
-    """The last line of a worker that was started with `command_line` and has stopped early."""
+    """The hint on how to resume a worker that was started with `command_line` and stopped early."""
     # A URL among the arguments may hold a password.
     if any("://" in word and "@" in word for word in command_line):
         return "to resume, run the same command with --resume latest"
@@ -40,5 +40,5 @@ def after_stop(command_line: Sequence[str]) -> str:
 
 
 def _argument(path: Path) -> str:
-    """A path that no parser takes for an option."""
+    """Format a path so that it cannot be mistaken for an option."""
     return f"./{path}" if str(path).startswith("-") else str(path)

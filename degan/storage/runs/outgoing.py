@@ -1,11 +1,11 @@
-"""The single table of everything that can leave a worker.
+"""The single table of every kind of message or file that a worker can send.
 
 | reader | takes from the table |
 | --- | --- |
 | `degan.runtime.gate` | which kinds a run may send; it refuses all others |
 | `degan join` | the list that a site sees before it sends anything |
-| `degan record` | the description of a line of the record |
-| `degan.privacy` | the kinds that depend on the data and have no noise: with one of them no epsilon is stated |
+| `degan record` | the description of an audit log entry |
+| `degan.privacy` | the kinds that depend on the data and have no noise: these void the privacy guarantee |
 | `degan hosts` | which files stay on their host |
 | docs/outgoing.md | its table; a test compares them |
 
@@ -50,9 +50,9 @@ from degan.storage.runs.statistics import Share, StatsAnswer
 
 # Networks with BatchNorm, besides those with `norm: batch`.
 WITH_BATCH_NORM = (Lsgan, Dcgan, Degan, ResnetGan, Projected)
-# For how many seconds after a worker's end the others can read its bundle, outside of a study.
+# How long a worker's bundle stays readable after the worker exits, outside a study.
 BUNDLE_S = 86_400
-# Files that may show real samples, unless their name is that of generated ones.
+# Files that may show real samples, unless they match `GENERATED`.
 IMAGE_FILES = (".png", ".jpg", ".jpeg", ".gif", ".webp", ".bmp", ".tif", ".tiff", ".svg", ".pdf", ".html")
 GENERATED = (FAKES, "wandb/*/files/media/images/*")
 
@@ -81,12 +81,12 @@ class MessageKind:
     """One kind of outgoing message or file.
 
     Attributes:
-        names: in the record; of a message on a stream also on the wire.
-        what: its content, in any run.
+        names: its names in the audit log; for a stream message also on the wire.
+        what: a general description of its content.
         when: in which runs it is sent, for the user.
-        is_sent: the same as a function of the settings, without regard to noise.
-        details: its content in one run, as one phrase or several; None or empty if `what` is enough.
-        kept: a short name for it, if the relay of a study keeps it for `kept_s` and not for an hour.
+        is_sent: whether a run with these settings sends it, ignoring noise.
+        details: returns phrases that describe its content in a given run; None or empty if `what` is enough.
+        kept: a short name for it, if the relay of a study keeps it for `kept_s` instead of an hour.
     """
 
     names: tuple[str, ...]
@@ -102,7 +102,7 @@ class MessageKind:
         return (self.details(settings) if self.details else []) or [self.what]
 
     def words(self, settings: Experiment) -> str:
-        """Its content in this run."""
+        """Describe its content in this run."""
         is_hidden = (
             has_noise(settings)
             and not settings.has_epsilon
@@ -135,7 +135,7 @@ def _is_site(settings: Experiment) -> bool:
 
 
 def _only_tests(settings: Experiment) -> bool:
-    """Whether the worker does not train; for a test site these are the settings of `Experiment.at_site`."""
+    """Whether the worker does not train; a test site's settings must come from `Experiment.at_site`."""
     return settings.run.evaluate_only or settings.data.is_test_only
 
 
@@ -164,7 +164,7 @@ def _sends_samples(settings: Experiment) -> bool:
 
 
 def _sends_histogram(settings: Experiment) -> bool:
-    """Only where the runtime reads class counts; an algorithm's own code never gets them."""
+    """Class counts are sent only if the runtime uses them; algorithm code never receives them."""
     mode = settings.mode
     if isinstance(mode, Federated):
         return mode.share_histograms and (mode.sampling == "balanced" or mode.weighting == "kl")
@@ -191,7 +191,7 @@ def _is_local(settings: Experiment, network: str) -> bool:
 
 
 def _networks(settings: Experiment) -> str:
-    """The networks whose values are sent, and which of their tensors stay local."""
+    """Describe the networks whose values are sent, and which of their tensors stay local."""
     networks = ("generator", "discriminator") if settings.classifier is None else ("classifier",)
     if settings.is_script:
         networks = ("the script's networks, without their frozen parameters",)
@@ -206,7 +206,7 @@ def _networks(settings: Experiment) -> str:
 
 
 def _buffers(settings: Experiment) -> list[str]:
-    """The buffers that may travel with the networks; the settings do not show which ones stay local."""
+    """Describe the buffers that may be sent with the networks; the settings do not show which ones stay local."""
     network = settings.model or settings.classifier
     has_spectral_norm = settings.regularisation.spectral_norm or isinstance(network, Projected)
     found = {
@@ -322,14 +322,14 @@ def _leaves_final(settings: Experiment) -> bool:
     mode = settings.mode
     # Students that learn from the same teachers, and from nothing else, are the same.
     has_student = isinstance(mode, OneShot) and _is_site(settings) and not mode.student.own_data
-    # A cell without a neighbourhood shows its networks to nobody.
+    # A cell without a neighbourhood never sends its networks.
     has_cell = isinstance(mode, Cellular) and _is_site(settings) and mode.neighbourhood != "none"
     has_model = has_student or has_cell or mode.traits.averages
     return has_model and settings.bus.keep_result_h > 0
 
 
 def _chooses_together(settings: Experiment) -> bool:
-    """Whether the workers may choose a common best round; a site may have a validation part that no setting names."""
+    """Whether the workers may choose a common best round; a site may have a validation split that no setting shows."""
     may_validate = bool(settings.data.validation or settings.run.patience) or settings.data.name in OF_SITES
     return settings.mode.traits.averages and may_validate and settings.run.evaluate_every > 0
 
@@ -702,12 +702,12 @@ KINDS = (
     ),
 )
 BY_NAME = {name: kind for kind in KINDS for name in kind.names}
-# The only kinds of a run with a secure sum, by their first names. Any model in them is the shared one.
+# The only kinds that a run with a secure sum may send, by `names[0]`. Any model in them is the shared model.
 WITH_SECURE_SUM = frozenset(
     {"masked", "card", "seed", "masked_sums", "model", "asked", "final", "samples", "range", "digest", "report"}
     | {"progress", "hello", "lease", "round_start", "goodbye", "notice", "connection", "initial", "decline"}
 )
-# The only kinds of a worker that does not train.
+# The only kinds that a worker may send if it does not train.
 WITHOUT_TRAINING = frozenset({"tests", "metrics", "class_metrics", "report", "hello", "lease", "goodbye", "connection"})
 
 
@@ -742,13 +742,13 @@ def is_sent(settings: Experiment, name: str) -> bool:
 
 
 def without_noise(settings: Experiment) -> list[str]:
-    """What depends on the data and leaves without noise, in an experiment with noise; a phrase each."""
+    """Describe the data-dependent content that an experiment with noise sends without noise."""
     exact = [kind for kind in sent_in(settings) if kind.with_noise is WithNoise.EXACT]
     return [phrase for kind in exact for phrase in kind.phrases(settings)]
 
 
 def leaving(settings: Experiment, reader: Audience = Audience.WORKERS) -> list[str]:
-    """What leaves a worker of this experiment for one reader, a line for each kind."""
+    """Describe what a worker of this experiment sends to one audience, one line per kind."""
     return [kind.words(settings) for kind in sent_in(settings) if kind.reader is reader]
 
 
@@ -761,7 +761,7 @@ def disclosure(settings: Experiment) -> list[str]:
 
 
 def closing_lines(settings: Experiment) -> list[str]:
-    """After the list of what leaves: how long the relay keeps it, and what does not leave."""
+    """The end of the disclosure: how long the relay keeps messages, and what is never sent."""
     lines = [_retention(settings)] if _is_site(settings) else []
     if settings.mode.is_own:
         return [*lines, f"degan sends no sample and no label; the code of {settings.mode.algorithm} fills its vectors."]
@@ -771,7 +771,7 @@ def closing_lines(settings: Experiment) -> list[str]:
 
 
 def _retention(settings: Experiment) -> str:
-    """For how long the relay of a study has a site's messages."""
+    """Describe how long the relay of a study keeps a site's messages."""
     hours = settings.bus.keep_result_h
     kept = " and ".join(kind.kept for kind in sent_in(settings) if kind.kept and hours > 1)
     longer = [f"{kept} for {hours:g} hours (bus.keep_result_h)"] if kept else []

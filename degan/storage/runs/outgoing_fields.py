@@ -1,9 +1,9 @@
-"""The fields that may leave a worker in its structured messages; `degan.runtime.gate` lets no other through.
+"""The fields that a worker may send in its structured messages; `degan.runtime.gate` blocks all others.
 
 | message | a field that is not listed here |
 | --- | --- |
 | `metrics`, and the metrics in a `report` | stays in the run folder, which has more than the peers need |
-| `hello`, `lease`, `report`, the facts of a `bundle` | is a defect: the message is refused |
+| `hello`, `lease`, `report`, the metadata of a `bundle` | is a bug: the message is refused |
 
 A `notice` quotes only the `hello` and the `lease` of two workers.
 
@@ -23,18 +23,18 @@ from degan.storage.runs.outgoing import has_noise
 
 # --- metrics --------------------------------------------------------------------------------------------
 
-# In a line of statistics, scalars leave under any name, because the user names the losses. So do these collections,
-# which describe the exchange.
+# Scalars in a statistics record are sent under any name, because the user names the losses. Of the other values, only
+# these are sent; they describe the exchange.
 OF_EXCHANGE = ("dropped", "offences", "banned", "behind", "neighbours", "swapped_from", "g_parent", "mixture")
-# The fields of a line of statistics that do not depend on the data.
+# The fields of a statistics record that do not depend on the data.
 PROGRESS = ("step", "sent_bytes", "received_bytes", "live_peers", "retries")
 OF_METRIC = (
     *("step", "worker", "images", "metric", "value", "seconds", "better", "ranks"),
     *("cases", "patients", "left_out", "mean_of_batches", "best_step", "of_all_folds"),
 )
-# With the kind `by_class`, also these.
+# Also sent if the kind `by_class` is allowed.
 OF_METRIC_BY_CLASS = ("classes", "counts")
-# The records of `degan.storage.runs.site_details`, in the news and in a report, each with its kind; and their fields.
+# The message kind of each `site_details` record in the news (`Journal.newest`) or a report; then the records' fields.
 OF_DETAILS = {"history": "curves", "by_class": "class_metrics"}
 OF_HISTORY = ("step", "took_part", "curves", "is_thinned", "versions")
 OF_VERSIONS = ("degan", "torch", "python")
@@ -43,7 +43,7 @@ OF_CLASS = ("name", "samples", "value", "alone")
 
 
 def news_of(news: bytes, kinds: Collection[str]) -> bytes:
-    """The part of `degan.storage.runs.journal.Journal.newest` that leaves a worker which may send these kinds."""
+    """Filter the news (`Journal.newest`) down to the fields that these message kinds allow."""
     newest = json.loads(news)
     stats = newest.get("stats", {})
     if "metrics" not in kinds:
@@ -55,14 +55,14 @@ def news_of(news: bytes, kinds: Collection[str]) -> bytes:
 
 
 def metrics_of(lines: Mapping[str, Mapping[str, Any]], kinds: Collection[str]) -> dict[str, dict[str, Any]]:
-    """As `news_of`, for lines of metrics.jsonl by name. Every value that is not one number counts as one by class."""
+    """Like `news_of`, for metrics.jsonl records by name. Every non-scalar value counts as a per-class metric."""
     if "by_class" in kinds:
         return {name: _only(line, OF_METRIC + OF_METRIC_BY_CLASS) for name, line in lines.items()}
     return {name: _only(line, OF_METRIC) for name, line in lines.items() if _is_number(line.get("value"))}
 
 
 def parts_of_news(news: bytes) -> Iterator[tuple[str, Any]]:
-    """As `parts_of_report`, for the result of `news_of`."""
+    """Like `parts_of_report`, for the result of `news_of`."""
     fields = json.loads(news)
     yield from (("by_class", line) for line in fields["metrics"].values() if not _is_number(line.get("value")))
     yield from _unlisted_details(fields)
@@ -93,7 +93,7 @@ OF_LEASE = (
     *("worker", "incarnation", "host", "pid", "birth"),
     *("phase", "step", "since", "beat", "seen", "term", "heard", "common", "helper"),
 )
-# Each field with its kind.
+# Maps each field to its message kind.
 OF_REPORT = {
     "step": "report",
     "took_part": "report",
@@ -114,7 +114,7 @@ OF_ESTIMATE = ("value", "low", "high", "better")
 
 
 def parts_of_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """The values of a report, each with its kind; a value that is not listed has a kind that no run may send."""
+    """Yield (message kind, value) for each field of a report. An unlisted field gets a kind that no run may send."""
     for name, value in report.items():
         yield OF_REPORT.get(name, f"{name} in a report"), value
 
@@ -138,12 +138,12 @@ def _unlisted(fields: Mapping[str, Any] | None, listed: Collection[str], message
 
 # --- bundle ---------------------------------------------------------------------------------------------
 
-# What its networks were built for.
+# The data format that the bundle's networks were built for.
 OF_FORM = ("sample_shape", "classes")
 
 
 def without_summary(facts: Mapping[str, Any], has_samples: bool = True) -> dict[str, Any]:
-    """A bundle's metadata for an algorithm that reads at most the sample count, stored under the first class."""
+    """Reduce a bundle's metadata to at most the total sample count, which is stored under the first class."""
     counts = facts["counts"]
     channels = len(facts["mean"])
     total = [sum(counts) if has_samples else 1.0] + [0.0] * (len(counts) - 1)
@@ -151,7 +151,7 @@ def without_summary(facts: Mapping[str, Any], has_samples: bool = True) -> dict[
 
 
 def parts_of_bundle(facts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """As `parts_of_report`. A count of 1 says only that a worker has the class."""
+    """Like `parts_of_report`, for a bundle's metadata. A count of 1 says only that a worker has the class."""
     counts = facts["counts"]
     told = {name: facts[name] for name in ("counts", "accuracy", "mean", "std")}
     if told != without_summary(facts):
@@ -166,8 +166,8 @@ def parts_of_bundle(facts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 OF_HELLO = ("agreed", "checkpoints", "peer_info")
 OF_PEER_INFO = ("samples", "histogram", "card")
-# What workers compare beside their settings and the ranges of their values, each with its kind. The format of the data
-# is the same at all workers of a run, so it tells a worker nothing about another one.
+# The values that workers compare, besides settings and value ranges, each with its message kind. The data format is
+# the same at all workers of a run, so it reveals nothing about another worker.
 FACTS = {
     r"protocol": "hello",
     r"code \(sha256\)": "hello",
@@ -178,14 +178,14 @@ FACTS = {
     r"data \((samples|digest)\)": "digest",
 }
 RANGE = "data (range of "
-# The ranges of `degan.data.pixels` that name a format. Any other is the lowest and the highest value of the images.
+# The ranges of `degan.data.pixels` that stand for a pixel format. Any other range is the images' minimum and maximum.
 STANDARD_RANGES = ("none", "0 to 1", "-1 to 1", "0 to 255", "0 to 4095", "0 to 65535", "-1024 to 3071")
-# Stands for such a range, with a checksum or, in a run with noise, without.
+# Replaces such an inferred range. A checksum is added unless the run has noise.
 INFERRED, DECLARE = "the range of its own images", "(declare data.window)"
 
 
 def parts_of_hello(hello: Mapping[str, Any], settings: Collection[str]) -> Iterator[tuple[str, Any]]:
-    """As `parts_of_report`; `settings` are the names of those that the workers compare."""
+    """Like `parts_of_report`, for a hello; `settings` names the settings that workers compare."""
     yield from _unlisted(hello, OF_HELLO, "hello")
     for name, value in hello["peer_info"].items():
         yield name if name in OF_PEER_INFO else f"{name} in a hello", value
@@ -208,7 +208,7 @@ def _is_standard(fact: object) -> bool:
 
 
 def allowed_facts(settings: Experiment, facts: Mapping[str, Any]) -> dict[str, Any]:
-    """The metadata as workers may compare it. The fingerprint in each header is computed from these too."""
+    """Redact the metadata that workers compare. The fingerprint in each header is computed from the result."""
     is_noisy = has_noise(settings)
     allowed = {}
     for name, fact in facts.items():

@@ -1,6 +1,6 @@
-"""What an experiment hides, from whom, and what it does not, in plain words and from the settings alone.
+"""Describes in plain words what an experiment hides and from whom, based only on its settings.
 
-`degan join`, `degan privacy`, the record, the report and the page for a site's approver all say this.
+`degan join`, `degan privacy`, the record, the report and the page for a site's approver all use this text.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ FALSE_ALARMS = 0.01
 
 
 def statement(settings: Experiment) -> list[str]:
-    """A paragraph each."""
+    """The privacy statement, as a list of paragraphs."""
     if settings.has_epsilon or settings.privacy.has_secure_sum:
         of_epsilon = _of_epsilon(settings) if settings.has_epsilon else []
         return [*of_epsilon, *secure_sum_text.statement(settings), NOT_REVIEWED]
@@ -31,7 +31,7 @@ def statement(settings: Experiment) -> list[str]:
 
 
 def guarantee(settings: Experiment) -> str:
-    """The epsilon of a run that has one, and what it means."""
+    """State the differential privacy guarantee of a run with `privacy.epsilon`, and what it means."""
     privacy = settings.privacy
     assert privacy.epsilon is not None, "the run has an epsilon"
     found = _found_share(privacy.epsilon, privacy.delta)
@@ -44,7 +44,7 @@ def guarantee(settings: Experiment) -> str:
 
 
 def assumption(settings: Experiment) -> str:
-    """Whom the guarantee trusts."""
+    """State the trust assumption of the guarantee."""
     colluders = settings.privacy.colluders
     if colluders is None:
         return (
@@ -82,7 +82,7 @@ def _of_epsilon(settings: Experiment) -> list[str]:
 
 
 def rows(settings: Experiment) -> list[tuple[str, str, str]]:
-    """For each kind that may leave a worker of this experiment: its names in the record, its content, its readers."""
+    """One row per message kind that this experiment may send: its names in the audit log, content and readers."""
     organiser = " and the organiser" * (settings.security.study is not None)
     return [
         (
@@ -95,7 +95,7 @@ def rows(settings: Experiment) -> list[tuple[str, str, str]]:
 
 
 def page(settings: Experiment) -> str:
-    """The page for whoever approves a site's part in this experiment, in Markdown."""
+    """The page for whoever approves a site's participation in this experiment, in Markdown."""
     table = [("in the record", "content", "who can read it"), ("---",) * 3, *rows(settings)]
     blocks = [
         f"# Data protection: {settings.name}",

@@ -1,12 +1,13 @@
 """What a result belongs to: the experiment, the seat, the class names and the weights.
 
-A relay has one slot for each worker number, and outlives a change of the settings or the seats. So all that a site
-leaves there (its mark, its report, its newest metrics) carries a `Provenance`, and no reader trusts a slot's number:
+A relay has one slot per worker number, and outlives changes to the settings or the seats. So everything that a site
+stores there (its report, its newest metrics, and the mark that says it has finished) carries a `Provenance`, and no
+reader trusts a slot's number:
 
     slots -> `by_seat` -> `current` -> `agreed_model`
 
-The mark of degan 0.2.0 has only the fingerprint of the settings. Where that fits, it counts for the seat of its slot,
-and has no vote on the weights.
+A mark from degan 0.2.0 has only the fingerprint of the settings. If that matches, the mark counts for its slot's seat,
+but has no vote on the weights.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from degan.storage.runs.verdict import Count
 
 # The board of the final model.
 RESULT = "result"
-# The boards of the best round's model, and of the figures by which it is chosen.
+# The boards of the best round's model, and of the validation scores by which it is chosen.
 BEST, VALIDATION = "best", "validation"
 # The board of the common initial weights of a script.
 INITIAL = "initial"
@@ -55,12 +56,12 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
     """What one site's result belongs to.
 
     Attributes:
-        experiment: the digest of the settings that decide the result, with the code and the initial weights.
+        experiment: the digest of the settings that affect the result, the code and the initial weights.
         terms: the digest of all agreed settings and of the list of seats.
-        seat: its name; its number where the seats have no names.
-        classes: the digest of the class names; "" where it is unknown.
+        seat: the seat's name, or its number if seats have no names.
+        classes: the digest of the class names; "" if it is unknown.
         models: by board, the models with which the site has finished.
-        is_taken: whether it has these from another site.
+        is_taken: whether it downloaded these models from another site.
     """
 
     experiment: str
@@ -72,10 +73,10 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Mark(NamedTuple):
-    """The mark of a finished worker.
+    """The marker that a worker stores at the relay when it finishes.
 
     Attributes:
-        incarnation: the one that wrote the mark and the worker's boards.
+        incarnation: the incarnation that wrote the mark and the worker's boards.
         provenance: None for a mark of degan 0.2.0 that has other settings or seats.
         fits: whether its writer had the same settings, and so could have trained with this worker.
     """
@@ -86,7 +87,7 @@ class Mark(NamedTuple):
 
 
 def seats_of(settings: Experiment) -> list[str]:
-    """The name of each seat; its number where the seats have no names."""
+    """The name of each seat, or its number if the seats have no names."""
     return settings.seats or [str(worker) for worker in range(settings.places)]
 
 
@@ -138,7 +139,7 @@ def from_plain(plain: object) -> Provenance | None:
 
 
 def as_mark(settings: Experiment, incarnation: str, provenance: Provenance) -> bytes:
-    """The content of a mark."""
+    """Serialise a mark."""
     fingerprint = _fingerprint(degan.settings.between_workers(settings))
     return b"%b%b\n%b" % (fingerprint, incarnation.encode(), msgspec.json.encode(provenance))
 
@@ -172,7 +173,7 @@ def _fingerprint(agreed: Mapping[str, Any]) -> bytes:
 
 
 def signed(news: bytes, provenance: Provenance, incarnation: str) -> bytes:
-    """A site's newest statistics and metrics, with what they belong to."""
+    """Add the provenance and the incarnation to a site's newest statistics and metrics."""
     origin = {"provenance": msgspec.to_builtins(provenance), "incarnation": incarnation}
     return json.dumps(json.loads(news) | origin).encode()
 
@@ -181,7 +182,7 @@ def signed(news: bytes, provenance: Provenance, incarnation: str) -> bytes:
 
 
 def by_seat(settings: Experiment, found: Mapping[int, Provenance]) -> dict[str, int]:
-    """The slot in which each current seat has left its record, in the order of the seats.
+    """The slot in which each current seat has stored its record, in the order of the seats.
 
     A seat's current slot has priority. So a site has at most one vote, and cannot override another site's record.
     """
@@ -196,7 +197,7 @@ def current(settings: Experiment, found: Mapping[str, Provenance]) -> dict[str, 
     """The provenances that belong to this experiment, by seat.
 
     After a change of the seats or another `FREE` setting the sites may have trained again. So an earlier result counts
-    until enough sites to train have one under the new terms, and afterwards only if it has the same weights.
+    until enough sites to train have a result with the new `terms`, and afterwards only if it has the same weights.
     """
     ours = of(settings, 0)
     alike = {seat: one for seat, one in found.items() if one.experiment == ours.experiment}
@@ -216,11 +217,11 @@ def has_one_model(settings: Experiment) -> bool:
 
 
 class Vote(NamedTuple):
-    """What the finished sites say about one model.
+    """The finished sites' vote on the weights of one model.
 
     Attributes:
         seats: for each model with its classes, the seats that have it.
-        agreed: that of more than half the sites that have trained; None where there is none.
+        agreed: the model held by more than half of the sites that trained; None without such a majority.
     """
 
     seats: dict[tuple[Model, str], list[str]]
@@ -231,7 +232,7 @@ class Vote(NamedTuple):
 
     @property
     def step(self) -> int | None:
-        """The step that most sites name; None where none names a model."""
+        """The step that most sites report; None if no site reports a model."""
         named = [self.agreed] if self.agreed else [model for model, seats in self.seats.items() for _ in seats]
         return statistics.mode(model.step for model, _ in named) if named else None
 
@@ -243,7 +244,7 @@ class Vote(NamedTuple):
 
 
 def agreed_model(finished: Collection[Provenance], board: str = RESULT) -> Vote:
-    """The vote on the model of a board. A site that has only downloaded a model has no vote."""
+    """Count the votes on a board's model. A site that has only downloaded a model has no vote."""
     known = [one for one in finished if board in one.models]
     seats: dict[tuple[Model, str], list[str]] = {}
     for one in known:

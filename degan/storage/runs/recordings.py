@@ -1,7 +1,7 @@
 """Recordings: the vectors that workers received from their neighbours, kept for attacks on what was really sent.
 
 `wN/received/000012.safetensors` has the vectors that worker N received in round 12, as they were decoded, with their
-noise. `3` has the weights of worker 3, and `3.statistics` its running statistics where the networks have some. The
+noise. `3` has the weights of worker 3, and `3.statistics` its running statistics if the networks have any. The
 first and the last round of a recorded step are kept, and each file names its step. In the first round a vector comes
 from its sender alone; in the last one it is an average of several workers, with less noise.
 
@@ -30,8 +30,8 @@ FOLDER, STATISTICS = "received", ".statistics"
 BUNDLES = "bundles"
 # The name of the step in a file's metadata.
 STEP = "step"
-# The weights and running statistics of a model under their names in a bundle: a classifier's, and a GAN's, whose
-# statistics have those of its average at their end.
+# The names of a model's weights and running statistics in a bundle, for classifiers and for a GAN. A GAN's statistics
+# end with those of its EMA.
 MODELS = (
     (("model",), ("model.buffers",)),
     (("classifier",), ("classifier.buffers",)),
@@ -44,8 +44,8 @@ class Recorder:
 
     Args:
         home: the folder of the worker.
-        every: steps between two recorded ones.
-        rounds_a_step: exchanges in a step, times the rounds of averaging in each.
+        every: the recording interval, in steps.
+        rounds_a_step: exchanges per step, times averaging rounds per exchange.
         log: called with a message for the user.
     """
 
@@ -86,12 +86,12 @@ def recorder_of(
     log: Callable[[str], None],
     exchanges: int = 1,
 ) -> Recorder | None:
-    """The recorder of a worker; None where the settings ask for no recordings of this worker.
+    """Create a worker's recorder; None if this worker does not record.
 
     Args:
-        home: the folder of the worker; None where there is no run folder.
-        received_bytes: of the vectors that come in one round.
-        exchanges: in a step.
+        home: the folder of the worker; None if there is no run folder.
+        received_bytes: the size of the vectors received in one round.
+        exchanges: the number of exchanges per step.
 
     Raises:
         UsageError: the disk has no room for the recordings of the whole run.
@@ -114,7 +114,7 @@ def recorder_of(
 
 
 def recording_workers(settings: Experiment) -> set[int]:
-    """The workers that record: all, or as many as wanted, drawn by the seed."""
+    """The workers that record: all, or a seeded random sample of `mode.record.workers`."""
     wanted = settings.mode_as(Gossip).record.workers
     if wanted == "all":
         return set(range(settings.workers))
@@ -142,7 +142,7 @@ class Recording(NamedTuple):
         return UsageError(f"{self.path} is not a recording: {error}; remove this file")
 
     def read(self) -> dict[int, tuple[np.ndarray, np.ndarray | None]]:
-        """By sender the weights, float32 (size,), and the running statistics where there are some.
+        """Read each sender's weights, float32 (size,), and running statistics, if any.
 
         Raises:
             UsageError: the file is damaged.
@@ -157,7 +157,7 @@ class Recording(NamedTuple):
 
 
 def _model_of(bundle: Mapping[str, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """The weights and running statistics in a bundle. Raises KeyError: it has no complete model."""
+    """The weights and running statistics in a bundle. Raises KeyError if it has no complete model."""
     for weights, statistics in MODELS:
         if bundle.keys() >= {*weights, *statistics}:
             return np.concatenate([bundle[name] for name in weights]), np.concatenate([bundle[n] for n in statistics])

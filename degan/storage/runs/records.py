@@ -1,13 +1,13 @@
-"""The lines that workers write, as records: a `WorkerRecord` of statistics, and the metrics of all.
+"""The workers' logs in memory: a `WorkerRecord` for each stats.jsonl, and `Records` for the whole run.
 
-Lines are added one by one, in the order of the files, so the same records serve a folder that is read at once and one
-that is followed while it grows. These rules always hold:
+A `Line` is one parsed log record. Lines are added one by one in file order, so the same classes serve a folder that is
+read at once and a folder that is followed while it grows. These rules always hold:
 
 * A value that is not a finite number is None.
 * A worker that restarted from a checkpoint wrote some steps twice: the newest line of a step is kept. A counter that
   was reset continues from its earlier value.
-* A long record is thinned while it grows (`degan.storage.runs.thinning`). Last values, sums and growths cover all
-  lines.
+* A long log is thinned while it grows (`degan.storage.runs.thinning`). Last values, sums and counter increases cover
+  all lines.
 * For a metric, the last line of each step is kept. Metrics are never thinned.
 """
 
@@ -71,11 +71,11 @@ class WorkerRecord:
     """One worker's lines of stats.jsonl.
 
     Attributes:
-        lines: by ascending step; thinned if there are many.
-        dropped: messages by reason, over the whole run.
+        lines: the log records by ascending step; thinned if there are many.
+        dropped: the number of dropped messages by reason, over the whole run.
         restarts: (from step, to step).
         incarnation: the index in `lines` at which the worker's current incarnation begins.
-        growths: by the keys of `FAULTS`.
+        growths: the increases of each counter in `FAULTS`.
         foreseen: all restarts of the file, if known in advance; lines that they discard are not thinned.
         is_exact: false after a restart has discarded thinned lines; the file must be read again, with `foreseen`.
     """
@@ -88,11 +88,11 @@ class WorkerRecord:
     growths: dict[str, list[Growth]] = field(default_factory=lambda: {key: [] for key in FAULTS})
     foreseen: list[tuple[int, int]] = field(default_factory=list, compare=False)
     is_exact: bool = True
-    # Of each counter: its newest value, and its value before it was reset.
+    # For each counter: its newest value, and its value before it was reset.
     _counts: dict[str, float] = field(default_factory=dict)
     _base: dict[str, float] = field(default_factory=dict)
     _dropped_base: dict[str, float] = field(default_factory=dict)
-    # The sums of the lines that were left out, the newest step among them, and the length at which more are left out.
+    # Thinning state: the sums of the removed lines, their newest step, and the length that triggers the next thinning.
     _left_out: dict[str, Sum] = field(default_factory=dict)
     _thinned_to: int = -1
     _most_lines: int = thinning.MOST
@@ -122,18 +122,18 @@ class WorkerRecord:
 
     @property
     def has_begun_again(self) -> bool:
-        """Whether the worker went back to an earlier step, or a counter fell."""
+        """Whether the worker went back to an earlier step, or a counter was reset."""
         return bool(self.restarts or self._base)
 
     def series(self, key: str) -> list[SeriesPoint]:
-        """One sample for each line that has `key`.
+        """One point for each line that has `key`.
 
-        Lines without the key are no gap: a worker that did not train in a round has no loss of that round.
+        A line without the key does not make a gap: a worker that did not train in a round logs no loss for it.
         """
         return [SeriesPoint(line["step"], line["time_s"], number(line[key])) for line in self.lines if key in line]
 
     def newest(self, key: str) -> float | None:
-        """The value of `key` in the newest line; None where this is not a finite number."""
+        """The value of `key` in the newest line; None if this is not a finite number."""
         return number(self.line.get(key))
 
     def last(self, key: str) -> float | None:
@@ -142,7 +142,7 @@ class WorkerRecord:
         return None if nearest is None else nearest[1]
 
     def sums(self) -> dict[str, Sum]:
-        """The sums of `SUMMED` over all lines, also those that were left out: `wait_s`, `behind.3`."""
+        """The sums of `SUMMED` over all lines, including those removed by thinning: `wait_s`, `behind.3`."""
         return _summed(self.lines, self._left_out)
 
     def seconds_at(self, step: float) -> float | None:
@@ -157,15 +157,15 @@ class WorkerRecord:
     def count_at(self, key: str, step: float) -> float | None:
         """The counter `key` at `step`: linear interpolation between the lines, never beyond the last line.
 
-        The count of the first line is taken to begin one line's distance earlier: at the start of the run, or where the
-        worker joined a running run. None where the worker never had this counter.
+        Counting is assumed to start one logging interval before the first line: at the start of the run, or when the
+        worker joined. Returns None if the worker never logged this counter.
         """
         before, after = self._around(key, step)
         if after is None:
             return None if before is None else before[1]
         if before is None:
             steps = [line["step"] for line in self.lines[: thinning.FIRST]]
-            # The distance is the largest between two lines; a last line may be closer to the one before.
+            # Use the largest interval, because a run's last line may follow its predecessor sooner.
             distance = max((high - low for low, high in itertools.pairwise(steps)), default=0) if len(steps) > 2 else 0
             before = (after[0] - distance if 0 < distance < after[0] else 0, 0.0)
         return _between(before, after, step) if step > before[0] else before[1]
@@ -188,7 +188,7 @@ class WorkerRecord:
             self.is_exact = False
 
     def _count(self, line: Line) -> None:
-        """Continue the counters of a new line, and note the faults that have grown."""
+        """Adjust a new line's counters for resets, and record increases of the fault counters."""
         counts, base, before = self._counts, self._base, self.line
         alone_before = counts.get("alone_steps", 0)
         clock_base = base.get("time_s")
@@ -252,7 +252,7 @@ class WorkerRecord:
 
 @dataclass
 class Records:
-    """The lines of all workers.
+    """The statistics and metrics of all workers.
 
     `measures` holds metrics.jsonl: metric -> worker -> step -> value; `lists` the same for metrics whose value is a
     list, such as one number for each class. `details` has the newest line of each metric by worker, and `best_steps`
@@ -286,7 +286,7 @@ class Records:
         return True
 
     def measured(self, name: str) -> dict[int, list[SeriesPoint]]:
-        """The samples of a metric by worker, each by ascending step."""
+        """The series of a metric by worker, each by ascending step."""
         return {
             worker: [
                 SeriesPoint(step, self.workers[worker].seconds_at(step), value) for step, value in sorted(at.items())
@@ -296,7 +296,7 @@ class Records:
 
 
 def number(value: object) -> float | None:
-    """`value` as a float; None where it is not a number, not finite, or too large to be drawn (beyond 1e30)."""
+    """`value` as a float; None if it is not a number, not finite, or too large to be drawn (beyond 1e30)."""
     if (type(value) is int or isinstance(value, float)) and -1e30 <= value <= 1e30:
         return float(value)
     return None
@@ -316,7 +316,7 @@ def numbers(value: object) -> dict[str, float]:
 
 
 def _summed(lines: list[Line], earlier: dict[str, Sum]) -> dict[str, Sum]:
-    """The earlier sums with those of the lines."""
+    """Add the values of `lines` to the earlier sums."""
     values = {key: [value for line in lines if (value := number(line.get(key))) is not None] for key in SUMMED}
     for line in lines:
         for peer, lag in numbers(line.get("behind")).items():
@@ -330,13 +330,13 @@ def _summed(lines: list[Line], earlier: dict[str, Sum]) -> dict[str, Sum]:
 
 
 def _continued(value: float, before: float | None, key: str, base: dict[str, float]) -> float:
-    """The continued counter: one that decreased was reset, so its earlier value is added."""
+    """Adjust a counter for resets: if it decreased, it was reset, so its earlier value is added."""
     if before is not None and value + base.get(key, 0.0) < before:
         base[key] = before
     return value + base.get(key, 0.0)
 
 
 def _between(before: tuple[int, float], after: tuple[int, float], step: float) -> float:
-    """The value at `step` on the straight line between two points."""
+    """Interpolate linearly at `step` between two points."""
     share = (step - before[0]) / (after[0] - before[0]) if after[0] > before[0] else 1.0
     return before[1] + share * (after[1] - before[1])

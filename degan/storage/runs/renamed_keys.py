@@ -1,4 +1,4 @@
-"""Maps the keys of older run folders to the current ones, in every line of statistics that is read.
+"""Maps the keys of older run folders to the current ones, in every statistics record that is read.
 
 A key that is renamed gets a row here, so that every run folder stays readable.
 """

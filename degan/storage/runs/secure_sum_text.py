@@ -7,7 +7,7 @@ from degan.storage.runs.outgoing import is_sent
 
 
 def statement(settings: Experiment) -> list[str]:
-    """In plain words, a paragraph each; empty without a secure sum."""
+    """The statement as a list of paragraphs; empty without a secure sum."""
     if not settings.privacy.has_secure_sum:
         return []
     least = settings.privacy.least_sites(settings.workers)

@@ -1,4 +1,4 @@
-"""What a site may add to its report for the organiser's figures: its history, and its accuracy by class.
+"""What a site may add to its report for the organiser's charts: its history, and its accuracy by class.
 
 Each has its own consent (`run.share_curves`, `run.share_classes`) and its own kind in `degan.storage.runs.outgoing`.
 A site sends them with its newest metrics while it trains, and with its report at the end.
@@ -17,7 +17,7 @@ Text = Annotated[str, msgspec.Meta(max_length=200)]
 
 
 class Versions(msgspec.Struct, frozen=True):
-    """The software of a site; "" where a version is unknown."""
+    """The software of a site; "" if a version is unknown."""
 
     degan: Text = ""
     torch: Text = ""
@@ -25,10 +25,10 @@ class Versions(msgspec.Struct, frozen=True):
 
 
 class History(msgspec.Struct, frozen=True, kw_only=True):
-    """The course of one site's training.
+    """One site's training history.
 
     Attributes:
-        step: up to which `took_part` is complete.
+        step: the step up to which `took_part` is complete.
         took_part: the first and the last step of each span in which the site trained.
         curves: (step, value) of each scalar test metric, by its name in `Records`; None for a non-finite value.
         is_thinned: whether the curves omit evaluations.
@@ -45,8 +45,8 @@ class ClassResult(msgspec.Struct, frozen=True, array_like=True):
     """One class at one site.
 
     Attributes:
-        samples: of the test data; None where the class is withheld.
-        value: None where the class is withheld or has no test samples.
+        samples: the number of test samples; None if the class is withheld.
+        value: the metric; None if the class is withheld or has no test samples.
         alone: the accuracy of the model trained alone; None unless the site shares its verdict.
     """
 

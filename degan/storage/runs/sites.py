@@ -1,4 +1,4 @@
-"""What the organiser of a study knows of its sites: the report that each site leaves, and `sites.json` with all."""
+"""The report that each site sends to a study's organiser, and `sites.json`, which collects them."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ FILE = "sites.json"
 WEIGHTS = "weights"
 # The key of `init_from` in `Study.digests`.
 INITIAL_WEIGHTS = "the initial weights"
-# The states of a site whose figures are not those of this experiment's result.
+# The states of a site whose metrics do not describe this experiment's result.
 OTHER_SETTINGS, OTHER_MODEL = "other settings", "other model"
 
 
 class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What a site leaves at the relay when it finishes, stops or fails.
+    """What a site stores at the relay when it finishes, stops or fails.
 
     Attributes:
-        step: of its model.
-        took_part: in how many steps it has trained.
-        samples: of its training; None where the mode does not send this number.
-        metrics: its newest line of metrics.jsonl for each metric that is one number, and that of the best round.
-        verdict: without the rows of the classes; None unless the study has `run.share_verdict`.
+        step: the step of its model.
+        took_part: the number of steps in which it trained.
+        samples: its number of training samples; None if the mode does not send this number.
+        metrics: its newest metrics.jsonl record for each scalar metric, and the record of the best round.
+        verdict: its verdict without per-class rows; None unless the study has `run.share_verdict`.
         provenance: None in a report of degan 0.2.0.
-        has_failed: whether an error has ended the site. Its text stays there, because it may quote the data.
-        tests: of the models that it has tested without having trained them, and of its own beside these.
+        has_failed: whether the site ended with an error. The message is not sent, because it may quote the data.
+        tests: its results for models that it did not train and, for comparison, for its own models.
     """
 
     step: Count
@@ -55,7 +55,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SiteRecord(msgspec.Struct, frozen=True):
-    """One seat; `state` is that of `launch.status.remote`, and `provenance` that of its newest record."""
+    """One seat. `state` comes from `launch.status.remote`, and `provenance` from the site's newest record."""
 
     worker: Count
     name: str
@@ -63,7 +63,7 @@ class SiteRecord(msgspec.Struct, frozen=True):
     step: Count
     report: SiteReport | None = None
     provenance: Provenance | None = None
-    # The newer of those in the site's report and in its news.
+    # Taken from the site's report or from its live metrics, whichever is newer.
     history: History | None = None
     by_class: ByClass | None = None
 
@@ -82,18 +82,18 @@ class Study(msgspec.Struct, frozen=True):
 
 
 def vote(found: Sequence[SiteRecord], board: str = provenance.RESULT) -> Vote:
-    """What the sites that have finished this experiment say about the model of a board."""
+    """Count the votes on a board's model among the sites that have finished this experiment."""
     finished = [site for site in found if site.state != OTHER_SETTINGS]
     return provenance.agreed_model([site.provenance for site in finished if site.provenance], board)
 
 
 def final_step(found: Sequence[SiteRecord], settings: Experiment, board: str = provenance.RESULT) -> int:
-    """The step of the model on a board, which most sites name."""
+    """The step of a board's model, as reported by most sites."""
     return vote(found, board).step or settings.run.steps
 
 
 def compared(found: Sequence[SiteRecord], settings: Experiment) -> list[SiteRecord]:
-    """The sites after comparing their provenances: marked `OTHER_SETTINGS`, without metrics, or `OTHER_MODEL`."""
+    """Compare provenances, and mark mismatching sites as `OTHER_SETTINGS` (dropping their metrics) or `OTHER_MODEL`."""
     known = {site.name: site.provenance for site in found if site.provenance}
     foreign = known.keys() - provenance.current(settings, known).keys()
     found = [
@@ -146,5 +146,5 @@ def read(folder: Path) -> Study | None:
 
 
 def write(folder: Path, study: Study) -> None:
-    """Raises OSError."""
+    """Write `sites.json`. Raises OSError."""
     write_atomically(folder / FILE, msgspec.json.format(msgspec.json.encode(study), indent=1))

@@ -15,9 +15,9 @@ class RunState(NamedTuple):
 
     Attributes:
         why: why a worker has failed, even if the others have finished the run; otherwise "".
-        step: of the furthest worker.
-        steps: how many the run should have, if that is known.
-        left_s: the time to the end of a running run, if its speed is known.
+        step: the step of the furthest worker.
+        steps: the planned number of steps, if known.
+        left_s: the estimated remaining time of an active run, if its speed is known.
         changed_s: when the run last wrote something, in seconds since 1970.
     """
 
@@ -30,7 +30,7 @@ class RunState(NamedTuple):
 
 
 def of_run(run: Run) -> RunState:
-    """The state of a run, by the workers whose records are in its folder."""
+    """Derive a run's state from the workers whose records are in its folder."""
     states = {number: of_worker(run, number) for number in run.workers if number not in run.absent}
     state = RunState("stopped", "", facts.steps(run) or 0, run.planned_steps, None, changed_s(run.folder))
     if training := [number for number, name in states.items() if name == "training"]:
@@ -44,7 +44,7 @@ def of_run(run: Run) -> RunState:
 
 
 def of_worker(run: Run, number: int) -> Literal["training", "finished", "stopped"]:
-    """The state of a worker; one that has failed is stopped."""
+    """The state of a worker; a failed worker counts as stopped."""
     pid = run.folder / f"w{number}" / "pid"
     # The lock detects a worker on another node of a job, whose process is not visible here.
     if holder(pid) is not None or is_locked(pid):
@@ -53,11 +53,11 @@ def of_worker(run: Run, number: int) -> Literal["training", "finished", "stopped
     if end and end.name == "failed":
         return "stopped"
     steps = run.planned_steps or 0
-    # A worker that was away at the end has no statistics of the last step, but the final model.
+    # A worker that was away at the end has the final model, but no statistics for the last step.
     has_model = _has_final_model(run, number)
     if (end and end.name == "finished") or (run.workers[number].step or 0) >= steps or has_model:
         return "finished"
-    # A folder that is followed from other hosts has no process of the worker.
+    # If the folder is copied from other hosts while the run is active, the worker has no process here.
     if end or pid.exists() or not lock.is_held(run.folder):
         return "stopped"
     return "stopped" if number in _ends(run) else "training"
@@ -68,7 +68,7 @@ def _has_final_model(run: Run, number: int) -> bool:
 
 
 def _ends(run: Run) -> dict[int, str]:
-    """The workers whose end the launcher has recorded, in order: how each failed; "" if it was stopped."""
+    """Map each worker whose end the launcher recorded, in order, to the reason; "" if it was stopped."""
     ends: dict[int, str] = {}
     for event in events.of_launcher(run.folder):
         if event.worker is not None and event.name in ("failed", "stopped"):

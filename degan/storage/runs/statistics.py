@@ -2,13 +2,13 @@
 
 Invariants of a site's `Summary`, with k its `min_count`:
 
-1. A class with fewer than k patients is suppressed, and its samples are in no other figure. So every total is the sum
-   of the shown classes, and no subtraction gives a suppressed count.
+1. A class with fewer than k patients is suppressed, and its samples are in no other statistic. So every total is
+   the sum of the shown classes, and no subtraction gives a suppressed count.
 2. Counts of another partition of the same samples (sizes, patients by class), and of what is left out, are rounded
    down to a multiple of k.
 3. A histogram has no bin to which fewer than k patients contribute.
 
-A sum adds such summaries, so it has no count that its terms lack.
+A sum adds such summaries (its terms), so it reveals no count that they hide.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from degan.settings.schema.experiment import Experiment
 Share = Literal["site", "sum"]
 
 MIN_COUNT, LOWEST_MIN_COUNT = 10, 3
-# The one row of data whose classes are not declared.
+# The name of the only row if the data's classes are not declared.
 ALL_SAMPLES = "all samples"
 # The lower edge of each bin of an image's shorter side, in pixels.
 SIZE_EDGES = (1, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, 1024, 1536, 2048, 3072, 4096)
-# Of the values 0 to 255 of red, green and blue; a grey image has three equal channels.
+# The histograms of the values 0 to 255 in red, green and blue; a grey image has three equal channels.
 CHANNELS, BINS = 3, 32
-# Of an image: the mean and the standard deviation of its grey values, and the mean of red and of blue minus grey.
+# Per-image features: the mean and standard deviation of the grey values, and the mean of red and of blue minus grey.
 FEATURES = ("brightness", "contrast", "red", "blue")
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**48)]
@@ -40,7 +40,7 @@ Fraction = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class Omission(enum.Enum):
-    """Why a file or sample is left out. The readers' own reasons may quote a file name, so they never leave."""
+    """Why a file or sample is left out. The readers' own reasons may quote a file name, so they are never sent."""
 
     OTHER_LABEL = "label that is not a class"
     NO_LABEL = "no label or part"
@@ -56,9 +56,9 @@ class ClassSummary(msgspec.Struct, frozen=True):
     """One class; all zero if it is absent or suppressed.
 
     Attributes:
-        patients: rounded down. A sample that names no patient counts as one, and so does a volume.
-        means, deviations: of each of `FEATURES`, over the patients' means; empty without images. A sum weights each
-            site by its `samples`.
+        patients: the number of patients, rounded down. A sample or a volume without a patient ID counts as one.
+        means, deviations: the mean and standard deviation of each of `FEATURES` over the per-patient means; empty
+            without images. A sum weights each site by its `samples`.
     """
 
     name: str
@@ -73,15 +73,15 @@ class Summary(msgspec.Struct, frozen=True):
     """The statistics of one site, or their sum over several.
 
     Attributes:
-        min_count: the smallest number of patients that is shown; of a sum the largest of its sites.
-        patients: those of the shown classes, counted as in `ClassSummary`.
-        names_patients: whether the data names the patient of every sample.
+        min_count: the smallest number of patients that is shown; for a sum, the maximum over its sites.
+        patients: the number of patients in the shown classes, counted as in `ClassSummary`.
+        names_patients: whether every sample has a patient ID.
         is_rounded: whether `samples` and `patients` are rounded down, as they are for data whose labels are not read.
-        left_out: for each `Omission`, rounded down.
+        left_out: the count for each `Omission`, rounded down.
         sizes: the samples in each bin of `SIZE_EDGES`, rounded down; empty without images.
         usual_size: (width, height) of at least three quarters of the samples; None without one, and in a sum.
-        histograms: (CHANNELS, BINS), the share of the pixels; empty without images.
-        sites: the number of terms.
+        histograms: (CHANNELS, BINS), the fraction of the pixels in each bin; empty without images.
+        sites: the number of sites summed.
     """
 
     min_count: Annotated[int, msgspec.Meta(ge=LOWEST_MIN_COUNT, le=2**48)]
@@ -116,13 +116,13 @@ class Summary(msgspec.Struct, frozen=True):
 
 
 class SumOffer(msgspec.Struct, frozen=True):
-    """A site's terms for a sum.
+    """A site's conditions for taking part in a sum.
 
     Attributes:
         card: its signed public keys, a `degan.runtime.secure_sum.masks.Card`.
-        layout: a digest of its class names and kind of samples; only equal ones can be added.
-        min_sites: the least number of terms that it accepts.
-        earlier: the seats of the sum that it has been in; it takes part in no other. Empty before the first.
+        layout: a digest of its class names and kind of samples; only summaries with equal layouts can be added.
+        min_sites: the minimum number of sites in a sum.
+        earlier: the seats of the sum that it already took part in, if any; it takes part in no other sum.
     """
 
     card: bytes
@@ -145,10 +145,10 @@ class Refusal(enum.Enum):
 
 
 class StatsAnswer(msgspec.Struct, frozen=True, omit_defaults=True, tag="statistics"):
-    """All that a site has at the relay for one request; each message replaces the one before.
+    """Everything that a site stores at the relay for one request; each message replaces the one before.
 
     Attributes:
-        summary: its own.
+        summary: the site's unmasked statistics.
         cohort: the cards of the sum that `masked` is a term of, by seat.
         total: that sum.
     """
@@ -166,7 +166,7 @@ class StatsAnswer(msgspec.Struct, frozen=True, omit_defaults=True, tag="statisti
 
 
 def check(settings: Experiment) -> None:
-    """Raises UsageError: degan does not read this experiment's data."""
+    """Raise UsageError for a script, whose data degan does not read."""
     if settings.is_script:
         raise UsageError(
             "classifier.name: a script reads its own data, so degan has no statistics of it; ask with a study file "
@@ -175,7 +175,7 @@ def check(settings: Experiment) -> None:
 
 
 def decode(message: bytes) -> StatsAnswer | None:
-    """None for an empty or invalid message."""
+    """Decode an answer; None for an empty or invalid message."""
     try:
         return msgspec.msgpack.decode(message, type=StatsAnswer)
     except msgspec.MsgspecError:
@@ -201,7 +201,7 @@ class Statistics(msgspec.Struct, frozen=True):
     def of(
         cls, study: str, seats: Sequence[str], answers: dict[str, StatsAnswer], states: dict[str, str]
     ) -> Statistics:
-        """`states` has the reason for each seat without a final answer."""
+        """Collect the answers; `states` has the reason for each seat without a final answer."""
         answered = [(seat, answers[seat]) for seat in seats if seat in answers]
         sites = {seat: answer.summary for seat, answer in answered if answer.summary}
         of_sum = next((answer for _, answer in answered if answer.total), StatsAnswer())

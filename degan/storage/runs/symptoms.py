@@ -1,7 +1,7 @@
-"""The signs that a GAN's training has gone wrong, each as one sentence with what to change.
+"""Detects problems in a GAN's training (symptoms), and describes each in one sentence with advice.
 
 The worker's log, the pages and the tables all call `of_run`. A symptom describes the current state, and disappears when
-the run recovers. Lengths are counted in batches, because one step of a mode with rounds may have many.
+the run recovers. Durations are counted in batches, because in a mode with rounds one step may have many batches.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from degan.storage.runs.records import Records, WorkerRecord, number
 
 # At chance these losses are 1.39, 2 and 0.25. A Wasserstein loss has no lower bound, so it has no entry.
 NEAR_ZERO = {"non_saturating": 0.05, "hinge": 0.05, "least_squares": 0.005}
-# The discriminator has won if its loss is near zero in this share of the lines of the most recent batches.
+# The discriminator dominates if its loss is near zero in `MOSTLY` of the log records of the last `STRETCH_BATCHES`.
 STRETCH_BATCHES, MOSTLY = 500, 0.9
-# A generator has this many batches to learn this share of the classes.
+# After this many batches, the samples must cover at least this fraction of the classes.
 BEGINNING_BATCHES, COVERED = 1000, 0.7
-# With fewer samples for each class, generated or held out, classes are missing by chance.
+# With fewer generated or held-out samples per class, classes can be missing by chance.
 SAMPLES_A_CLASS = 5
-# Samples are copies above this multiple of the floor.
+# Report memorisation if the samples' copy rate exceeds this multiple of the rate for held-out images.
 TIMES_FLOOR = 2
-# Below this variety the samples repeat a few images.
+# A variety score below this indicates mode collapse.
 LEAST_VARIETY = 0.5
 
 
 class Symptom(NamedTuple):
-    """What has happened, the evidence of the first worker that shows it, what to change, and all such workers.
+    """A training problem: its description, evidence from the first affected worker, advice, and all affected workers.
 
-    `seat` is the name of the first, if seats have names.
+    `seat` is the first affected worker's seat name, if seats have names.
     """
 
     what: str
@@ -49,12 +49,12 @@ class Symptom(NamedTuple):
 
     @property
     def own_sentence(self) -> str:
-        """The symptom for the log of the worker that shows it."""
+        """The symptom as a sentence for the affected worker's log."""
         return f"{self.what} ({self.evidence}): {self.advice}."
 
 
 def of_run(records: Records, settings: Experiment | None) -> list[Symptom]:
-    """The symptoms that the records show now, the gravest first; without settings only copies can be detected."""
+    """Detect the current symptoms, the most severe first. Without settings, only memorisation can be detected."""
     seats = dict(enumerate(settings.seats)) if settings else {}
     return [symptom._replace(seat=seats.get(symptom.workers[0], "")) for symptom in _detect(records, settings)]
 
@@ -106,7 +106,7 @@ def _any_of(changes: Sequence[str]) -> str:
 def _copies(records: Records) -> dict[int, str]:
     evidence = {}
     for worker, (_, name, share) in _newest(records, metrics.COPIES).items():
-        # Sites with their own data have their own floors.
+        # The baseline copy rate differs between sites with different data.
         floor = facts.measure(records, name + metrics.FLOOR, worker).last
         if share is not None and floor is not None and share > TIMES_FLOOR * floor:
             evidence[worker] = f"{100 * share:.3g}% of the samples, {100 * floor:.3g}% of held-out images"
@@ -126,7 +126,7 @@ def _won(records: Records, settings: Experiment) -> dict[int, str]:
 
 
 def _recent_losses(worker: WorkerRecord, settings: Experiment) -> list[float | None]:
-    """The discriminator's losses in the last `STRETCH_BATCHES`; empty if the record is shorter."""
+    """The discriminator's losses in the last `STRETCH_BATCHES`; empty if the log is shorter."""
     now = _batches(worker.step or 0, worker.newest("images"), settings)
     losses: list[float | None] = []
     for line in reversed(worker.lines):

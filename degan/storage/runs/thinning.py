@@ -1,4 +1,4 @@
-"""Which lines of a long record are kept, so that memory and pages stay small however long a run is.
+"""Downsamples a long log, so that memory use and pages stay small however long a run is.
 
 The steps are divided into at most `STRETCHES` intervals, and the last line of each is kept. Their length is a power of
 two and they begin at step 0, so all workers keep the same steps, and thinning twice is the same as thinning once.
@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 
 from degan.storage.runs.lines import Line
 
-# A record with more lines is thinned.
+# A log with more lines is thinned.
 MOST = 1536
 # The first and the newest lines are all kept. Symptoms are detected in the newest 500 batches.
 FIRST, WHOLE = 3, 512
@@ -21,10 +21,10 @@ TURNS = ("live_peers", "leader")
 
 
 def split(lines: Sequence[Line], wanted: Collection[int]) -> tuple[list[Line], list[Line]]:
-    """The lines to keep and those to leave out, each by ascending step.
+    """Split the lines into those to keep and those to drop, each by ascending step.
 
     Args:
-        lines: by ascending step.
+        lines: the log records, by ascending step.
         wanted: steps whose lines are kept.
     """
     if not lines:
@@ -41,7 +41,7 @@ def split(lines: Sequence[Line], wanted: Collection[int]) -> tuple[list[Line], l
 
 
 def _with_last_values(stretch: list[Line]) -> list[int]:
-    """The last step of an interval, and those of earlier lines with a value that no later line has."""
+    """The last step of an interval, and the steps of earlier lines with a value that no later line has."""
     if len(stretch) == 1:
         return [stretch[0]["step"]]
     steps: list[int] = []

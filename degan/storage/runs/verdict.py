@@ -1,4 +1,4 @@
-"""A worker's verdict as a record: its accuracy, or the user's metric, alone and together, on its own held-out data."""
+"""A worker's verdict: its accuracy or custom metric after training alone and together, on its held-out data."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from degan.utils.atomic import write_atomically
 # In a worker's folder.
 FILE = "verdict.json"
 CONFIDENCE = 0.95
-# A class with fewer training or test samples is named as too small.
+# A class with fewer training or test samples is reported as too small.
 FEW_SAMPLES = 5
 _MOST_NAMES = 5
 LARGEST = 1e30
-# The candidate for the personal model that is the lone one.
+# The name of the lone model (trained without peers) among the candidates for the personal model.
 ALONE = "alone"
 
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
@@ -33,8 +33,8 @@ class Comparison(msgspec.Struct, frozen=True, omit_defaults=True):
     """Two values of a metric on the same test samples; `low` and `high` bound their difference with `CONFIDENCE`.
 
     Attributes:
-        metric: the user's name of it; "" for the built-in accuracy.
-        patients: how many the samples are of; None in a verdict of an earlier version.
+        metric: the name of the custom metric; "" for the built-in accuracy.
+        patients: the number of patients that the samples come from; None in a verdict of an earlier version.
         left_out: samples for which the metric is NaN with either model; they are not among `samples`.
         doubt: why the data cannot show a difference; the interval then includes zero.
     """
@@ -61,14 +61,14 @@ class Comparison(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def outcome(self) -> Outcome:
-        """A gain or a loss only where the interval excludes zero."""
+        """A gain or a loss only if the interval excludes zero."""
         if self.low <= 0 <= self.high:
             return "unclear"
         return "gain" if (self.low > 0) == (self.better == "higher") else "loss"
 
 
 class OfClass(msgspec.Struct, frozen=True):
-    """One class at a worker: its numbers of training and test samples, and its accuracies; None without the latter."""
+    """One class at a worker: its training and test sample counts, and its accuracies (None without test samples)."""
 
     name: str
     train: Count
@@ -78,7 +78,7 @@ class OfClass(msgspec.Struct, frozen=True):
 
 
 class AtSite(msgspec.Struct, frozen=True):
-    """A worker's two models on the test data of a worker; None where the metric has no value there."""
+    """A worker's lone and joint models on the test data of `worker`; None if the metric is undefined there."""
 
     worker: Count
     samples: Count
@@ -87,14 +87,14 @@ class AtSite(msgspec.Struct, frozen=True):
 
 
 class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The choice of a worker's personal model, and its test.
+    """The selection of a worker's personal model on its validation data, and that model's test results.
 
     Attributes:
-        chosen: the candidate that it is.
-        validation: each candidate's figure on `cases` validation cases; None where it is undefined.
+        chosen: the selected candidate.
+        validation: each candidate's score on `cases` validation cases; None if it is undefined.
         why_not: why no candidate could be chosen; the lone model is used then.
-        gain: the lone model and this one, on test samples like the worker's own; None without such.
-        joint, of_joint: the joint model's figure on the same samples, and its comparison with the lone one.
+        gain: this model compared with the lone model, on test samples like the worker's data; None if there are none.
+        joint, of_joint: the joint model's score on the same samples, and its comparison with the lone one.
     """
 
     chosen: Annotated[str, msgspec.Meta(max_length=64)]
@@ -107,20 +107,20 @@ class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """What one worker has gained.
+    """What one worker has gained by training together.
 
     Attributes:
-        step: of the model that was evaluated.
+        step: the step of the model that was evaluated.
         why_not: why there is no verdict, and what to do about it; of the fields below, only `personal` may then be set.
-        overall: on all test samples.
-        own: on the test samples of the classes that the worker trains on; None where these are all or none.
-        batches: of a classifier's training alone, or the passes of a script; None for a GAN.
-        seeds: how many trainings each accuracy is the mean of.
-        best_batches: after how many the model alone was best on the validation data; None where its last one counts.
-        sites: both models at each site, where all sites are on one machine.
+        overall: the comparison on all test samples.
+        own: the comparison on the classes that the worker trains on; None if these are all classes or none.
+        batches: the number of batches (for a script, passes) of the lone training; None for a GAN.
+        seeds: the number of training runs that each accuracy is averaged over.
+        best_batches: when the lone model was best on validation data, in batches; None if its final state is used.
+        sites: both models' results at each site, if all sites are on one machine.
         personal: only with `run.personal`, like the next two.
-        unseen: on the test samples of the classes that the worker does not train on; None where there are none.
-        elsewhere: on the test samples of the other sites, where all are on one machine.
+        unseen: the comparison on the classes that the worker does not train on; None if there are none.
+        elsewhere: the comparison on the other sites' test samples, if all sites are on one machine.
     """
 
     step: Count
@@ -137,7 +137,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     elsewhere: Comparison | None = None
 
     def as_shared(self) -> Verdict:
-        """As it goes to the organiser of a study: without the rows of classes and sites, and the validation figures."""
+        """The verdict as sent to a study's organiser: without per-class and per-site rows or validation scores."""
         personal = self.personal and msgspec.structs.replace(self.personal, validation={}, cases=0, of_joint=None)
         return msgspec.structs.replace(self, classes=[], sites=[], personal=personal, elsewhere=None)
 
@@ -148,7 +148,7 @@ def write(home: Path, verdict: Verdict) -> None:
 
 
 def read(home: Path) -> Verdict | None:
-    """The verdict in a worker's folder; None where it is missing or damaged."""
+    """The verdict in a worker's folder; None if it is missing or damaged."""
     try:
         verdict = msgspec.convert(read_object(home / FILE), Verdict)
     except msgspec.ValidationError:
@@ -157,7 +157,7 @@ def read(home: Path) -> Verdict | None:
 
 
 def scarce(classes: Sequence[str], train: Sequence[int], test: Sequence[int]) -> str:
-    """A line that names the tested classes with too few samples; "" where there is none."""
+    """A line that names the tested classes with too few samples; "" if there is none."""
     small = [
         f"{name} ({trained} + {tested})"
         for name, trained, tested in zip(classes, train, test, strict=True)
