@@ -1,4 +1,4 @@
-"""Models tested where they were not trained: the matrix of lone models, and the results of seats that only test."""
+"""Cross-site tests: the matrix of lone models (each trained at one site only), and the results of test-only sites."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from degan.reports.study_table import PlainRow, printable
 from degan.storage.runs import metrics, model_tests
 from degan.storage.runs.model_tests import Estimate, ModelTest
 
-# By the name of the site that ran them.
+# Test results by the name of the site that ran the tests.
 Tests: TypeAlias = Mapping[str, Sequence[ModelTest]]
 
 MODELS = {"joint": "final model", "best": "best model", "given": "given model"}

@@ -1,6 +1,6 @@
 """A short assessment of a run's training, and the status line that shows it.
 
-A symptom takes precedence. Otherwise the worst worker's curve of the principal metric decides.
+A symptom takes precedence. Otherwise the worst worker's curve of the primary metric decides.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ def status_of(run: Run, now: RunState) -> Status:
 
 
 def assessment_of(run: Run) -> Assessment:
-    """The most severe symptom of a run, or else the trend of its principal metric."""
+    """The most severe symptom of a run, or else the trend of its primary metric."""
     for symptom in symptoms.of_run(run, run.experiment):
         return Assessment(symptom.what[:1].lower() + symptom.what[1:], "bad")
     if run.study is not None:
-        # The organiser polls the sites at different steps, so there is no curve of the worst one.
+        # The organiser polls the sites at different steps, so there is no curve of the worst site.
         return Assessment("", "plain")
     name = facts.principal(run) or ""
     points = facts.curve(run, name)

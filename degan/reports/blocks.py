@@ -19,7 +19,7 @@ class Heading:
     """A section title, or with level 3 a subsection title.
 
     Attributes:
-        switch: the label for steps in the switch between steps and time beside the title; "" for no switch.
+        switch: the label of the steps option in the steps/time toggle next to the title; "" for no toggle.
     """
 
     text: str
@@ -78,7 +78,7 @@ Row: TypeAlias = Sequence[Cell | str]
 
 @dataclass(frozen=True)
 class Table:
-    """A table. Without a head, each row is a name and a value.
+    """A table. Without a header, each row is a name and a value.
 
     Attributes:
         aside: a note below the table.
@@ -93,7 +93,7 @@ class Table:
 
     @property
     def titles(self) -> list[str]:
-        """The head as plain text."""
+        """The column titles as plain text."""
         return [one if isinstance(one, str) else ", ".join(filter(None, (one.text, one.after))) for one in self.head]
 
 
@@ -102,10 +102,10 @@ class Figure:
     """A chart with its title, legend and note.
 
     Attributes:
-        chart: over steps, or over an axis of its own.
+        chart: the SVG chart, over steps or another x axis.
         legend: (index, name, value) for each curve.
-        by_time: the same curves over time; None where no times are known.
-        floor: the value of the dashed line as text; "" where there is no floor.
+        by_time: the same curves over time; None if no times are known.
+        floor: the value of the dashed baseline, as text; "" if there is none.
         aside: a remark under the chart.
     """
 

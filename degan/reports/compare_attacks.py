@@ -1,4 +1,4 @@
-"""Utility against attack: each run's metric beside the success of membership inference on it."""
+"""The privacy-utility trade-off: each run's metric against the success of membership inference on that run."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class AttackedRun:
 
     Attributes:
         metric, value: its newest metric.
-        auc, low, high: of the principal attack, with the 95% interval.
+        auc, low, high: the AUC of the primary attack, and its 95% interval.
         linked: the fraction of vectors traced to their sender; None if that attack was not run.
     """
 
@@ -55,7 +55,7 @@ def attacked(groups: Sequence[Group]) -> list[AttackedRun]:
 
 
 def attacks_table(rows: Sequence[AttackedRun]) -> tuple[list[str], list[list[str]]]:
-    """The head and the rows."""
+    """Return the table's header and rows."""
     metric = " or ".join({pretty(row.metric): None for row in rows if row.metric}) or "metric"
     return ["run", "setting", metric, "attack AUC", "95% interval", "senders found"], [
         [
@@ -71,7 +71,7 @@ def attacks_table(rows: Sequence[AttackedRun]) -> tuple[list[str], list[list[str
 
 
 def attacks_figure(rows: Sequence[AttackedRun], styles: Mapping[str, int]) -> Figure | None:
-    """A point for each run; None where no attacked run has a metric.
+    """A scatter plot with one point per run; None if no attacked run has a metric.
 
     Args:
         styles: the line style of each run.

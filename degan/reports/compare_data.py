@@ -30,7 +30,7 @@ USER_DATASETS = ("folder", "own", "femnist", "movielens")
 class ComparedRun:
     """One run of a comparison.
 
-    `curves` are keyed by metric. `metric` is the one in the run's row, chosen so that most runs have it.
+    `curves` are keyed by metric. `metric` is the metric shown in the run's row, chosen so that most runs have it.
     """
 
     run: Run
@@ -41,7 +41,7 @@ class ComparedRun:
 
     @property
     def points(self) -> list[EvaluationPoint]:
-        """The curve of the row's metric; empty where nothing was measured."""
+        """The curve of the row's metric; empty if nothing was measured."""
         return self.curves.get(self.metric, []) if self.metric else []
 
     @property
@@ -62,7 +62,7 @@ class ComparedRun:
 
     @property
     def floor(self) -> float | None:
-        """The metric's value for real samples."""
+        """The metric's baseline: its value for real samples."""
         return facts.floor(self.run, self.metric) if self.metric else None
 
     @property
@@ -110,7 +110,7 @@ def read(folders: Sequence[Path]) -> list[ComparedRun]:
     """Read run folders without their images, in order; a repeated folder is read once.
 
     Raises:
-        UsageError: one of them is not a run folder, or there is only one.
+        UsageError: a folder is not a run folder, or only one was given.
     """
     folders = list({path.resolve(): path for path in folders}.values())
     for folder in folders:
@@ -173,7 +173,7 @@ def groups(entries: Sequence[ComparedRun]) -> list[Group]:
 
 
 def cross_validations(entries: Sequence[ComparedRun]) -> list[tuple[list[str], CrossValidation]]:
-    """The labels and the combined result of the runs of each grid over `data.fold`."""
+    """The run labels and the combined result of each cross-validation (a grid over `data.fold`)."""
     results = []
     # Paths are private settings, so the folds of different datasets can have equal settings otherwise.
     by_root: dict[str, list[ComparedRun]] = {}
@@ -187,7 +187,7 @@ def cross_validations(entries: Sequence[ComparedRun]) -> list[tuple[list[str], C
 
 
 def differences(entries: Sequence[ComparedRun]) -> dict[str, list[Any]]:
-    """The settings in which the runs differ, with each run's value; None where its mode has no such setting."""
+    """The settings in which the runs differ, with each run's value; None if its mode has no such setting."""
     known = [entry for entry in entries if entry.settings]
     keys = {key: None for entry in known for key in entry.settings if key not in REPEATS}
     rows = {key: [entry.settings.get(key) for entry in entries] for key in keys}
@@ -199,10 +199,10 @@ def differences(entries: Sequence[ComparedRun]) -> dict[str, list[Any]]:
 
 
 def _descriptions(entries: Sequence[ComparedRun], most: int = 6) -> list[str]:
-    """Each setting in a few words: `federated, sampling balanced, weighting kl`.
+    """Describe each configuration in a few words: `federated, sampling balanced, weighting kl`.
 
-    A description has the mode and the settings of the mode that differ between its runs. Other settings are added only
-    where two descriptions are equal.
+    A description has the mode and those mode settings that differ between that mode's runs. Other settings are added
+    only if two descriptions are equal.
     """
     words = [[entry.run.mode] if entry.run.mode else [] for entry in entries]
     for of_mode in (True, False):

@@ -30,7 +30,7 @@ from degan.storage.runs.images import RunImage
 MAX_CURVES, MAX_IMAGES = svg.COLOURS * svg.DASHES, 11
 # Keeps the page small enough to share.
 MAX_IMAGE_BYTES = 6_000_000
-# Above this ratio of most to fewest bytes the axis is logarithmic; otherwise small runs would collapse at its edge.
+# Use a log axis above this ratio of largest to smallest byte count; otherwise small runs would bunch at the edge.
 LOG_FROM = 20
 
 
@@ -96,7 +96,7 @@ def _best_first(entries: Sequence[ComparedRun]) -> list[ComparedRun]:
 
 
 def _styles(groups: Sequence[Group], drawn: Sequence[ComparedRun]) -> dict[str, int]:
-    """The line style of each drawn run, by its label: repeats of a setting differ in the dashes alone."""
+    """The line style of each drawn run, by its label: repeats of a configuration differ only in their dashes."""
     labels = {entry.label for entry in drawn}
     repeats = [[entry.label for entry in group.entries if entry.label in labels] for group in groups]
     styles = {}
@@ -143,7 +143,7 @@ def _curves(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterat
 
 
 def _of_metric(name: str, entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
-    """The four figures of one metric, and remarks."""
+    """Chart one metric over steps, bytes, time and images, and add remarks."""
     yield Heading(pretty(name), level=3)
     values = [point.value for entry in entries for point in entry.curves[name]]
     known = list(filter(math.isfinite, values))

@@ -70,7 +70,7 @@ def _remark(entry: ComparedRun) -> str:
 
 
 def _on_real_data(entry: ComparedRun) -> str:
-    """The reference of the utility, as a range over the workers."""
+    """The utility's real-data baseline, as a range over the workers."""
     return " to ".join(dict.fromkeys(map(short, facts.span(entry.run, metrics.ON_REAL_DATA.key)))) or DASH
 
 
@@ -88,7 +88,7 @@ def _of_kind(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun]
     ]
 
 
-# The title of a column, and its text for a row; a column without any value is left out.
+# The title of a column, and a function that returns its text for a row; a column without any value is left out.
 COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
     ("run", lambda entry: entry.label),
     ("mode", lambda entry: entry.run.mode or DASH),
@@ -113,7 +113,7 @@ COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
 
 
 def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
-    """One row for each run; the data set is named where the runs differ in it."""
+    """One row for each run; the dataset column is shown only if the datasets differ."""
     custom = {
         metrics.kind_of(entry.metric): None for entry in entries if entry.metric and metrics.is_custom(entry.metric)
     }
@@ -131,7 +131,7 @@ def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
 
 
 def groups_table(groups: Sequence[Group]) -> TextTable:
-    """One row for each setting: the median over its seeds, and the range from the lowest to the highest."""
+    """One row for each configuration: the median and the range over its seeds."""
     words = {word(entry.metric): None for group in groups for entry in group.entries if entry.metric}
     titles = ["setting", "runs", f"{' or '.join(words) or 'metric'} last", "coverage", "sent by all", "images/s"]
     texts: dict[str, Callable[[float], str]] = {
@@ -157,15 +157,15 @@ def _spread(spread: tuple[float, float, float] | None, text: Callable[[float], s
 
 
 def has_repeats(groups: Sequence[Group]) -> bool:
-    """Whether any setting was run more than once."""
+    """Whether any configuration was run more than once."""
     return any(len(group.entries) > 1 for group in groups)
 
 
 def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str, list[tuple[str, str]]]]:
-    """The settings in which the runs differ (a column for each run), and by mode the settings that only one mode has.
+    """Return the table of differing settings (one column per run), and each mode's exclusive settings.
 
-    A setting that only one mode has, and that is equal in its runs, is no difference between two runs. Such a setting
-    is listed by the mode's name.
+    A setting that only one mode has, with the same value in all of that mode's runs, does not count as a difference.
+    It is listed under the mode's name instead.
     """
     rows = []
     alone: dict[str, list[tuple[str, str]]] = {}
@@ -186,7 +186,7 @@ def _setting(value: object) -> str:
 
 
 def as_markdown(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
-    """The groups, then the runs, then utility against attack where runs were attacked; for a README."""
+    """Format the tables as Markdown: the groups, the runs, and any attack and cross-validation results."""
     tables = [groups_table(groups), runs_table(entries)]
     if found := attacked(groups):
         tables.append(attacks_table(found))
@@ -277,5 +277,5 @@ def _point(name: str, point: EvaluationPoint) -> dict[str, object]:
 
 
 def _finite(row: Mapping[str, object]) -> dict[str, object]:
-    """JSON has no infinity."""
+    """Replace non-finite floats with None, because JSON cannot represent them."""
     return {key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in row.items()}

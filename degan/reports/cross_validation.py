@@ -1,4 +1,4 @@
-"""The runs of a grid over `data.fold` as one table, for local runs and for the experiments of a study."""
+"""Tabulates a cross-validation (a grid over `data.fold`), for local runs and for a study's experiments."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ METHOD = (
 
 
 def grouped(runs: Sequence[Run]) -> list[list[int]]:
-    """The indices of the runs that differ in `data.fold` alone.
+    """Group the indices of runs that differ only in `data.fold`.
 
     A fold that was run again counts once: the later run, unless it has results from fewer sites.
     """
@@ -34,7 +34,7 @@ def grouped(runs: Sequence[Run]) -> list[list[int]]:
 
 
 def combined(runs: Sequence[Run]) -> CrossValidation:
-    """The result of one group of `grouped`."""
+    """Combine the runs of one group from `grouped`."""
     return folds.combine([final_results(run) for run in runs])
 
 
@@ -64,7 +64,7 @@ def final_results(run: Run) -> FoldRun:
 
 
 def _newest_lines(run: Run, worker: int) -> dict[str, Line]:
-    """A worker's lines as in `SiteReport.metrics`."""
+    """A worker's newest metric records, in the format of `SiteReport.metrics`."""
     lines = {}
     best = run.best_steps.get(worker)
     for name, by_worker in run.details.items():
@@ -118,7 +118,7 @@ def formatted(one: Combined) -> str:
     mean = value_text(one.metric, one.mean)
     spread = "" if one.deviation is None else f" ± {value_text(one.metric, one.deviation).strip('+%')}"
     if one.deviation is not None and metrics.kind_of(_stem(one.metric)).unit != "share" and 1e-3 <= abs(one.mean) < 1e3:
-        # Both with the decimals of three significant digits of the mean.
+        # Show the mean with three significant digits, and the deviation with the same number of decimals.
         decimals = 2 - math.floor(math.log10(abs(one.mean)))
         mean = f"{one.mean:{'+' * one.metric.endswith(GAIN)}.{decimals}f}"
         spread = f" ± {one.deviation:.{decimals}f}"
@@ -126,7 +126,7 @@ def formatted(one: Combined) -> str:
 
 
 def value_text(metric: str, value: float) -> str:
-    """A value of a metric in a row of `CrossValidation`."""
+    """Format a metric's value in a row of `CrossValidation`."""
     is_share = metrics.kind_of(_stem(metric)).unit == "share"
     if metric.endswith(GAIN):
         return verdict_text.points(value) if is_share else f"{value:+.3g}"
@@ -134,7 +134,7 @@ def value_text(metric: str, value: float) -> str:
 
 
 def as_plain(result: CrossValidation) -> dict[str, Any]:
-    """For JSON."""
+    """Convert the result to plain values for JSON."""
     return result._asdict() | {"rows": [one._asdict() for one in result.rows]}
 
 

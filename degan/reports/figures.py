@@ -16,7 +16,7 @@ from degan.storage.runs.facts import ends
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import SeriesPoint
 
-# The samples of each curve, by the curve's index.
+# The points of each curve, by the curve's index.
 Series: TypeAlias = Mapping[int, Sequence[SeriesPoint]]
 
 # With more workers, a chart shows their median and the band from minimum to maximum.
@@ -27,12 +27,12 @@ NUMBERED = Labels()
 
 
 def series_of(run: Run, key: str) -> Series:
-    """The samples of one statistics key, for each worker that has it."""
+    """The series of one statistics key, for each worker that has it."""
     return {index: samples for index, worker in run.workers.items() if (samples := worker.series(key))}
 
 
 def is_wide(values: Sequence[float], floor: float | None) -> bool:
-    """Whether the values, with the floor, need a logarithmic axis: they span a factor above ten."""
+    """Whether the values and the baseline span more than a factor of ten, and so need a logarithmic axis."""
     spread = [*values, floor] if floor else values
     return min(spread) > 0 and max(spread) > 10 * min(spread)
 
@@ -50,12 +50,12 @@ def figure(
     smooth: bool = False,
     height: int = svg.HEIGHT,
 ) -> Figure | None:
-    """One chart over steps and one over time; None where there are no points, or only zeros.
+    """One chart over steps and one over time; None if there are no points, or only zeros.
 
     Args:
         series: reduced to a `band` if there are more than `CURVES_UP_TO`, or if they coincide.
         text: formats a value.
-        may_be_log: use a logarithmic axis where the values span more than a factor of ten.
+        may_be_log: use a logarithmic axis if the values span more than a factor of ten.
         names: the names of the curves; None to take them from `labels`.
         floor, from_zero, smooth, height: see `svg.chart`.
     """

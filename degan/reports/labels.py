@@ -1,4 +1,4 @@
-"""What the pages call workers and steps. A study has the names of its sites, and calls a round a round."""
+"""The labels for workers and steps on the pages. A study uses its site names, and "round" in modes with rounds."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from degan.settings import Experiment
 
 @dataclass(frozen=True)
 class Labels:
-    """The vocabulary of one run; by default that of numbered workers."""
+    """The vocabulary of one run; by default, numbered workers and steps."""
 
     seats: Sequence[str] = ()
     step: str = "step"
@@ -25,11 +25,11 @@ class Labels:
         return "site" if self.seats else "worker"
 
     def name(self, worker: int | str) -> str:
-        """`paris` or `worker 2`. Records have the numbers of peers as text."""
+        """`paris` or `worker 2`. Records store peer numbers as strings."""
         return self._seat(worker) or f"worker {worker}"
 
     def title(self, workers: Iterable[int]) -> str:
-        """As `names`, at the start of a sentence or as a caption."""
+        """Like `names`, for the start of a sentence or a caption."""
         numbers = list(workers)
         return self.names(numbers) if self.seats else f"Worker {', '.join(map(str, numbers))}"
 

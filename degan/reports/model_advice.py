@@ -20,7 +20,7 @@ CANDIDATES = {
 
 
 class AdviceRow(NamedTuple):
-    """A row of the table; `is_same` says that the model is the lone one, so that there is no difference to test."""
+    """A row of the table; `is_same` means that the model is the lone model, so there is no difference to test."""
 
     title: str
     model: str
@@ -48,7 +48,7 @@ def uses(verdicts: Verdicts) -> Iterator[AdviceRow]:
 
 
 def sentence(verdicts: Verdicts) -> str:
-    """The advice; "" where no worker has a personal model."""
+    """The advice as text; "" if no worker has a personal model."""
     found = _personal(verdicts)
     if not found:
         return ""
@@ -86,7 +86,7 @@ def notes(verdicts: Verdicts) -> list[str]:
 
 
 def for_terminal(verdicts: Verdicts) -> str:
-    """The verdicts, and after them the advice."""
+    """Format the verdicts, followed by the advice, for the terminal."""
     table: list[tuple[str, ...]] = [(*HEAD, "difference", verdict_text.INTERVAL, "")]
     for use in uses(dict(list(verdicts.items())[: verdict_text.MAX_WORKERS])):
         each = use.comparison

@@ -1,4 +1,4 @@
-"""A run as the output of a notebook's cell: its state, its metrics, and the first screen of its report."""
+"""Renders a run as notebook cell output: its state, its metrics, and the top of its report."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SHOWN = ("verdict", "confusion", "samples", "classes", "quality")
 
 
 def cell_output(run: Run) -> str:
-    """HTML text. The report's sections are in a sandboxed frame, so their style sheet leaves the notebook alone."""
+    """Render the HTML. The report's sections are in a sandboxed iframe, so their CSS does not affect the notebook."""
     status = status_of(run, state.of_run(run))
     curves = {name: facts.curve(run, name) for name in facts.measured(run)}
     rows = [(pretty(name), finite(curve[0].value), finite(curve[-1].value)) for name, curve in curves.items() if curve]

@@ -1,6 +1,6 @@
-"""The HTML report of a run: the first screen has its state and results, and the sections below have the details.
+"""The HTML report of a run: its state and results at the top, and the details in the sections below.
 
-A section is a function from a run to blocks, and returns none if the records lack its keys. A new mode or metric thus
+A section is a function from a run to blocks, and is empty if the records lack its keys. A new mode or metric thus
 gets its section through its keys; no page checks a mode's name.
 """
 
@@ -39,12 +39,12 @@ from degan.storage.runs.folder import Run, changed_s, read_run
 
 
 def _of_study(section: Callable[[Results], list[Block]]) -> Callable[[Run], list[Block]]:
-    """A section that only the organiser's folder has."""
+    """Wrap a section so that it appears only for the folder of a study's organiser."""
     return lambda run: [] if (results := Results.of(run)) is None else section(results)
 
 
 SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
-    # The first screen.
+    # The top of the page.
     "state": status.line,
     **{name: _of_study(section) for name, section in study.SECTIONS.items()},
     "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
@@ -72,7 +72,7 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
 
 
 def study_page(run: Run) -> str:
-    """The organiser's report. It omits the sections on statistics, of which this folder has only the last line."""
+    """Render the organiser's report. It omits the statistics sections, because this folder has only the last record."""
     parts = parts_of(run, [*study.SECTIONS, "privacy", "settings"])
     moment = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(changed_s(run.folder)))
     return render(

@@ -1,8 +1,9 @@
-"""The sites whose statistics differ from the others', each difference as a sentence. No I/O.
+"""Finds the sites whose statistics differ from the others', and describes each difference in a sentence. No I/O.
 
-A difference must be both large and beyond chance, and must hold against most of the other columns, so one odd site
-does not make all others odd. Intensities are compared within each class, because sites that differ only in their
-class shares differ in their overall intensities too. Chance is judged by patients, not by images.
+A column is one site or a sum of sites. A difference must be large and statistically significant, and must hold against
+most other columns, so that one outlier does not make all others outliers. Intensities are compared within each class,
+because different class proportions alone change a site's overall intensity. Significance is computed over patients,
+not images.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from scipy.special import betainc
 
 from degan.storage.runs.statistics import FEATURES, SIZE_EDGES, ClassSummary, Omission, Summary
 
-# An intensity differs by so many standard errors, standard deviations between patients, and grey levels of 255.
+# The minimum intensity difference: in standard errors, in standard deviations between patients, and in grey levels.
 MIN_Z, MIN_EFFECT, MIN_LEVELS = 4.0, 0.5, 3.0
-# The share of a class, or of what is left out, differs by this factor.
+# The minimum factor by which the fraction of a class, or of omitted samples, must differ.
 MIN_RATIO = 2.0
 MAX_P_OF_NONE, MAX_P_OF_SHARE = 1e-2, 1e-4
 MIN_SIZE_RATIO = 1.1
-# Left out as a share of the used samples.
+# The minimum number of omitted samples, as a fraction of the used samples.
 MIN_LOSS = 0.1
 LOSSES = (Omission.OTHER_LABEL, Omission.NO_LABEL, Omission.UNREADABLE)
 MOST_NAMES = 8
@@ -82,7 +83,7 @@ def not_compared(columns: Columns) -> list[str]:
 
 
 def size_of(summary: Summary) -> str:
-    """The usual size, or else the commonest bin of the shorter side."""
+    """The usual size, or else the most common bin of the shorter side."""
     if summary.usual_size:
         return "{} x {}".format(*summary.usual_size)
     most = max(summary.sizes)
@@ -101,7 +102,7 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _outliers(columns: Columns, compare: Comparison) -> Iterator[tuple[str, list[str], float]]:
-    """Each column that differs in one direction from most comparable ones: those, and the mean difference."""
+    """Yield (column, others, mean difference) for each column that differs in one direction from most others."""
     candidates = []
     for site, summary in columns.items():
         compared = {name: compare(summary, other) for name, other in columns.items() if name != site}
@@ -111,7 +112,7 @@ def _outliers(columns: Columns, compare: Comparison) -> Iterator[tuple[str, list
             if 2 * len(others) > len(amounts):
                 candidates.append((site, others, sum(amounts[name] for name in others) / len(others)))
 
-    # A pair that differs is named once, from the side of a single site if possible.
+    # A pair that differs is reported once, from the side of a single site if possible.
     pairs: set[frozenset[str]] = set()
     for site, others, amount in sorted(candidates, key=lambda one: (-len(one[1]), columns[one[0]].sites, one[2])):
         own = {frozenset((site, other)) for other in others}
@@ -150,14 +151,14 @@ def _compare_sizes(one: Summary, other: Summary) -> float:
     if one.usual_size and other.usual_size:
         ratios = [max(sides) / max(1, min(sides)) for sides in zip(one.usual_size, other.usual_size, strict=True)]
         return float(max(ratios) >= MIN_SIZE_RATIO)
-    # What rounding and suppression hide may all overlap. A sum of sites has no usual size, and is always compared so.
+    # Assume that counts hidden by rounding or suppression overlap. Sums have no usual size and always get here.
     mine, theirs = ([count / summary.samples for count in summary.sizes] for summary in (one, other))
     overlap = sum(map(min, mine, theirs)) + (1 - sum(mine)) + (1 - sum(theirs))
     return float(overlap < 0.5)
 
 
 def _patients_of(summary: Summary, name: str, is_upper: bool) -> float:
-    """The samples of a class in units of patients; of a suppressed class a bound."""
+    """A class's sample count, scaled to patients; for a suppressed class, the upper or lower bound."""
     one = next((one for one in summary.classes if one.name == name), ClassSummary(name))
     if one.is_suppressed:
         return summary.min_count - 1 if is_upper else 1
@@ -173,7 +174,7 @@ def _class_comparison(name: str) -> Comparison:
 
 
 def _chance(summary: Summary, others: Sequence[Summary], name: str, is_rarer: bool) -> float:
-    """The binomial probability of so few, or so many, of a class's patients at one site, if all had equal shares."""
+    """The binomial p-value of a site's patient count in a class, if all sites had the same class proportions."""
     mine = _patients_of(summary, name, is_upper=is_rarer)
     theirs = sum(_patients_of(other, name, is_upper=not is_rarer) for other in others)
     share = summary.patients / (summary.patients + sum(other.patients for other in others))
@@ -194,7 +195,7 @@ def _of_classes(columns: Columns) -> Iterator[Difference]:
         else:
             complete[site] = summary
 
-    # At a site that lacks classes, all other shares are larger.
+    # At a site that lacks classes, all other classes have larger fractions.
     shares: dict[tuple[str, bool], list[str]] = {}
     for name in names:
         for site, _, sign in _outliers(complete, _class_comparison(name)):

@@ -24,7 +24,7 @@ NO_DIFFERENCE = "No site differs clearly from the others."
 
 
 def page(statistics: Statistics) -> str:
-    """The HTML page."""
+    """Render the statistics as an HTML page."""
     columns = statistics.columns
     differences = [one.text for one in site_differences.find(columns)]
     blocks: list[Block] = [
@@ -41,7 +41,7 @@ def page(statistics: Statistics) -> str:
 
 
 def text(statistics: Statistics) -> str:
-    """The same without the histograms, as plain text."""
+    """Render the statistics as plain text, without the histograms."""
     rows: list[list[str]] = []
     for table in _tables(statistics):
         head = [table.title.lower(), *map(_plain, table.head[1:])]
@@ -70,14 +70,14 @@ def _of_seats(statistics: Statistics) -> Iterator[str]:
 
 
 def _rounded(count: int, summary: Summary) -> str:
-    """A count that each term has rounded down."""
+    """Format a count that each site has rounded down."""
     if summary.sites > 1:
         return f"≥{count:,}" if count else f"<{summary.min_count} each"
     return f"{count:,}–{count + summary.min_count - 1:,}" if count else f"<{summary.min_count}"
 
 
 def _total(count: int, summary: Summary) -> str:
-    """A count without the suppressed classes, of which a sum may always have some."""
+    """Format a total that excludes suppressed classes. A sum may always have some, so it is shown as a lower bound."""
     if summary.is_rounded:
         return _rounded(count, summary)
     is_undeclared = summary.classes[0].name == ALL_SAMPLES
@@ -93,7 +93,7 @@ def _patients(summary: Summary) -> str:
 
 def _mean_of(feature: str, summary: Summary) -> str:
     index, shown = FEATURES.index(feature), [one for one in summary.classes if one.patients]
-    # The patients of a class are rounded, and its samples are not.
+    # Weight by samples, because patient counts are rounded and sample counts are not.
     return f"{sum(one.samples * one.means[index] for one in shown) / summary.samples:.1f}"
 
 

@@ -89,10 +89,10 @@ class StudyTable:
 
 
 def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
-    """The table; a column that no site fills is left out.
+    """Build the table; a column that no site fills is left out.
 
     Args:
-        records: has the sites' metrics.
+        records: the sites' metrics.
     """
     # A site with a different final model does not describe the study's result.
     counted = [site for site in study.sites if site.state != OTHER_MODEL]
@@ -100,7 +100,7 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     judged = [verdict.overall for verdict in verdicts.values() if verdict.overall]
     names = facts.measured(records)
     if settings.classifier is not None and len(judged) == len(study.sites):
-        # It would repeat the column "together".
+        # Omit the verdict's metric, which would repeat the column "together".
         names = [name for name in names if text.word(name) != verdict_text.word(judged[0])]
     names = names[:MAX_METRICS]
 
@@ -167,7 +167,7 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
 
 
 def protected_by(settings: Experiment) -> str:
-    """The protection under which no metric leaves a site; "" if there is none."""
+    """The privacy mechanism that stops sites from sending metrics; "" if there is none."""
     if settings.has_epsilon:
         return "differential privacy (privacy.epsilon)"
     if settings.privacy.has_secure_sum:
@@ -198,7 +198,7 @@ def _named(name: str) -> dict[str, TableCell]:
 
 
 def _at_best(records: Records, site: SiteRecord, unit: str, best: int | None) -> dict[str, TableCell]:
-    """The main metric of the best round's model, on the site's test data."""
+    """The primary metric of the best round's model, on the site's test data."""
     name = facts.principal(records) or ""
     value = records.measures.get(name, {}).get(site.worker, {}).get(best or 0)
     if value is None:
@@ -267,7 +267,7 @@ def as_markdown(text: str) -> str:
 
 
 def as_csv(rows: Sequence[PlainRow]) -> str:
-    """A CSV file in which no text is a formula and None is an empty cell; "" without rows."""
+    """Format rows as CSV, with formulas escaped and None as an empty cell; "" without rows."""
     inert = [{_inert(name): "" if value is None else _inert(value) for name, value in row.items()} for row in rows]
     file = io.StringIO()
     writer = csv.DictWriter(file, list({name: None for row in inert for name in row}), lineterminator="\n")

@@ -45,20 +45,20 @@ def chart(
     smooth: bool = False,
     height: int = HEIGHT,
 ) -> Markup:
-    """A line chart as an `<svg>` element; "" where no series has a finite point.
+    """A line chart as an `<svg>` element; "" if no series has a finite point.
 
     Args:
         series: (index, name, points) for each curve; a point is (x, y), and y = None breaks the line.
-        x_text, y_text: a value as a short text, for the ticks and the points' tooltips.
+        x_text, y_text: format a value for the ticks and the points' tooltips.
         describe: the alternative text.
         areas: bands behind the curves, each with the index of its curve.
-        floor: a dashed horizontal line.
-        log: logarithmic y, where every value is above zero; linear otherwise.
-        log_x: logarithmic x; points at x <= 0 are left out.
+        floor: a baseline, drawn as a dashed horizontal line.
+        log: use a logarithmic y axis, if every value is above zero.
+        log_x: use a logarithmic x axis; points at x <= 0 are left out.
         has_whole_x: put the ticks of x at whole numbers only.
         from_zero: the y axis begins at 0 (linear only).
         smooth: draw the values faintly, and a centred running mean over them.
-        height: in the units of `WIDTH`.
+        height: the chart's height, in the same units as `WIDTH`.
     """
     if log_x:
         series = [(index, name, [point for point in points if point[0] > 0]) for index, name, points in series]
@@ -147,7 +147,7 @@ def step_ticks(last: float) -> list[float]:
 
 
 def _log_ticks(low: float, high: float) -> list[float]:
-    """Round values from low to high: powers of ten, with 3s or with 2s and 5s where these are few."""
+    """Round values from low to high: powers of ten, plus multiples by 3, or by 2 and 5, if there are too few."""
     first, last = math.floor(math.log10(low)), math.ceil(math.log10(high))
     every = max(1, math.ceil((last - first) / 7))
     found: list[float] = []

@@ -105,7 +105,7 @@ def or_dash(value: float | None, text: Callable[[float], str] = short) -> str:
 
 
 def finite(value: float) -> str:
-    """A metric's value, or `not finite` for a diverged model."""
+    """Format a metric's value, or return `not finite` for a diverged model."""
     return short(value) if math.isfinite(value) else "not finite"
 
 
@@ -125,7 +125,7 @@ def precise_percent(value: float) -> str:
 
 
 def whole_or_short(value: float) -> str:
-    """A step: 1,500; a value between two steps with three significant digits."""
+    """Format a step: 1,500. A value between two steps gets three significant digits."""
     return count(value) if value == int(value) else short(value)
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeAlias
 from degan.reports.text import count, many
 from degan.storage.runs.verdict import CONFIDENCE, Comparison, OfClass, Outcome, Verdict, listed, scarce
 
-# By the name of each worker.
+# Verdicts by worker name.
 Verdicts: TypeAlias = Mapping[str, Verdict]
 
 ME = "this worker"
@@ -19,7 +19,7 @@ WORDS: dict[Outcome, str] = {"gain": "a gain", "loss": "a loss", "unclear": "no 
 # The CSS class of each outcome.
 TONES: dict[str, str] = {"gain": "good", "loss": "bad", "unclear": "soft"}
 INTERVAL = f"{CONFIDENCE:.0%} interval"
-# An accuracy is near chance if it covers less than this share of the way from there to 100%.
+# An accuracy is near chance if it covers less than this fraction of the gap between chance and 100%.
 NEAR_CHANCE = 0.25
 # The maximum number of workers, and the line width, in a terminal.
 MAX_WORKERS, WIDTH = 16, 80
@@ -97,7 +97,7 @@ def word(comparison: Comparison) -> str:
 
 
 def value(comparison: Comparison, number: float) -> str:
-    """A value of the comparison's metric: `93.1%`, `0.8412`."""
+    """Format a value of the comparison's metric: `93.1%`, `0.8412`."""
     return f"{number:.4g}" if comparison.metric else f"{number:.1%}"
 
 
@@ -113,7 +113,7 @@ def interval(comparison: Comparison) -> str:
 
 
 def rows(verdicts: Verdicts) -> Iterator[VerdictRow]:
-    """A row for each worker, and a second one for its own classes where it is tested on others too."""
+    """A row for each worker, and a second row for its own classes if it is also tested on other classes."""
     for name, verdict in verdicts.items():
         if verdict.overall is not None and not verdict.classes:
             yield VerdictRow(name, "", verdict.overall)
@@ -126,7 +126,7 @@ def rows(verdicts: Verdicts) -> Iterator[VerdictRow]:
 
 
 def method(verdicts: Verdicts, who: str = "worker") -> str:
-    """What was compared; "" where no worker has a verdict."""
+    """Describe what was compared; "" if no worker has a verdict."""
     first = next((verdict for verdict in verdicts.values() if verdict.overall), None)
     if first is None:
         return ""
@@ -213,7 +213,7 @@ def for_terminal(verdicts: Verdicts) -> str:
 
 
 def aligned(table: Sequence[Sequence[str]]) -> list[str]:
-    """Align a table whose first row is the head and whose outer columns are text; no lines without data rows."""
+    """Align a table whose first row is the header and whose outer columns are text; no lines without data rows."""
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return [
         "  ".join([first.ljust(widths[0]), *map(str.rjust, figures, widths[1:]), outcome]).rstrip()

@@ -14,7 +14,7 @@ from degan.storage.runs.folder import Run
 
 
 def section(run: Run) -> list[Block]:
-    """A sentence of utility and attack, a table for each set of measures, the ROC curves, and the AUC by class."""
+    """A summary sentence, a table for each set of measures, the ROC curves, and the AUC by class."""
     if not run.attacks:
         return []
     whole = [finding for finding in run.attacks if finding.is_whole]
@@ -35,7 +35,7 @@ def section(run: Run) -> list[Block]:
 
 
 def _utility(run: Run) -> str:
-    """The utility of the run and the success of the principal attack, in one sentence; "" where that was not tried."""
+    """A sentence with the run's utility and the primary attack's success; "" if that attack was not run."""
     success = attacks.success(run.attacks)
     name = facts.principal(run) or ""
     if success is None:
@@ -65,7 +65,7 @@ def _table(rows: Sequence[dict[str, AttackFinding]]) -> Table:
 
 
 def _roc(rows: Mapping[tuple[str, str], Mapping[str, AttackFinding]], curves: Sequence[AttackFinding]) -> Figure | None:
-    """The curve of each attack in its best case, with logarithmic axes; none where there is no curve.
+    """The ROC curve of each attack's best case, on logarithmic axes; None if there is no curve.
 
     Low false positive rates matter most: an attack that identifies a few members with confidence endangers them.
     """
@@ -95,7 +95,7 @@ def _roc(rows: Mapping[tuple[str, str], Mapping[str, AttackFinding]], curves: Se
 
 
 def _by_class(findings: Sequence[AttackFinding]) -> Table | None:
-    """The AUC of each attack on each class; None where there are none."""
+    """The AUC of each attack on each class; None if there are none."""
     rows: dict[str, dict[str, float | None]] = {}
     for finding in findings:
         if finding.label is not None:

@@ -8,14 +8,14 @@ from degan.storage.runs import attendance
 from degan.storage.runs.attendance import Attendance, Spans
 from degan.storage.runs.folder import Run
 
-# More spans than this are only counted.
+# Spans beyond this number are counted but not listed.
 MAX_SPANS = 20
 
 
 def sentences(run: Run) -> list[str]:
     """A few sentences for each worker whose records are in the folder."""
     settings = run.experiment
-    # The organiser's folder has only the lines that it has polled; the study's sections use the sites' own records.
+    # The organiser's folder has only the records that it has polled; the study's sections use the sites' own records.
     if settings is None or not attendance.is_kept(settings) or run.study is not None:
         return []
 

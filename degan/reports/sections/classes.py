@@ -11,7 +11,7 @@ from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import as_count, number
 
-# The maximum number of confusion matrices on a page, and of cells in all but the first.
+# The maximum number of confusion matrices on a page, and the cell budget for all but the first matrix.
 MAX_CONFUSIONS, MAX_CELLS = 16, 20_000
 
 
@@ -21,7 +21,7 @@ def confusion(run: Run) -> list[Block]:
 
 
 def other_confusions(run: Run) -> list[Block]:
-    """As `confusion`, for the other workers whose matrices differ."""
+    """Like `confusion`, for the other workers whose matrices differ."""
     first_with: dict[str, int] = {}
     for worker, record in run.confusions.items():
         first_with.setdefault(str(record.get("counts")), worker)
@@ -76,7 +76,7 @@ def utilities(run: Run) -> list[Block]:
 
 
 def accuracies(run: Run) -> list[Block]:
-    """A row for each worker, a column for each class."""
+    """The per-class accuracies: a row for each worker, a column for each class."""
     newest = facts.by_class(run)
     if not newest:
         return []

@@ -1,4 +1,4 @@
-"""Training curves: the principal metric on the first screen, and the other metrics and the losses below."""
+"""Training curves: the primary metric at the top of the report, and the other metrics and the losses below."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TITLES = {
     "accuracy": "Training accuracy",
     "rmse": "Training RMSE",
 }
-# The other keys that degan writes: progress, network and cells. They get no chart here.
+# The other keys that degan logs: progress, network traffic and cellular-mode statistics. They get no chart here.
 NO_FIGURE = re.compile(
     r".*_(s|bytes)|step|images|staleness_(mean|max)|parts|live_peers|heard_of|alone_steps|retries"
     r"|absences|absent_weight|clipped|distance|gap"
@@ -36,7 +36,7 @@ BESIDE_SAMPLES = 340
 
 
 def quality(run: Run) -> list[Block]:
-    """The principal metric with its last and best value; a loss if no metric was measured."""
+    """Chart the primary metric with its last and best value; a loss if no metric was measured."""
     if run.study is not None:
         return []
     name = facts.principal(run)
@@ -57,18 +57,18 @@ def quality(run: Run) -> list[Block]:
 
 
 def _beside(run: Run, name: str) -> str:
-    """A clause with the range of the metric's reference over the workers; "" if it has no reference."""
+    """A caption clause with the range of the real-data baseline across workers; "" if the metric has no baseline."""
     span = " to ".join(dict.fromkeys(map(short, facts.span(run, metrics.kind_of(name).beside))))
     return span and f"; trained on a worker's own real data, the same classifier has {span}"
 
 
 def _has_samples(run: Run) -> bool:
-    """Whether the chart is placed beside samples. A verdict takes that place."""
+    """Whether the chart is placed beside samples. If there is a verdict, it is shown there instead."""
     return bool(run.sample_grids) and not run.plain.get("classifier") and not run.verdicts
 
 
 def training(run: Run) -> list[Block]:
-    """The losses, the values that the algorithm logs, and the metrics that are not on the first screen."""
+    """The losses, the values that the algorithm logs, and the metrics that are not at the top of the report."""
     principal = facts.principal(run) or ""
     on_first_screen = principal, metrics.kind_of(principal).beside
     names = [name for name in facts.measured(run) if name not in on_first_screen]

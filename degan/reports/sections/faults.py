@@ -16,7 +16,7 @@ from degan.storage.runs.records import WorkerRecord
 
 # The update filter occasionally drops an honest worker's update, so fewer violations than this are not reported.
 SUSPICIOUS = 3
-# Further sentences are only counted.
+# Faults beyond this number are counted but not listed.
 MAX_LINES = 20
 # The number of time bins in the chart of events.
 PERIODS = 48
@@ -33,7 +33,7 @@ def section(run: Run) -> list[Block]:
 
 
 def of_the_workers(run: Run) -> Iterator[str]:
-    """The faults of the workers and between them."""
+    """Yield a sentence for each worker fault, lost peer and void round."""
     reached = facts.steps(run) or 0
     behind = facts.behind(run)
     present = [worker for worker in run.workers.values() if worker.number not in run.absent]
@@ -57,7 +57,7 @@ def of_the_workers(run: Run) -> Iterator[str]:
 
 
 def _events(run: Run) -> Table | None:
-    """The events of each worker, counted by period; None where there are none."""
+    """The events of each worker, counted by period; None if there are none."""
     events = facts.events(run)
     if not events:
         return None

@@ -17,7 +17,7 @@ from degan.storage.runs.folder import Run
 
 
 def traffic(run: Run) -> list[Block]:
-    """The total bytes, beside those of a full exchange and the mode's prediction."""
+    """The total bytes, compared with a full exchange and with the mode's prediction."""
     sent = facts.total(run, "sent_bytes")
     if not sent:
         return []
@@ -29,7 +29,7 @@ def traffic(run: Run) -> list[Block]:
 
 
 def _beside_the_formula(run: Run, way: str) -> str:
-    """Empty unless every worker has a prediction, because a partial sum is not comparable."""
+    """Compare measured and predicted bytes; "" if a worker has no prediction, as a partial sum is not comparable."""
     workers = [worker for worker in run.workers.values() if worker.lines]
     measured = facts.complete_total(workers, f"{way}_bytes")
     predicted = facts.complete_total(workers, f"predicted_{way}_bytes")
@@ -39,7 +39,7 @@ def _beside_the_formula(run: Run, way: str) -> str:
 
 
 def charts(run: Run) -> list[Block]:
-    """Time, bytes, staleness, rounds and neighbours; open where the run has a fault."""
+    """Charts of time, bytes, staleness, rounds and neighbours; expanded if the run has a fault."""
     drawn = [_lags(run), *rounds.charts(run), *neighbours.charts(run), *_statistics(run), _over_bytes(run)]
     if not any(drawn):
         return []
@@ -80,7 +80,7 @@ def _lags(run: Run) -> Table | None:
 
 
 def _over_bytes(run: Run) -> Figure | None:
-    """The worst worker's principal metric against the total bytes sent."""
+    """The worst worker's primary metric against the total bytes sent."""
     name = facts.principal(run)
     # The total is unknown if some workers' records are on other hosts.
     if name is None or run.absent:

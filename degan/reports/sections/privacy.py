@@ -19,7 +19,7 @@ DEFECT = "An attack has proven more than the bound, with 95% confidence. This is
 
 
 def section(run: Run) -> list[Block]:
-    """The values of the privacy record; unreadable ones are skipped."""
+    """Show the content of privacy.json; unreadable values are skipped."""
     record = run.privacy
     if not record:
         return hidden(run)
@@ -41,7 +41,7 @@ def section(run: Run) -> list[Block]:
 
 
 def hidden(run: Run) -> list[Block]:
-    """What an epsilon or a secure sum hides, if the run has one, and what leaves a site."""
+    """What differential privacy or a secure sum hides, if the run uses either, and what a site sends."""
     settings = run.experiment
     if settings is None or not (settings.has_epsilon or settings.privacy.has_secure_sum):
         return []
@@ -72,7 +72,7 @@ def _promise(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:
 
 
 def _value(given: object) -> float:
-    """An epsilon of the record, which has null where there is no bound."""
+    """Read an epsilon from the record; null means that there is no bound."""
     value = number(given)
     return math.inf if value is None else value
 
@@ -82,7 +82,7 @@ def _text(epsilon: float) -> str:
 
 
 def _bounds(record: Mapping[str, object], reached: tuple[float, str] | None, labels: Labels) -> Iterator[Row]:
-    """The bounds on epsilon: upper ones from the guarantee, and lower ones from attacks."""
+    """The bounds on epsilon: upper bounds from the guarantee, and lower bounds from attacks."""
     if not record.get("gaps"):
         yield [Cell("all other workers together", is_strong=True), "at most", _text(_value(record.get("epsilon")))]
     for key, who in (("worst", "the worst single worker"), ("coalition", "the worst neighbours together")):

@@ -17,7 +17,7 @@ from degan.storage.runs.records import number
 
 
 def leaders(run: Run) -> str:
-    """The leaders in their order, and the void rounds; "" for a run without rounds."""
+    """Describe the sequence of leaders, and the void rounds; "" for a run without rounds."""
     terms = facts.leaders(run)
     if not terms:
         return ""

@@ -17,7 +17,7 @@ MAX_NAMES = 100
 
 
 def film(run: Run) -> list[Block]:
-    """The first worker's samples, each with the principal metric at that step."""
+    """A slider over the first worker's samples, each with the primary metric at that step."""
     if not run.sample_grids or _has_only_reals(run):
         return []
     name = facts.principal(run) or ""
@@ -39,12 +39,12 @@ def film(run: Run) -> list[Block]:
 
 
 def has_private_reals(run: Run) -> bool:
-    """Whether the real images of a run may be the user's own, and not those of a public dataset."""
+    """Whether the real images of a run may be the user's private data rather than a public dataset."""
     return run.experiment is None or run.experiment.data.name in OF_SITES
 
 
 def without_reals(run: Run) -> Run:
-    """The run without every image that shows real samples."""
+    """Return a copy of the run without any image that shows real samples."""
     return replace(run, sample_grids=[image for image in run.sample_grids if not image.is_reals], nearest={})
 
 

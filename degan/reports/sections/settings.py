@@ -15,7 +15,7 @@ def section(run: Run) -> list[Block]:
     """The command, the settings' text, the environment, the packages, and the files of the run."""
     shared = {key: value for key, value in run.environment.items() if key not in ("command", "packages")}
     if "redis" in shared:
-        # Their URLs are in the settings.
+        # The servers' URLs are in the settings.
         shared["redis"] = {key: value for key, value in as_map(shared["redis"]).items() if key != "urls"}
     environment = [(key, _text(value)) for key, value in shared.items()] or list(_of_hosts(run))
     packages = [(key, _text(value)) for key, value in as_map(run.environment.get("packages")).items()]

@@ -14,7 +14,7 @@ from degan.reports.text import percent, seconds, whole_or_short
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number
 
-# The stages after the exchange, each with the key of its timed lines in a student's record.
+# The stages after the exchange, each with the key of its timed entries in a student's record.
 STAGES = {"synthesising images": "batches", "learning from them": "epochs"}
 
 
@@ -63,7 +63,7 @@ def _seconds(run: Run) -> dict[tuple[int, int], float]:
 
 
 def _figure(run: Run, title: str, lines: str, key: str) -> Figure | None:
-    """One value of each student's record, plotted against the line number."""
+    """One value of each student's record, plotted against the batch or epoch number."""
     short = Labels.of(run.experiment).short
     curves = [
         (worker, short(worker), [(at, number(line.get(key))) for at, line in enumerate(_lines(record, lines), start=1)])

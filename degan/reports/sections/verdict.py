@@ -16,12 +16,12 @@ from degan.storage.runs import model_tests, provenance
 from degan.storage.runs.folder import Run
 from degan.storage.runs.verdict import Comparison
 
-# The number of workers on the first screen.
+# The number of workers shown at the top of the report.
 SHOWN = 4
 
 
 def advice(run: Run) -> list[Block]:
-    """Which model to use for what, where workers have personal models."""
+    """Advice on which model to use for which data, if workers have personal models."""
     verdicts = _by_name(run)
     if not (sentence := model_advice.sentence(verdicts)):
         return []
@@ -81,7 +81,7 @@ def across_sites(run: Run) -> list[Block]:
 
 
 def _at_sites(run: Run) -> list[Block]:
-    """The matrix that the verdicts have, if all sites are on one machine."""
+    """The cross-site matrix from the verdicts, if all sites are on one machine."""
     judged = {worker: verdict for worker, verdict in run.verdicts.items() if verdict.sites}
     first = next((verdict.overall for verdict in run.verdicts.values() if verdict.overall), None)
     roots = run.experiment.data.site_roots if run.experiment else ()
@@ -152,7 +152,7 @@ def _unit(verdicts: Verdicts) -> str:
 
 
 def _earlier(run: Run) -> Iterator[str]:
-    """A note where the training has continued after a verdict."""
+    """A note if training has continued after a verdict."""
     for worker, verdict in run.verdicts.items():
         if worker in run.workers and verdict.step < (run.workers[worker].step or 0):
             unit = Labels.of(run.experiment).step

@@ -18,7 +18,7 @@ from degan.storage.runs.records import WorkerRecord
 # A title, and a function that returns a worker's cell.
 Column: TypeAlias = tuple[str, Callable[[WorkerRecord], Cell | str]]
 
-# Counters of the statistics that have a column where they are not zero.
+# The counters that get a column if they are not zero.
 COUNTERS = {
     "images": "images",
     "void_rounds": "void rounds",
@@ -60,7 +60,7 @@ def section(run: Run) -> list[Block]:
 
 
 def _bottleneck(run: Run) -> str | None:
-    """Which workers wait for their data, and what to set."""
+    """Name the workers for which data loading is the bottleneck, and the setting to change."""
     advised = {one.number: records.number(one.line.get("advised_num_workers")) for one in run.workers.values()}
     if not (slow := {number: workers for number, workers in advised.items() if workers}):
         return None
@@ -92,7 +92,7 @@ def _counter(key: str) -> Callable[[WorkerRecord], str]:
 
 
 def _of_metric(run: Run, name: str) -> Iterator[Column]:
-    """The newest value; of the run's principal metric also the first, the best and the floor."""
+    """A metric's columns: the newest value and, for the primary metric, also the first, the best and the baseline."""
     kind = metrics.kind_of(name)
     is_principal = name == facts.principal(run)
     classes = facts.newest(run, metrics.CLASSES) if kind.unit == "classes" else None

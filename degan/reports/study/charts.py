@@ -1,4 +1,4 @@
-"""The forest plot and the attendance chart as inline SVG, and any chart as a file of its own.
+"""The forest plot and the attendance chart as inline SVG, and the export of any chart as a standalone file.
 
 Each row has its label above its bar, so that long names stay readable at a width of 400 pixels.
 """
@@ -18,7 +18,7 @@ MARGIN = 14
 ROW_HEIGHT = 36
 # The characters that fit into one line of a chart.
 LINE_LENGTH = 58
-# The light theme of templates/style.css, which a file of its own cannot refer to.
+# The light theme of templates/style.css, which a standalone file cannot refer to.
 COLOURS = ("#1f6fd6", "#d9590b", "#0a8a63", "#b0249b", "#8f7100", "#6741d9", "#c2272d", "#54606c")
 STYLE = (
     "text{font:11px Helvetica,Arial,sans-serif;fill:#1b2430}.grid{stroke:#e9edf1;fill:none}"
@@ -56,7 +56,7 @@ class Presence(NamedTuple):
 
 
 def forest(effects: Sequence[Effect], tick_text: Callable[[float], str], axis_label: str) -> Markup:
-    """The differences with their intervals, on one axis that includes zero."""
+    """Draw the differences with their intervals, on one axis that includes zero."""
     values = [0.0, *(value for one in effects for value in (one.difference, *(one.interval or ())))]
     ticks = svg.ticks(min(values), max(values), 5)
     x_at = svg.scale(ticks[0], ticks[-1], MARGIN, svg.WIDTH - MARGIN)
@@ -77,7 +77,7 @@ def forest(effects: Sequence[Effect], tick_text: Callable[[float], str], axis_la
 
 
 def attendance(rows: Sequence[Presence], last_step: int, unit: str) -> Markup:
-    """A bar for each site. Step n fills the axis from n - 1 to n."""
+    """Draw a bar for each site. Step n fills the axis from n - 1 to n."""
     last_step = max(1, last_step, *(one.known_until for one in rows))
     x_at = svg.scale(0, last_step, MARGIN, svg.WIDTH - MARGIN)
 
@@ -95,7 +95,7 @@ def attendance(rows: Sequence[Presence], last_step: int, unit: str) -> Markup:
 
 
 def standalone(chart: Markup, title: str, legend: Sequence[tuple[int, str, str]] = ()) -> str:
-    """A chart as an SVG file, with its style, its title above and its legend below."""
+    """Render a chart as a standalone SVG file, with its style, its title above and its legend below."""
     found = re.fullmatch(r'<svg viewBox="0 0 \d+ (\d+)"[^>]*>(.*)</svg>', str(chart), re.DOTALL)
     assert found is not None, "the chart is one of this package"
     top = 22

@@ -90,7 +90,7 @@ class Outcome:
 
     @cached_property
     def settings(self) -> dict[str, Any]:
-        """The settings that may distinguish it from others."""
+        """The settings that may distinguish this row from the others."""
         first = self.first
         shared = {key: value for key, value in first.run.shared_settings.items() if key not in ("name", "data.fold")}
         shared.pop("peers (how many)", None)
@@ -129,7 +129,7 @@ class StudyComparison:
         self._differing = [key for key in keys if len({_text(one.settings.get(key)) for one in self.outcomes}) > 1]
 
     def _label(self, outcome: Outcome) -> str:
-        """The differing settings; where there are too many, those whose values the fewest other rows share."""
+        """Label a row with its differing settings; if there are too many, keep those with the rarest values."""
 
         def rows_sharing(key: str) -> int:
             return sum(one.settings.get(key) == outcome.settings[key] for one in self.outcomes)

@@ -1,4 +1,4 @@
-"""The figures of one experiment. Where the sites have not shared the data of a figure, a note says why."""
+"""The figures of one experiment. If the sites have not shared the data of a figure, a note says why."""
 
 from __future__ import annotations
 
@@ -199,7 +199,7 @@ def _class_cell(result: ClassResult | None) -> Cell:
 
 
 def _note(title: str, *sentences: str) -> Table:
-    """A card in place of a figure."""
+    """A text box that replaces a figure."""
     return Table((), [], title, _sentences(*sentences))
 
 

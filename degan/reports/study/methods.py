@@ -1,7 +1,7 @@
 """The methods of one experiment, as paragraphs for a paper.
 
-Every statement comes from the settings on which all sites must agree, or from what the sites have reported. What a site
-may set for itself is named as such, and the data that left a site is given as what the gate allowed.
+Every statement comes from the settings on which all sites must agree, or from what the sites have reported. Per-site
+settings are marked as such. Outgoing data is described by what the settings allowed, not by what was sent.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from degan.storage.runs.outgoing import MessageKind, WithNoise
 from degan.storage.runs.provenance import BEST
 from degan.storage.runs.sites import INITIAL_WEIGHTS, SiteRecord, vote
 
-# Short descriptions of outgoing kinds, by their first names. Any other kind is described in the table's own words.
+# Short descriptions of outgoing message kinds, keyed by `kind.names[0]`. Other kinds use `kind.words()`.
 SUMMARIES = {
     **dict.fromkeys(
         ("part", "result", "model", "initial", "final", "best"), "model weights, their updates or gradients"
@@ -200,7 +200,7 @@ def _disclosure(results: Results) -> Iterator[str]:
         "curves": [site for site in results.study.sites if site.history],
         "class_metrics": [site for site in results.study.sites if site.by_class],
     }
-    # A seat that only tests may send other kinds than one that trains.
+    # A seat that only tests may send different message kinds from a seat that trains.
     allowed = [kind for site in results.study.sites for kind in outgoing.sent_in(settings.at_site(site.worker))]
     kinds = [kind for kind in outgoing.KINDS if kind in allowed and kind.names[0] not in received]
     contents = dict.fromkeys(_summary(kind, settings) for kind in kinds if kind.with_noise is not WithNoise.PUBLIC)

@@ -50,7 +50,7 @@ def methods_text(results: Results) -> list[Block]:
 
 
 def provenance(results: Results) -> list[Block]:
-    """The study's identity, and the digests of its inputs and its models."""
+    """The study's ID, and the digests of its inputs and its models."""
     study = results.study
     model = f"w0/checkpoints/{results.last_step:06d}"
     rows = [
@@ -78,7 +78,7 @@ SECTIONS: dict[str, Callable[[Results], list[Block]]] = {
 
 
 def write_files(results: Results) -> None:
-    """Write the table and those of `FILES` that have content, and remove the others. Raises OSError."""
+    """Write the table and each of `FILES` that has content, and remove the other `FILES`. Raises OSError."""
     folder = results.run.folder
     results.table.write(folder)
     paragraphs = methods.paragraphs(results).items()

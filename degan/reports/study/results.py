@@ -13,7 +13,7 @@ from degan.storage.runs.model_tests import ModelTest
 from degan.storage.runs.sites import OTHER_MODEL, SiteRecord, Study, final_step
 from degan.storage.runs.verdict import Verdict
 
-# The setting by which a study asks for each optional outgoing kind.
+# The setting by which a study asks for each optional message kind.
 CONSENTS = {"verdict": "run.share_verdict", "curves": "run.share_curves", "class_metrics": "run.share_classes"}
 
 
@@ -27,12 +27,12 @@ class Results:
 
     @classmethod
     def of(cls, run: Run) -> Results | None:
-        """None for any other run folder."""
+        """Wrap the folder of a study's organiser; None for any other run folder."""
         return None if run.study is None or run.experiment is None else cls(run, run.study, run.experiment)
 
     @property
     def counted(self) -> list[SiteRecord]:
-        """The sites without those whose results belong to another model."""
+        """All sites except those whose results belong to a different model."""
         return [site for site in self.study.sites if site.state != OTHER_MODEL]
 
     @property
@@ -66,11 +66,11 @@ class Results:
     def why_missing(
         self, has_it: Callable[[SiteRecord], object], kind: str = "", sites: Sequence[SiteRecord] = ()
     ) -> str:
-        """Sentences on the sites from which a result is missing; "" if there are none.
+        """Explain which sites lack a result, and why; "" if there are none.
 
         Args:
             kind: the result's key in `CONSENTS`, if the study has to ask for it.
-            sites: those that can have the result; by default all.
+            sites: the sites that can have the result; all sites by default.
         """
         if protection := study_table.protected_by(self.settings):
             return f"Not shared: under {protection}, these results stay at the sites."
