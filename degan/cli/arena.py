@@ -111,7 +111,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def read_contest(arguments: argparse.Namespace) -> tuple[list[Contestant], Conditions, Work]:
-    """The entries, the conditions and the budget that a command line asks for. Raises UsageError."""
+    """Read the contestants, the simulated conditions and the budget from the arguments. Raises UsageError."""
     file = task_file(arguments.task)
     short = {"peers": arguments.workers, "data.root": arguments.root, "mode.graph.kind": arguments.graph}
     overrides = [f"{key}={json.dumps(value)}" for key, value in short.items() if value is not None] + arguments.set

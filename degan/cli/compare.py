@@ -48,7 +48,7 @@ def _compare(argv: Sequence[str] | None) -> int:
 
 
 def _of_study(file: Path, numbers: list[int], out: Path | None, markdown: bool, as_data: bool) -> list[str]:
-    """As `compare`, for the submitted experiments of a study."""
+    """Like `compare`, for the submitted experiments of a study."""
     from launch.study import experiments
 
     comparison = experiments.comparison(str(file), numbers)

@@ -61,7 +61,7 @@ def _complete(shell: str) -> int:
 
 
 def _help(name: str) -> str:
-    """The help of a command."""
+    """Capture a command's `--help` output."""
     output = io.StringIO()
     with contextlib.redirect_stdout(output), contextlib.suppress(SystemExit):
         commands.main([name, "--help"])

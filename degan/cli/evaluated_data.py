@@ -1,6 +1,6 @@
-"""The data on which `degan evaluate` measures a model: the run's own test part, or all of data that it has never seen.
+"""Selects the data for `degan evaluate`: the run's test split, or all of a dataset that the run has never seen.
 
-The run's records decide, not the folder's name: its dataset digests, and the digest of each training image.
+The choice depends on the run's dataset digests and per-image digests, not on the folder's name.
 The data's classes are matched with the model's by name.
 """
 
@@ -37,7 +37,7 @@ class EvaluationData(NamedTuple):
 
 
 def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, overrides: Sequence[str]) -> EvaluationData:
-    """The data for one model, with `--part` and `--set`. Raises UsageError: it cannot be read, or does not fit."""
+    """Select a model's data from `--part` and `--set`. Raises UsageError if it is unreadable or does not fit."""
     if settings.data.name not in OF_SITES:
         if part == "all":
             raise UsageError(
@@ -50,7 +50,7 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     try:
         found = dataset(settings.data).record(settings.data.name)
     except UsageError:
-        # For example, a folder with only a test part.
+        # For example, a folder with only a test split.
         found = None
     digests = {saved.data_digest, *(record.get("digest") for record in records)}
     if found is not None and part != "all" and (part is not None or found.digest in digests):
@@ -58,7 +58,7 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
 
     external = _with_classes(settings, saved, external=True)
     if settings.data.group_by == NONE and not any(one.startswith("data.group_by=") for one in overrides):
-        # External files may name patients even if the run's own files do not.
+        # External files may have patient IDs even if the run's files do not.
         external = msgspec.structs.replace(external, data=msgspec.structs.replace(external.data, group_by=None))
     whole = dataset(external.data)
     notes = tuple(whole.warnings)

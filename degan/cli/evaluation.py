@@ -97,7 +97,7 @@ def evaluate(arguments: argparse.Namespace) -> int:
 
 
 def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Namespace) -> int:
-    """Evaluate an exported file. It names no data, so `--set` must."""
+    """Evaluate an exported file. It has no data location, so `--set` must provide one."""
     if arguments.baseline or arguments.mean:
         raise UsageError(f"--baseline and --mean need the workers of a run; name its folder, not {file}")
     saved = Saved.load(file, arguments.worker, arguments.model)
@@ -118,7 +118,7 @@ def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Names
 
 
 class _EvaluationSetup:
-    """The data of one root, and the evaluator of models on it. Raises UsageError: the data cannot be used."""
+    """The data under one `data.root`, and its evaluator. Raises UsageError if the data cannot be used."""
 
     def __init__(self, run: Path, settings: degan.settings.Experiment, saved: Saved, arguments: argparse.Namespace):
         settings, is_unseen, notes = evaluated_data.choose(run, settings, saved, arguments.part, arguments.set)
@@ -174,7 +174,7 @@ class _EvaluationSetup:
                 f"worker {saved.worker}'s classes are {', '.join(saved.class_names)}, and the data's are "
                 f"{', '.join(names)}; number the labels as in the training"
             )
-        # An older checkpoint does not name its data.
+        # An older checkpoint does not identify its data.
         if not self.settings.data.is_external and saved.data_digest not in (None, self._digest(saved)):
             _warn(
                 f"worker {saved.worker} was trained on other data: {saved.data_summary} (digest {saved.data_digest}); "
@@ -193,14 +193,14 @@ class _EvaluationSetup:
         if self._has_utility:
             shard = None if arguments.mean or is_external else self._shard_of(saved.worker)
             metrics += evaluator.evaluate_utility(_conditional(saved), shard, arguments.seed)
-        # These compare the training images with the held-out ones, and external data has no such parts.
+        # These compare the training images with the held-out ones, and external data has no such splits.
         return [
             one for one in metrics if not (is_external and (parse(one.name).is_floor or kind_of(one.name) == COPIES))
         ]
 
 
 def _device(settings: degan.settings.Experiment, arguments: argparse.Namespace) -> torch.device:
-    """`--set device=` is as binding as `--device`. Raises UsageError: that device is not available."""
+    """Select the device; `--set device=` counts like `--device`. Raises UsageError if the device is not available."""
     is_set = any(one.startswith("device=") for one in arguments.set)
     return for_command(arguments.device or (settings.device if is_set else None), settings.device)
 
@@ -245,7 +245,7 @@ def _conditional(saved: Saved) -> Conditional:
 
 
 def _check_utility(settings: degan.settings.Experiment, trained: degan.settings.Experiment) -> bool:
-    """Whether the settings ask for the utility. Raises UsageError: the run or the data does not allow it."""
+    """Whether the settings ask for the utility. Raises UsageError if the run or the data does not allow it."""
 
     if "utility" not in settings.run.metrics:
         return False
@@ -267,7 +267,7 @@ def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Nam
     trained = degan.settings.agreed(settings_of(run))
     settings = degan.settings.load(run / FILE, [*overrides, "run.baseline=true"], is_start=False)
     for key, value in degan.settings.agreed(settings).items():
-        # Only a classifier is tested on `--samples` of the test part.
+        # `--samples` may differ only for a classifier, for which it limits the number of test samples.
         if value != trained.get(key) and not (key == "run.evaluate_samples" and settings.classifier):
             raise UsageError(f"--baseline needs the settings of the training; leave {key} as it was")
 
@@ -293,7 +293,7 @@ def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Nam
 def _judge(
     run: Path, settings: degan.settings.Experiment, chosen: int | None, device: torch.device
 ) -> Iterator[tuple[int, Verdict]]:
-    """Each worker and the verdict on its newest checkpoint. Raises UsageError: none was trained on the data here."""
+    """Yield each worker with the verdict on its newest checkpoint. Raises UsageError if none trained on this data."""
 
     first = Saved.load(run, chosen)
     workers = [one for one in _workers(run, settings, chosen) if not settings.at_site(one).data.is_test_only]
@@ -411,7 +411,7 @@ def _show(label: str, worker: int | str, step: int, metrics: list[Any], is_json:
 
 
 def _value(metric: Metric) -> str:
-    """One number; or for each class its name, its value and the number of its cases."""
+    """Format a scalar metric, or each class's name, value and number of cases."""
     if not isinstance(metric.value, list):
         return f"{metric.value:>10.4g}"
     rows = zip(metric.details["classes"], metric.value, metric.details["counts"], strict=True)

@@ -1,4 +1,4 @@
-"""`python -m degan.examples [DIR]`: the examples of the documentation, for an installed degan that has no checkout."""
+"""`python -m degan.examples [DIR]`: copy the documentation's examples, for users without a source checkout."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.utils import console
 
-# In a checkout a link to its folder `examples`.
+# In a source checkout, this is a symlink to `examples`.
 FILES = Path(__file__).parents[1] / "example_files"
 
 

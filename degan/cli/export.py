@@ -7,7 +7,7 @@
 | `.safetensors` | the tensors alone, by their names in the network | - |
 
 The file is reloaded, and gets its final name only if its outputs match the network's.
-Its metadata describes it (`degan.storage.artifacts.description`), and `FILE.md` beside it is its card.
+Its metadata describes it (`degan.storage.artifacts.description`), and `FILE.md` next to it is its model card.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def _parser() -> console.Parser:
 def _export(arguments: argparse.Namespace) -> int:
     if arguments.out.suffix not in KINDS:
         raise UsageError(f"--out {arguments.out}: expected a file that ends with {', '.join(KINDS)}")
-    # Torch takes seconds to load; a mistyped ending is reported before that.
+    # Torch takes seconds to load; a mistyped suffix is reported before that.
     from degan.cli import model_card
     from degan.storage.artifacts.exporting import export
     from degan.storage.artifacts.saved import Saved

@@ -1,4 +1,4 @@
-"""`python -m degan.fetch`: pretrained weights into the cache folder, before a run or for a site without internet."""
+"""`python -m degan.fetch`: download pretrained weights to the cache, before a run or for an offline site."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The suffix of PATH selects the output: FILE.png one grid; FILE.npz one uint8 array `images` of shape
 (N, H, W, C) (points: float32 `points` of shape (N, 2)); DIR/ or a name without a suffix one image per sample.
-The array and the folder of a conditional run have the labels. `--dataset` writes one folder per class and a card.
+For a conditional run, the array and the folder include labels. `--dataset` writes class folders and a dataset card.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The card beside an export: the model's inputs and outputs, its training, and its metrics with intervals.
+"""The model card of an export: the model's inputs and outputs, its training, and its metrics with intervals.
 
 The metrics are measured on the exported weights if the run's test data is on this machine. Otherwise they are those
-that the run has recorded for this very model. The card leaves the site with the file, so it has no path, no address and
-no name of a site; with `privacy.epsilon` it has no metrics either.
+that the run has recorded for this very model. The card is shared with the file, so it has no path, address or
+site name; with `privacy.epsilon` it has no metrics either.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _LIMITS = (
 
 
 def text(saved: Saved, described: Description, run: Path) -> str:
-    """The card as Markdown; `run` is the run folder, or the file of which the export is a conversion."""
+    """Render the card as Markdown; `run` is the run folder, or the export that is being converted."""
     title = "Custom model" if described.kind == "model" else described.kind.capitalize()
     training = _training(saved.settings, described.training, run, saved.chosen)
     # The settings in an export have one worker; its description has the number of sites.
@@ -74,7 +74,7 @@ def text(saved: Saved, described: Description, run: Path) -> str:
 
 
 def _inherited(saved: Saved, run: Path) -> list[str]:
-    """The lines on the guarantee of a model that was trained on a private synthetic dataset alone."""
+    """Describe the privacy guarantee that a model inherits if it trained only on a private synthetic dataset."""
     try:
         found = guarantee.inherited(run, saved.settings, saved.settings.data, saved.data_digest)
     except guarantee.NotInheritedError as error:
@@ -170,7 +170,7 @@ def _figures(saved: Saved, run: Path) -> Iterator[str]:
         yield "None here; see the card of the file of which this one is a conversion."
         return
     settings, study = saved.settings, sites.read(run)
-    # Whether the records are those of these weights.
+    # Whether the run's recorded metrics describe the exported weights.
     is_final = saved.name in (None, "joint", "best") and saved.mixture is None
     is_final = is_final and not settings.mode.traits.distils and not saved.description.training.untrained
     record = choice.read(run / f"w{saved.worker}")
@@ -187,7 +187,7 @@ def _figures(saved: Saved, run: Path) -> Iterator[str]:
 
 
 def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_final: bool) -> Iterator[str]:
-    """What the run has recorded for a step; `is_final`: whether that is of the exported weights."""
+    """Format the metrics recorded at a step; `is_final` says whether they describe the exported weights."""
     if (study := sites.read(run)) is not None:
         reports = {site.worker: site.report for site in study.sites if site.state == "finished" and site.report}
         reports = reports if is_final and not sites.is_mixed_by_organiser(settings) else {}
@@ -216,7 +216,7 @@ def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_fina
 
 
 def _measured(saved: Saved) -> list[str]:
-    """The paragraphs of an evaluation on the test part; none if the run's own test data is not available."""
+    """Evaluate on the test split and return the paragraphs; empty if the run's test data is not available."""
     settings = saved.settings
     if settings.classifier is None:
         return []
@@ -265,7 +265,7 @@ def _rows(rows: Rows) -> Iterator[str]:
 
 
 def _bounds(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
-    """The interval; None also if resampling takes too long, since a metric may run the model each time."""
+    """The confidence interval; None also if resampling takes too long, since a metric may run the model each time."""
     if not isinstance(statistic, WholeSet):
         return intervals.of(statistic, patients)
     deadline_s, on = time.monotonic() + _RESAMPLING_S, statistic.on

@@ -1,6 +1,6 @@
 """`python -m degan.predict RUN_OR_FILE INPUT --out predictions.csv`: apply a trained model to new data.
 
-The exit code is 0 if any sample has a prediction. Each file without one is named on standard error.
+The exit code is 0 if any sample has a prediction. Files without a prediction are listed on stderr.
 """
 
 from __future__ import annotations

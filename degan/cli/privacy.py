@@ -24,7 +24,7 @@ from degan.utils.atomic import write_atomically
 
 
 def main(argv: list[str]) -> int:
-    """Print the privacy account, and save it if given a run folder; returns 0, or 2 after a usage error."""
+    """Print the privacy accounting, and save it if given a run folder; returns 0, or 2 after a usage error."""
     return console.run("degan.privacy", lambda: _print(_parser().parse_args(argv)))
 
 
@@ -86,7 +86,7 @@ def _print(arguments: argparse.Namespace) -> int:
 
 
 def _print_epsilon(settings: Experiment, arguments: argparse.Namespace) -> int:
-    """The guarantee of `privacy.epsilon`, which needs no account."""
+    """Print the guarantee of `privacy.epsilon`, which needs no accounting."""
     if (arguments.delta, arguments.every, arguments.coalition) != (DELTA, 1, 0):
         raise UsageError(
             "--delta, --every and --coalition apply only to gossip, not to privacy.epsilon; leave them out"
@@ -101,7 +101,7 @@ def _print_epsilon(settings: Experiment, arguments: argparse.Namespace) -> int:
 
 
 def _releases(settings: Experiment, file: Path, arguments: argparse.Namespace) -> Releases:
-    """The releases of one step. For an algorithm other than gossip they come from its run, or from a rehearsal."""
+    """The noised releases per step. Except for gossip, they come from the run's record or from a rehearsal."""
     if noise_of(settings) is None or is_gossip(settings):
         return OF_GOSSIP
     record = read_object(file / PRIVACY) if file.is_dir() else {}

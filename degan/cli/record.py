@@ -1,4 +1,4 @@
-"""`python -m degan.record RUN`: prints the record of everything that the workers of a run have sent, by day.
+"""`python -m degan.record RUN`: prints the audit log of everything that the workers of a run have sent, by day.
 
 The workers write it with `run.record: true`, and always when they have joined a study by an invitation.
 """
@@ -19,7 +19,7 @@ from degan.storage.runs.records import as_count
 from degan.utils import console
 from degan.utils.command_names import as_called
 
-# In the records of earlier versions: the small map beside the vectors of a state.
+# In the records of earlier versions: the metadata sent with a model's vectors.
 FACTS = "facts"
 
 
@@ -65,7 +65,7 @@ def _row(line: dict[str, Any], names: dict[str, str]) -> tuple[str, ...]:
 
 
 def _content(line: dict[str, Any]) -> str:
-    """Describe a line's content. Earlier versions stored no description, and used the algorithm's names for vectors."""
+    """Describe an entry. Earlier versions stored no description, and used the algorithm's names for vectors."""
     name = str(line.get("kind"))
     if "what" in line:
         return f"{name}: {line['what']}"
@@ -77,7 +77,7 @@ def _content(line: dict[str, Any]) -> str:
 
 
 def _guarantee(folder: Path) -> str:
-    """A sentence on the noise. It comes from the settings, because only worker 0 writes the account."""
+    """A sentence on the noise. It comes from the settings, because only worker 0 writes privacy.json."""
     run = read_run(folder, with_images=False)
     if run.experiment is not None and (run.experiment.has_epsilon or run.experiment.privacy.has_secure_sum):
         return "\n".join(protection.statement(run.experiment))
