@@ -60,9 +60,9 @@ def _attack(arguments: argparse.Namespace) -> int:
     if damaged := read_findings(arguments.run)[1]:
         print(f"degan.attack: removing {damaged} damaged lines of {arguments.run / FILE}", file=sys.stderr)
     for kind in dict.fromkeys(arguments.kind or usual(evidence.settings)):
-        found = list(module_of(kind).attack(evidence))
-        write_findings(arguments.run, kind, found)
-        print(*(map(as_line, found) if arguments.json else _rows(found)), sep="\n", flush=True)
+        findings = list(module_of(kind).attack(evidence))
+        write_findings(arguments.run, kind, findings)
+        print(*(map(as_line, findings) if arguments.json else _rows(findings)), sep="\n", flush=True)
     write_page(arguments.run / "report.html", run_page(read_run(arguments.run)))
     return 0
 

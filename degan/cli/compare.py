@@ -37,7 +37,7 @@ def _compare(argv: Sequence[str] | None) -> int:
     arguments = parser.parse_args(argv)
     if len(arguments.runs) == 1 and arguments.runs[0].is_file():
         print(
-            *_of_study(arguments.runs[0], arguments.numbers, arguments.out, arguments.markdown, arguments.json),
+            *_compare_study(arguments.runs[0], arguments.numbers, arguments.out, arguments.markdown, arguments.json),
             sep="\n\n",
         )
         return 0
@@ -47,7 +47,7 @@ def _compare(argv: Sequence[str] | None) -> int:
     return 0
 
 
-def _of_study(file: Path, numbers: list[int], out: Path | None, markdown: bool, as_data: bool) -> list[str]:
+def _compare_study(file: Path, numbers: list[int], out: Path | None, markdown: bool, as_data: bool) -> list[str]:
     """Like `compare`, for the submitted experiments of a study."""
     from launch.study import experiments
 
@@ -69,10 +69,10 @@ def compare(runs: Sequence[Path], out: Path | None, markdown: bool = False, as_d
         UsageError: fewer than two run folders are given, or the page cannot be written.
     """
     entries = read(runs)
-    together = groups(entries)
-    texts = [as_markdown(entries, together)] if markdown else []
-    texts += [as_json(entries, together)] if as_data else []
+    grouped = groups(entries)
+    texts = [as_markdown(entries, grouped)] if markdown else []
+    texts += [as_json(entries, grouped)] if as_data else []
     if out is not None or not texts:
-        write_page(out or DEFAULT_OUT, compare_page(entries, together))
+        write_page(out or DEFAULT_OUT, compare_page(entries, grouped))
     # Keep stdout machine-readable: print the page's name only if nothing else is printed.
     return texts or [str(out or DEFAULT_OUT)]

@@ -65,16 +65,16 @@ def _ensemble(arguments: argparse.Namespace) -> int:
     from degan.research.cellular.ensemble.pool import GeneratorPool
 
     pool = GeneratorPool(arguments.run, arguments.set, arguments.inception, arguments.samples, arguments.seed)
-    found = pool.mix(arguments.size, arguments.generations)
+    mixture = pool.mix(arguments.size, arguments.generations)
     try:
-        pool.write(arguments.out, found)
+        pool.write(arguments.out, mixture)
     except OSError as error:
         raise UsageError(f"cannot write {arguments.out}: {error.strerror or error}") from None
     cell, score = pool.best_cell()
-    print(f"{len(found.weights)} of {len(pool.generators)} generators: distance {found.score:.4g}")
-    for origin, weight in sorted(found.weights.items(), key=lambda item: -item[1]):
+    print(f"{len(mixture.weights)} of {len(pool.generators)} generators: distance {mixture.score:.4g}")
+    for origin, weight in sorted(mixture.weights.items(), key=lambda item: -item[1]):
         print(f"  {weight:6.1%}  cell {origin[0]}, generation {origin[2]}")
-    print(f"the best cell: {cell}, distance {score:.4g}; {arguments.generations} weight steps: {found.took_s:.1f} s")
+    print(f"the best cell: {cell}, distance {score:.4g}; {arguments.generations} weight steps: {mixture.took_s:.1f} s")
     print(as_called(f"python -m degan.generate {arguments.out} --mixture --out samples.png"))
     return 0
 

@@ -48,13 +48,13 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     homes = worker_folders(run).values()
     records = [record for home in homes if (record := read_object(home / DATA))]
     try:
-        found = dataset(settings.data).record(settings.data.name)
+        summary = dataset(settings.data).record(settings.data.name)
     except UsageError:
         # For example, a folder with only a test split.
-        found = None
+        summary = None
     digests = {saved.data_digest, *(record.get("digest") for record in records)}
-    if found is not None and part != "all" and (part is not None or found.digest in digests):
-        return EvaluationData(settings if found.digest == saved.data_digest else _with_classes(settings, saved))
+    if summary is not None and part != "all" and (part is not None or summary.digest in digests):
+        return EvaluationData(settings if summary.digest == saved.data_digest else _with_classes(settings, saved))
 
     external = _with_classes(settings, saved, external=True)
     if settings.data.group_by == NONE and not any(one.startswith("data.group_by=") for one in overrides):

@@ -217,9 +217,9 @@ def _workers(
 
     if chosen is not None:
         return [chosen]
-    found = [w for w in range(settings.places) if Checkpoints(run / f"w{w}" / "checkpoints", keep=1).steps()]
+    available = [w for w in range(settings.places) if Checkpoints(run / f"w{w}" / "checkpoints", keep=1).steps()]
     is_student = Saved.stored_as(run, model) == "student"
-    return [worker for worker in found if not is_student or (run / f"w{worker}" / STUDENT).is_file()]
+    return [worker for worker in available if not is_student or (run / f"w{worker}" / STUDENT).is_file()]
 
 
 def _shards(settings: degan.settings.Experiment) -> Callable[[int], Shard]:
@@ -261,8 +261,8 @@ def _check_utility(settings: degan.settings.Experiment, trained: degan.settings.
 def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Namespace) -> int:
     """Compute, write and print the verdicts of the workers whose data is on this machine."""
 
-    given = {"--mean": arguments.mean, "--inception": arguments.inception}
-    if flag := next((flag for flag, value in (given | {"--seed": arguments.seed}).items() if value), None):
+    flags = {"--mean": arguments.mean, "--inception": arguments.inception}
+    if flag := next((flag for flag, value in (flags | {"--seed": arguments.seed}).items() if value), None):
         raise UsageError(f"--baseline compares each worker's own model with training alone; leave {flag} out")
     trained = degan.settings.agreed(settings_of(run))
     settings = degan.settings.load(run / FILE, [*overrides, "run.baseline=true"], is_start=False)

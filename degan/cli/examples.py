@@ -30,11 +30,11 @@ def _write(folder: Path) -> int:
     files = [file.relative_to(FILES) for pattern in ("*.py", "plain/*.py") for file in sorted(FILES.glob(pattern))]
     if not files:
         raise UsageError(f"{FILES} has no examples; install degan from its wheel, or take them from its repository")
-    if there := [file for file in files if (folder / file).exists()]:
-        raise UsageError(f"{folder / there[0]} already exists; choose another folder")
+    if existing := [file for file in files if (folder / file).exists()]:
+        raise UsageError(f"{folder / existing[0]} already exists; choose another folder")
     for file in files:
         (folder / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(FILES / file, folder / file)
-        idea = ast.get_docstring(ast.parse((FILES / file).read_bytes())) or ""
-        print(f"{folder / file}: {'The same without degan.' if file.parent.name else idea.splitlines()[0]}")
+        docstring = ast.get_docstring(ast.parse((FILES / file).read_bytes())) or ""
+        print(f"{folder / file}: {'The same without degan.' if file.parent.name else docstring.splitlines()[0]}")
     return 0

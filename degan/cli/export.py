@@ -55,11 +55,11 @@ def _export(arguments: argparse.Namespace) -> int:
     from degan.storage.artifacts.script_model import ScriptModel, is_of_script
 
     if is_of_script(arguments.run):
-        found = ScriptModel.load(arguments.run, arguments.worker, arguments.model)
-        found.export(arguments.out)
-        lacks = f"; it lacks {found.lacks}, so load it by degan.load(FILE, model)" if found.lacks else ""
-        print(f"worker {found.origin.worker} after step {found.origin.step} in {arguments.out}{lacks}")
-        _write_card(arguments, lambda: model_card.of_script(found.origin, arguments.run), arguments.run.is_dir())
+        model = ScriptModel.load(arguments.run, arguments.worker, arguments.model)
+        model.export(arguments.out)
+        lacks = f"; it lacks {model.lacks}, so load it by degan.load(FILE, model)" if model.lacks else ""
+        print(f"worker {model.origin.worker} after step {model.origin.step} in {arguments.out}{lacks}")
+        _write_card(arguments, lambda: model_card.of_script(model.origin, arguments.run), arguments.run.is_dir())
         return 0
 
     saved = Saved.load(arguments.run, arguments.worker, arguments.model)

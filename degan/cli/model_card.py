@@ -45,7 +45,7 @@ from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_count, number
 from degan.synthetic import guarantee
 
-_MOST_CLASSES = 30
+_MAX_CLASSES = 30
 _RESAMPLING_S = 60.0
 _OUTPUTS = {
     "logits": "one logit for each class; their softmax is the probabilities",
@@ -76,13 +76,13 @@ def text(saved: Saved, described: Description, run: Path) -> str:
 def _inherited(saved: Saved, run: Path) -> list[str]:
     """Describe the privacy guarantee that a model inherits if it trained only on a private synthetic dataset."""
     try:
-        found = guarantee.inherited(run, saved.settings, saved.settings.data, saved.data_digest)
+        inherited = guarantee.inherited(run, saved.settings, saved.settings.data, saved.data_digest)
     except guarantee.NotInheritedError as error:
         print(f"degan.export: {error}", file=sys.stderr)
         return []
-    if found is None:
+    if inherited is None:
         return []
-    promise = f"{guarantee.INHERITED} {found.statement} {found.assumption}"
+    promise = f"{guarantee.INHERITED} {inherited.statement} {inherited.assumption}"
     return [promise, protection.NOT_REVIEWED, "Any figures below are measured on synthetic images, not on real ones."]
 
 
@@ -97,7 +97,7 @@ def of_script(origin: ScriptOrigin, run: Path) -> str:
         name, origin.worker, origin.step, settings.mode.algorithm, settings.workers, is_alone, untrained=untrained
     )
     use = "The file has only the weights. Its networks and their preprocessing are in the script that has trained them."
-    figures = _of_records(settings, run, origin.worker, origin.step, name in (None, "joint") and not untrained)
+    figures = _recorded_metrics(settings, run, origin.worker, origin.step, name in (None, "joint") and not untrained)
     return _joined("Weights of a script", [use], _training(settings, training, run, chosen), figures)
 
 
@@ -123,8 +123,8 @@ def _use(described: Description) -> Iterator[str]:
     elif described.kind == "generator":
         yield f"Output: samples of {format_shape(described.sample_shape)}."
     if names := described.class_names:
-        more = f" and {len(names) - _MOST_CLASSES:,} more" * (len(names) > _MOST_CLASSES)
-        yield f"Classes, in order: {', '.join(map(_escaped, names[:_MOST_CLASSES]))}{more}."
+        more = f" and {len(names) - _MAX_CLASSES:,} more" * (len(names) > _MAX_CLASSES)
+        yield f"Classes, in order: {', '.join(map(_escaped, names[:_MAX_CLASSES]))}{more}."
     elif described.kind == "classifier":
         yield f"The run does not record the names of its {described.classes:,} classes."
     yield "The file's metadata `degan` has all of this as JSON."
@@ -179,14 +179,19 @@ def _figures(saved: Saved, run: Path) -> Iterator[str]:
     measured = [] if study is not None else _measured(saved)
     if measured:
         yield from measured
-        found = verdict.read(run / f"w{saved.worker}")
-        if is_final and found is not None and found.overall is not None and found.step == saved.step:
-            yield _against_alone(found.overall)
+        stored_verdict = verdict.read(run / f"w{saved.worker}")
+        if (
+            is_final
+            and stored_verdict is not None
+            and stored_verdict.overall is not None
+            and stored_verdict.step == saved.step
+        ):
+            yield _against_alone(stored_verdict.overall)
     else:
-        yield from _of_records(settings, run, saved.worker, saved.step, is_final)
+        yield from _recorded_metrics(settings, run, saved.worker, saved.step, is_final)
 
 
-def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_final: bool) -> Iterator[str]:
+def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, is_final: bool) -> Iterator[str]:
     """Format the metrics recorded at a step; `is_final` says whether they describe the exported weights."""
     if (study := sites.read(run)) is not None:
         reports = {site.worker: site.report for site in study.sites if site.state == "finished" and site.report}
@@ -203,13 +208,13 @@ def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_fina
     blocks = []
     for who, lines in recorded.items():
         # A resumed run may have measured a step twice.
-        of_step = {metrics.name_in(line): line for line in lines if line.get("step") == step}
-        if rows := [_recorded(name, of_step[name]) for name in metrics.shown(of_step) if _has_value(of_step[name])]:
+        at_step = {metrics.name_in(line): line for line in lines if line.get("step") == step}
+        if rows := [_recorded(name, at_step[name]) for name in metrics.shown(at_step) if _has_value(at_step[name])]:
             where = " with `degan.score`" if settings.is_script else ", on its test data"
             blocks += [f"As recorded by {who}{where}:", "\n".join([_HEAD, *rows])]
-        found = verdicts[who]
-        if found is not None and found.overall is not None and found.step == step:
-            blocks.append(f"At {who}: {_against_alone(found.overall)}")
+        site_verdict = verdicts[who]
+        if site_verdict is not None and site_verdict.overall is not None and site_verdict.step == step:
+            blocks.append(f"At {who}: {_against_alone(site_verdict.overall)}")
     yield from blocks or ["None: the run has recorded none for this model, and degan cannot measure it here."]
     if blocks:
         yield "Recorded figures have an interval only for an accuracy; it counts all cases of a patient as one."
@@ -256,7 +261,7 @@ def _rows(rows: Rows) -> Iterator[str]:
         yield _row(title, statistic.value, bounds, kind.unit == "share")
 
     answers, classes = rows.answers, rows.cases.source.classes
-    for label, name in enumerate(classes) if answers is not None and len(classes) <= _MOST_CLASSES else ():
+    for label, name in enumerate(classes) if answers is not None and len(classes) <= _MAX_CLASSES else ():
         assert answers is not None, "a classifier has answers"
         values = answers.is_right[answers.labels == label].astype(np.float64)
         if len(values):

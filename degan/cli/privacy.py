@@ -67,21 +67,21 @@ def _print(arguments: argparse.Namespace) -> int:
     if settings.has_epsilon:
         return _print_epsilon(settings, arguments)
     releases = _releases(settings, Path(file), arguments)
-    found = account(settings, arguments.delta, arguments.every, arguments.coalition, releases=releases)
-    if found is None:
+    accounting = account(settings, arguments.delta, arguments.every, arguments.coalition, releases=releases)
+    if accounting is None:
         raise UsageError(
             "the experiment has no noise; use `degan new --epsilon E`, or set mode.name: gossip and mode.noise"
         )
-    if arguments.coalition and found.pairs is not None and found.coalition is None:
+    if arguments.coalition and accounting.pairs is not None and accounting.coalition is None:
         raise UsageError(
             f"--coalition {arguments.coalition}: no worker has that many neighbours; give a smaller number"
         )
-    record = json.dumps(found.as_record())
-    print(record if arguments.json else "\n".join(tables(found)))
+    record = json.dumps(accounting.as_record())
+    print(record if arguments.json else "\n".join(tables(accounting)))
     if Path(file).is_dir() and (arguments.delta, arguments.every, arguments.set) == (DELTA, 1, []):
         # For the report: the run may have started before all results were computed.
         path = Path(file) / PRIVACY
-        write_atomically(path, json.dumps(with_resumes(found.as_record(), read_object(path))))
+        write_atomically(path, json.dumps(with_resumes(accounting.as_record(), read_object(path))))
     return 0
 
 

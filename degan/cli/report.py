@@ -24,17 +24,17 @@ def _report(argv: Sequence[str] | None) -> int:
     parser.add_argument("--real-images", action="store_true", help="show the training images of your own data too")
     only = "only this submitted experiment of a study; repeatable"
     parser.add_argument("--experiment", dest="numbers", metavar="N", type=int, action="append", default=[], help=only)
-    words = parser.parse_args(argv)
-    if words.run.is_file():
-        if words.real_images:
+    arguments = parser.parse_args(argv)
+    if arguments.run.is_file():
+        if arguments.real_images:
             raise UsageError("--real-images needs a run folder, because an organiser has no images; leave it out")
         from launch.output import Output
         from launch.study import report
 
-        return report.write(str(words.run), words.out, Output(), words.numbers)
-    if words.numbers:
-        raise UsageError(f"--experiment: expected the file of a study, but got {words.run}; leave it out")
-    if words.out is not None:
+        return report.write(str(arguments.run), arguments.out, Output(), arguments.numbers)
+    if arguments.numbers:
+        raise UsageError(f"--experiment: expected the file of a study, but got {arguments.run}; leave it out")
+    if arguments.out is not None:
         raise UsageError("--out applies only to a study file, and a run's report goes into its folder; leave it out")
-    print(write_report(words.run, words.real_images))
+    print(write_report(arguments.run, arguments.real_images))
     return 0

@@ -20,59 +20,60 @@ INTERVALS = "In brackets: the 95% interval, in which each patient counts once."
 
 def matrix(tests: Tests, note: str = "") -> Table | None:
     """A row for each lone model and one for the joint model, and a column for each site; None without lone models."""
-    found = model_tests.matrix(tests)
-    if found is None:
+    tested = model_tests.matrix(tests)
+    if tested is None:
         return None
     models = {
-        f"{printable(owner)} alone": [found.cells.get((owner, site)) for site in found.sites] for owner in found.owners
+        f"{printable(owner)} alone": [tested.cells.get((owner, site)) for site in tested.sites]
+        for owner in tested.owners
     }
-    if found.joint:
-        models["together"] = [found.joint.get(site) for site in found.sites]
+    if tested.joint:
+        models["together"] = [tested.joint.get(site) for site in tested.sites]
     estimates = {
-        name: [test.metrics.get(found.metric) if test else None for test in row] for name, row in models.items()
+        name: [test.metrics.get(tested.metric) if test else None for test in row] for name, row in models.items()
     }
     values = [one.value for row in estimates.values() for one in row if one and one.value is not None]
-    best = max(values, default=0.0) if found.better == "higher" else min(values, default=0.0)
+    best = max(values, default=0.0) if tested.better == "higher" else min(values, default=0.0)
     spread = max(values, default=0.0) - min(values, default=0.0)
 
     def cell(estimate: Estimate | None, test: ModelTest | None) -> Cell:
         if test is None or estimate is None or estimate.value is None:
             return Cell(text.DASH)
         share = 1 - 0.9 * abs(estimate.value - best) / spread if spread else 1.0
-        remarks = [_interval(found.metric, estimate), f"n = {test.cases:,}"]
-        return Cell(_value(found.metric, estimate.value), share=share, after="\n".join(filter(None, remarks)))
+        remarks = [_interval(tested.metric, estimate), f"n = {test.cases:,}"]
+        return Cell(_value(tested.metric, estimate.value), share=share, after="\n".join(filter(None, remarks)))
 
     rows: list[Row] = [[name, *map(cell, estimates[name], row)] for name, row in models.items()]
     notes = [
-        f"The {printable(text.word(found.metric))} of each model on each site's test data; {found.better} is better, "
+        f"The {printable(text.word(tested.metric))} of each model on each site's test data; {tested.better} is better, "
         f"and darker. {INTERVALS} A dash: not tested there, or undefined.",
         *(
             f"The sites tested different lone models of {printable(owner)}; only tests of its current one are shown."
-            for owner in found.conflicts
+            for owner in tested.conflicts
         ),
         note,
     ]
-    head = ["model", *(f"at {site}" for site in found.sites)]
+    head = ["model", *(f"at {site}" for site in tested.sites)]
     return Table(head, rows, "Across sites", " ".join(filter(None, notes)), "matrix by-class stacked")
 
 
 def outside(tests: Tests, note: str = "") -> Table | None:
     """The results of the sites that did not train, with their intervals; None without any."""
-    found = [(site, test) for site, own in tests.items() for test in own if test.model in MODELS]
-    if not found:
+    site_tests = [(site, test) for site, own in tests.items() for test in own if test.model in MODELS]
+    if not site_tests:
         return None
-    names = list(dict.fromkeys(name for _, test in found for name in test.metrics))
-    has_seen = any(test.seen for _, test in found)
+    names = list(dict.fromkeys(name for _, test in site_tests for name in test.metrics))
+    has_seen = any(test.seen for _, test in site_tests)
     head = ["site", "model", "test samples", "patients", *["left out"] * has_seen]
     head += [printable(text.word(name)) for name in names]
 
     rows: list[Row] = []
-    for site, test in found:
+    for site, test in site_tests:
         counts = [test.cases, test.patients, *[test.seen] * has_seen]
         results = [_estimate_cell(name, test.metrics.get(name)) for name in names]
         rows.append([site, MODELS[test.model], *map(text.count, counts), *results])
     unnamed = "Without patient IDs, each sample counts as a patient." * any(
-        one.cases == one.patients for _, one in found
+        one.cases == one.patients for _, one in site_tests
     )
     notes = [INTERVALS, unnamed, "Left out: samples of patients whom the model has seen." * has_seen, note]
     return Table(head, rows, "Tests without training", " ".join(filter(None, notes)), "stacked")

@@ -120,16 +120,16 @@ def read(folders: Sequence[Path]) -> list[ComparedRun]:
     runs = [read_run(folder, with_images=False) for folder in folders]
     names = [facts.principals(run) for run in runs]
     # The metric that most runs have, so that as many rows as possible can be compared.
-    votes = Counter(name for of_run in names for name in of_run)
+    votes = Counter(name for run_metrics in names for name in run_metrics)
     return [
         ComparedRun(
             run,
             label,
             run.shared_settings | _data(run),
-            {name: facts.curve(run, name) for name in of_run},
+            {name: facts.curve(run, name) for name in run_metrics},
             facts.principal(run, votes),
         )
-        for run, of_run, label in zip(runs, names, labels(folders), strict=True)
+        for run, run_metrics, label in zip(runs, names, labels(folders), strict=True)
     ]
 
 
@@ -144,11 +144,11 @@ def _data(run: Run) -> dict[str, Any]:
 def labels(folders: Sequence[Path]) -> list[str]:
     """The last part of each path, or as many parts as make the labels distinct."""
     parts = [path.resolve().parts for path in folders]
-    endings = Counter(own[start:] for own in parts for start in range(len(own)))
+    endings = Counter(path_parts[start:] for path_parts in parts for start in range(len(path_parts)))
     named = []
-    for own in parts:
-        start = next((start for start in reversed(range(len(own))) if endings[own[start:]] == 1), 0)
-        named.append("/".join(own[start:]))
+    for path_parts in parts:
+        start = next((start for start in reversed(range(len(path_parts))) if endings[path_parts[start:]] == 1), 0)
+        named.append("/".join(path_parts[start:]))
     return named
 
 
@@ -205,14 +205,14 @@ def _descriptions(entries: Sequence[ComparedRun], most: int = 6) -> list[str]:
     only if two descriptions are equal.
     """
     words = [[entry.run.mode] if entry.run.mode else [] for entry in entries]
-    for of_mode in (True, False):
+    for is_mode_pass in (True, False):
         alike: dict[str, list[int]] = {}
         for at, entry in enumerate(entries):
-            alike.setdefault(entry.run.mode if of_mode else " ".join(words[at]), []).append(at)
+            alike.setdefault(entry.run.mode if is_mode_pass else " ".join(words[at]), []).append(at)
         for group in alike.values():
             # A group of one run has no differences.
             for key in differences([entries[at] for at in group]):
-                if key.startswith("mode.") == of_mode:
+                if key.startswith("mode.") == is_mode_pass:
                     for at in group:
                         words[at] += _word(key, entries[at].settings.get(key))
     texts = [", ".join([*each[:most], *(["…"] if len(each) > most else [])]) for each in words]

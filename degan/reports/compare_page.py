@@ -100,8 +100,8 @@ def _styles(groups: Sequence[Group], drawn: Sequence[ComparedRun]) -> dict[str, 
     labels = {entry.label for entry in drawn}
     repeats = [[entry.label for entry in group.entries if entry.label in labels] for group in groups]
     styles = {}
-    for at, of_setting in enumerate(filter(None, repeats)):
-        for repeat, label in enumerate(of_setting):
+    for at, group_labels in enumerate(filter(None, repeats)):
+        for repeat, label in enumerate(group_labels):
             dashes = (at // svg.COLOURS + repeat) % svg.DASHES
             styles[label] = at % svg.COLOURS + svg.COLOURS * dashes
     return styles
@@ -133,7 +133,7 @@ def _curves(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterat
         yield "No run has measured a distance or an accuracy yet."
         return
     for name in names:
-        yield from _of_metric(name, [entry for entry in entries if name in entry.curves], styles)
+        yield from _metric_charts(name, [entry for entry in entries if name in entry.curves], styles)
     yield (
         "Each curve shows one run's worst worker, and the legend its newest value. Bytes and images are the "
         "whole run's running totals; time is training time."
@@ -142,7 +142,7 @@ def _curves(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterat
         yield "Values of different metrics, sample counts or networks are not comparable."
 
 
-def _of_metric(name: str, entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
+def _metric_charts(name: str, entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
     """Chart one metric over steps, bytes, time and images, and add remarks."""
     yield Heading(pretty(name), level=3)
     values = [point.value for entry in entries for point in entry.curves[name]]
@@ -253,15 +253,15 @@ def _groups(groups: Sequence[Group]) -> Iterator[Block]:
 
 
 def _settings(entries: Sequence[ComparedRun]) -> Iterator[Block]:
-    (head, rows), alone = settings_table(entries)
+    (head, rows), exclusive = settings_table(entries)
     yield Heading("Settings that differ")
     if not rows:
         yield "Only the seeds and the names."
     elif len(entries) > len(rows):
         # Transpose, so that the table is long rather than wide.
-        turned = list(zip(["run", *head[1:]], *rows, strict=True))
-        yield Table(turned[0], turned[1:], css="dense")
+        transposed = list(zip(["run", *head[1:]], *rows, strict=True))
+        yield Table(transposed[0], transposed[1:], css="dense")
     else:
         yield Table(head, rows, css="dense")
-    for mode, settings in alone.items():
+    for mode, settings in exclusive.items():
         yield f"Only {mode} has: {', '.join(f'{key} {value}' for key, value in settings)}."

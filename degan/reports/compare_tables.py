@@ -74,7 +74,7 @@ def _on_real_data(entry: ComparedRun) -> str:
     return " to ".join(dict.fromkeys(map(short, facts.span(entry.run, metrics.ON_REAL_DATA.key)))) or DASH
 
 
-def _of_kind(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
+def _metric_columns(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
     """The columns for the runs whose metric is of this kind."""
 
     def column(title: str, of: Callable[[ComparedRun], float | None]) -> tuple[str, Callable[[ComparedRun], str]]:
@@ -97,7 +97,7 @@ COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
     ("seed", lambda entry: DASH if entry.run.seed in (None, "") else str(entry.run.seed)),
     ("workers", lambda entry: f"{entry.run.seen} of {entry.run.size}" if entry.run.absent else str(entry.run.size)),
     ("steps", _steps),
-    *(column for kind in metrics.PRINCIPAL for column in _of_kind(kind)),
+    *(column for kind in metrics.PRINCIPAL for column in _metric_columns(kind)),
     (metrics.ON_REAL_DATA.word, _on_real_data),
     ("floor", lambda entry: or_dash(entry.floor, finite)),
     ("coverage", _coverage),
@@ -118,7 +118,7 @@ def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
         metrics.kind_of(entry.metric): None for entry in entries if entry.metric and metrics.is_custom(entry.metric)
     }
     place = [title for title, _ in COLUMNS].index("steps") + 1
-    columns = [*COLUMNS[:place], *(column for kind in custom for column in _of_kind(kind)), *COLUMNS[place:]]
+    columns = [*COLUMNS[:place], *(column for kind in custom for column in _metric_columns(kind)), *COLUMNS[place:]]
     cells: dict[str, list[str]] = {}
     for title, show in columns:
         # A user's metric may have the name of a built-in one.
@@ -142,9 +142,9 @@ def groups_table(groups: Sequence[Group]) -> TextTable:
     }
     rows = []
     for group in groups:
-        whole = len(group.counted)
-        all_of_them = len(group.entries)
-        runs = str(all_of_them) if whole == all_of_them else f"{whole} of {all_of_them}"
+        counted = len(group.counted)
+        total = len(group.entries)
+        runs = str(total) if counted == total else f"{counted} of {total}"
         rows.append([group.label, runs, *(_spread(group.spread(SPREADS[what]), text) for what, text in texts.items())])
     return titles, rows
 
@@ -168,15 +168,15 @@ def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str,
     It is listed under the mode's name instead.
     """
     rows = []
-    alone: dict[str, list[tuple[str, str]]] = {}
+    exclusive: dict[str, list[tuple[str, str]]] = {}
     for key, values in differences(entries).items():
         modes = {entry.run.mode for entry, value in zip(entries, values, strict=True) if value is not None}
         known = [_setting(value) for value in values if value is not None]
         if key.startswith("mode.") and len(modes) == 1 and len(set(known)) == 1:
-            alone.setdefault(modes.pop(), []).append((key.removeprefix("mode."), known[0]))
+            exclusive.setdefault(modes.pop(), []).append((key.removeprefix("mode."), known[0]))
         else:
             rows.append([key, *map(_setting, values)])
-    return (["setting", *(entry.label for entry in entries)], rows), alone
+    return (["setting", *(entry.label for entry in entries)], rows), exclusive
 
 
 def _setting(value: object) -> str:
@@ -188,8 +188,8 @@ def _setting(value: object) -> str:
 def as_markdown(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
     """Format the tables as Markdown: the groups, the runs, and any attack and cross-validation results."""
     tables = [groups_table(groups), runs_table(entries)]
-    if found := attacked(groups):
-        tables.append(attacks_table(found))
+    if attacked_runs := attacked(groups):
+        tables.append(attacks_table(attacked_runs))
     folds = [
         f"Cross-validation of {_plain('; '.join(names))}:\n\n{cross_validation.table(result).markdown().rstrip()}"
         for names, result in cross_validations(entries)

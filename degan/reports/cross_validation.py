@@ -46,20 +46,20 @@ def final_results(run: Run) -> FoldRun:
     if run.study is not None:
         for site in run.study.sites:
             if site.state == "finished" and site.report is not None:
-                lines[site.name], verdict = _of_final_model(site.report.metrics, site.step), site.report.verdict
+                lines[site.name], verdict = _final_metrics(site.report.metrics, site.step), site.report.verdict
                 verdicts |= {site.name: verdict} if verdict and verdict.step == site.step else {}
     else:
         last = run.planned_steps or 0
         for worker, seat in enumerate(provenance.seats_of(run.experiment)):
-            lines[seat], verdict = _of_final_model(_newest_lines(run, worker), last), run.verdicts.get(worker)
+            lines[seat], verdict = _final_metrics(_newest_lines(run, worker), last), run.verdicts.get(worker)
             verdicts |= {seat: verdict} if verdict and verdict.step == last else {}
 
     # Without evaluations, the verdict has the only result.
     for seat, verdict in verdicts.items():
-        if (found := verdict.overall) is not None:
-            custom = {"better": found.better, "ranks": True} if found.metric else {}
-            line = {"metric": verdict_text.word(found), "value": found.together, "cases": found.samples, **custom}
-            lines[seat].setdefault(verdict_text.word(found), line | {"step": verdict.step})
+        if (overall := verdict.overall) is not None:
+            custom = {"better": overall.better, "ranks": True} if overall.metric else {}
+            line = {"metric": verdict_text.word(overall), "value": overall.together, "cases": overall.samples, **custom}
+            lines[seat].setdefault(verdict_text.word(overall), line | {"step": verdict.step})
     return FoldRun(run.experiment, {seat: own for seat, own in lines.items() if own}, verdicts)
 
 
@@ -75,7 +75,7 @@ def _newest_lines(run: Run, worker: int) -> dict[str, Line]:
     return lines
 
 
-def _of_final_model(lines: Mapping[str, Line], step: int) -> dict[str, Line]:
+def _final_metrics(lines: Mapping[str, Line], step: int) -> dict[str, Line]:
     """The scalar metrics at the last step, and at the best one."""
     return {
         name: line

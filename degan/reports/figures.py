@@ -136,13 +136,13 @@ def coincide(series: Series) -> bool:
 
 def band(series: Series) -> tuple[list[SeriesPoint], list[Spread]]:
     """Summarise many curves by the median, the minimum and the maximum at each step."""
-    noted: dict[int, list[SeriesPoint]] = {}
+    by_step: dict[int, list[SeriesPoint]] = {}
     for curve in series.values():
         for sample in curve:
-            noted.setdefault(sample.step, []).append(sample)
+            by_step.setdefault(sample.step, []).append(sample)
     medians = []
     spread = []
-    for step, samples in sorted(noted.items()):
+    for step, samples in sorted(by_step.items()):
         # A step that only a few workers have reached would make the median jump.
         if 2 * len(samples) <= len(series):
             continue

@@ -49,20 +49,24 @@ def uses(verdicts: Verdicts) -> Iterator[AdviceRow]:
 
 def sentence(verdicts: Verdicts) -> str:
     """The advice as text; "" if no worker has a personal model."""
-    found = _personal(verdicts)
-    if not found:
+    with_personal = _personal(verdicts)
+    if not with_personal:
         return ""
-    choices = [verdict.personal for verdict in found.values() if verdict.personal]
-    whose, option = ("this site's", "") if list(found) == [verdict_text.ME] else ("a site's", " --worker N")
-    own = f"On {whose} own data, use its personal model (--model personal{option}): {_of_own(choices)}."
+    choices = [verdict.personal for verdict in with_personal.values() if verdict.personal]
+    whose, option = ("this site's", "") if list(with_personal) == [verdict_text.ME] else ("a site's", " --worker N")
+    own = f"On {whose} own data, use its personal model (--model personal{option}): {_describe_choices(choices)}."
 
-    beyond = [one for verdict in found.values() if (one := verdict.elsewhere or verdict.unseen)]
+    beyond = [one for verdict in with_personal.values() if (one := verdict.elsewhere or verdict.unseen)]
     if not beyond:
         return (
             f"{own} The joint model (--model joint) is meant for other classes and sites; there is no test data of "
             "such here, so that gain is not measured."
         )
-    what = "other sites" if any(verdict.elsewhere for verdict in found.values()) else "classes that it has not seen"
+    what = (
+        "other sites"
+        if any(verdict.elsewhere for verdict in with_personal.values())
+        else "classes that it has not seen"
+    )
     result = f"against the lone model it was {_outcome(beyond)}"
     outcomes = [one.outcome for one in beyond]
     if outcomes.count("gain") > outcomes.count("loss"):
@@ -72,13 +76,13 @@ def sentence(verdicts: Verdicts) -> str:
 
 def notes(verdicts: Verdicts) -> list[str]:
     """How the models were chosen, and where no choice was possible."""
-    found = {name: verdict.personal for name, verdict in verdicts.items() if verdict.personal}
+    choices = {name: verdict.personal for name, verdict in verdicts.items() if verdict.personal}
     reasons: dict[str, list[str]] = {}
-    for name, personal in found.items():
+    for name, personal in choices.items():
         if personal.why_not:
             reasons.setdefault(personal.why_not, []).append(name)
     lines = [f"The personal model of {listed(names)} is the lone one, because {why}." for why, names in reasons.items()]
-    if any(not personal.why_not for personal in found.values()):
+    if any(not personal.why_not for personal in choices.values()):
         lines.insert(0, "A personal model is chosen on validation data; the lone model stays unless another is ahead.")
     if any(_has_own_mix(verdict) for verdict in verdicts.values()):
         lines.append("A worker's own data has its own classes in the proportions in which it trains on them.")
@@ -107,7 +111,7 @@ def _has_own_mix(verdict: Verdict) -> bool:
     return bool(gain and of_classes and gain.samples != of_classes.samples)
 
 
-def _of_own(choices: list[Personal]) -> str:
+def _describe_choices(choices: list[Personal]) -> str:
     if len(choices) == 1:
         chosen = choices[0].chosen
         gain = choices[0].gain

@@ -38,7 +38,7 @@ from degan.storage.runs import state
 from degan.storage.runs.folder import Run, changed_s, read_run
 
 
-def _of_study(section: Callable[[Results], list[Block]]) -> Callable[[Run], list[Block]]:
+def _study_section(section: Callable[[Results], list[Block]]) -> Callable[[Run], list[Block]]:
     """Wrap a section so that it appears only for the folder of a study's organiser."""
     return lambda run: [] if (results := Results.of(run)) is None else section(results)
 
@@ -46,7 +46,7 @@ def _of_study(section: Callable[[Results], list[Block]]) -> Callable[[Run], list
 SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     # The top of the page.
     "state": status.line,
-    **{name: _of_study(section) for name, section in study.SECTIONS.items()},
+    **{name: _study_section(section) for name, section in study.SECTIONS.items()},
     "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
     "confusion": classes.confusion,
     "samples": samples.film,
@@ -132,10 +132,10 @@ def write_report(run: Path, shows_reals: bool = False) -> Path:
         UsageError: `run` is not a run folder, or cannot be written to.
     """
     path = Path(run) / "report.html"
-    found = read_run(Path(run))
-    if (results := Results.of(found)) is None:
-        write_page(path, run_page(found, shows_reals))
+    loaded = read_run(Path(run))
+    if (results := Results.of(loaded)) is None:
+        write_page(path, run_page(loaded, shows_reals))
     else:
         study.write_files(results)
-        write_page(path, study_page(found))
+        write_page(path, study_page(loaded))
     return path

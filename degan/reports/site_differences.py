@@ -50,26 +50,26 @@ class Difference(NamedTuple):
 def find(columns: Columns) -> list[Difference]:
     """All differences, in the order of the columns."""
     columns = {f"the {name}" if summary.sites > 1 else name: summary for name, summary in columns.items()}
-    found = [*_of_classes(columns), *_of_losses(columns)]
+    differences = [*_class_differences(columns), *_omission_differences(columns)]
     images = {name: summary for name, summary in columns.items() if summary.has_images}
     for site, others, _ in _outliers(images, _compare_sizes):
         theirs = _listed(list(dict.fromkeys(size_of(images[other]) for other in others)))
         text = f"{site} has other image sizes than {_listed(others)}: {size_of(images[site])}, against {theirs}."
-        found.append(Difference(site, "sizes", text))
+        differences.append(Difference(site, "sizes", text))
     for site, others, sign in _outliers(images, lambda one, other: one.has_colour - other.has_colour):
         text = f"{site} has {'colour' if sign > 0 else 'grey'} images, unlike {_listed(others)}."
-        found.append(Difference(site, "colour", text))
+        differences.append(Difference(site, "colour", text))
 
     # Darker images have less contrast and colour too, so a site gets only the first feature in which it differs.
-    named = {one.site for one in found if one.topic == "colour"}
+    named = {one.site for one in differences if one.topic == "colour"}
     for feature in FEATURES:
         rest = {name: summary for name, summary in images.items() if name not in named}
         for site, others, amount in _outliers(rest, _feature_comparison(feature)):
             words = WORDS[feature][1 if amount > 0 else 0]
             text = f"{site} has {words} than {_listed(others)}, by {abs(amount):.0f} of 255 levels."
-            found.append(Difference(site, feature, text))
+            differences.append(Difference(site, feature, text))
             named.add(site)
-    return sorted(found, key=lambda one: list(columns).index(one.site))
+    return sorted(differences, key=lambda one: list(columns).index(one.site))
 
 
 def not_compared(columns: Columns) -> list[str]:
@@ -173,7 +173,7 @@ def _class_comparison(name: str) -> Comparison:
     return lambda one, other: is_rarer(other, one) - is_rarer(one, other)
 
 
-def _chance(summary: Summary, others: Sequence[Summary], name: str, is_rarer: bool) -> float:
+def _p_value(summary: Summary, others: Sequence[Summary], name: str, is_rarer: bool) -> float:
     """The binomial p-value of a site's patient count in a class, if all sites had the same class proportions."""
     mine = _patients_of(summary, name, is_upper=is_rarer)
     theirs = sum(_patients_of(other, name, is_upper=not is_rarer) for other in others)
@@ -182,13 +182,13 @@ def _chance(summary: Summary, others: Sequence[Summary], name: str, is_rarer: bo
     return float(betainc(many, few + 1, of_many)) if many else 1.0
 
 
-def _of_classes(columns: Columns) -> Iterator[Difference]:
+def _class_differences(columns: Columns) -> Iterator[Difference]:
     names = list(dict.fromkeys(one.name for summary in columns.values() for one in summary.classes))
     others = {site: [other for key, other in columns.items() if key != site] for site in columns}
     complete = {}
     for site, summary in columns.items():
         absent = [one.name for one in summary.classes if not one.samples and not one.is_suppressed]
-        if lacking := [name for name in absent if _chance(summary, others[site], name, True) < MAX_P_OF_NONE]:
+        if lacking := [name for name in absent if _p_value(summary, others[site], name, True) < MAX_P_OF_NONE]:
             # A sum has no trace of the classes that its sites have suppressed.
             verb = "has no samples of" if summary.sites == 1 else "has too few patients to show of"
             yield Difference(site, "classes", f"{site} {verb} {_listed(lacking)}.")
@@ -200,14 +200,14 @@ def _of_classes(columns: Columns) -> Iterator[Difference]:
     for name in names:
         for site, _, sign in _outliers(complete, _class_comparison(name)):
             rest = [other for key, other in complete.items() if key != site]
-            if _chance(complete[site], rest, name, is_rarer=sign < 0) < MAX_P_OF_SHARE:
+            if _p_value(complete[site], rest, name, is_rarer=sign < 0) < MAX_P_OF_SHARE:
                 shares.setdefault((site, sign < 0), []).append(name)
     for (site, is_rarer), unusual in shares.items():
         text = f"{site} has {'at most half' if is_rarer else 'at least twice'} the usual share of {_listed(unusual)}."
         yield Difference(site, "classes", text)
 
 
-def _of_losses(columns: Columns) -> Iterator[Difference]:
+def _omission_differences(columns: Columns) -> Iterator[Difference]:
     def lost(summary: Summary) -> dict[Omission, int]:
         return {reason: count for reason, count in zip(Omission, summary.left_out, strict=True) if reason in LOSSES}
 

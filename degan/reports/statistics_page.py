@@ -29,7 +29,7 @@ def page(statistics: Statistics) -> str:
     differences = [one.text for one in site_differences.find(columns)]
     blocks: list[Block] = [
         Alert(differences) if differences else _without_differences(statistics),
-        *_of_seats(statistics),
+        *_seat_notes(statistics),
         Grid(list(_tables(statistics)), "wide"),
         *_histograms(statistics),
         Heading("Notes"),
@@ -51,7 +51,7 @@ def text(statistics: Statistics) -> str:
 
     differences = [f"! {one.text}" for one in site_differences.find(statistics.columns)]
     lines += [note.replace("`", "") for note in _notes(statistics)]
-    return "\n".join([*lines, "", *_of_seats(statistics), *(differences or [_without_differences(statistics)])])
+    return "\n".join([*lines, "", *_seat_notes(statistics), *(differences or [_without_differences(statistics)])])
 
 
 def _plain(cell: Cell | str) -> str:
@@ -63,7 +63,7 @@ def _without_differences(statistics: Statistics) -> str:
     return NO_DIFFERENCE if len(statistics.columns) > 1 else "There are no two columns to compare."
 
 
-def _of_seats(statistics: Statistics) -> Iterator[str]:
+def _seat_notes(statistics: Statistics) -> Iterator[str]:
     if statistics.summed:
         yield f"The sum is of {', '.join(statistics.summed)}. A difference among these sites cannot be seen."
     yield from (f"{seat} is not included: {reason}." for seat, reason in statistics.missing.items())
@@ -140,7 +140,7 @@ def _tables(statistics: Statistics) -> Iterator[Table]:
     yield table("Overview", rows)
 
     if names != [ALL_SAMPLES]:
-        yield table("Samples by class", by_class(_of_class))
+        yield table("Samples by class", by_class(_class_count))
         if any(one.names_patients for one in summaries):
             patients = by_class(lambda one, of: _rounded(one.patients, of) if of.names_patients else UNKNOWN)
             yield table("Patients by class", patients)
@@ -164,7 +164,7 @@ def _tables(statistics: Statistics) -> Iterator[Table]:
     yield table("Left out", left_out or [row("for each reason", lambda one: _rounded(0, one))])
 
 
-def _of_class(one: ClassSummary, summary: Summary) -> str:
+def _class_count(one: ClassSummary, summary: Summary) -> str:
     if summary.is_rounded:
         return _rounded(one.samples, summary)
     return f"{'≥' * (summary.sites > 1)}{one.samples:,}"

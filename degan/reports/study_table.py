@@ -97,11 +97,11 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     # A site with a different final model does not describe the study's result.
     counted = [site for site in study.sites if site.state != OTHER_MODEL]
     verdicts = {site.name: site.report.verdict for site in counted if site.report and site.report.verdict}
-    judged = [verdict.overall for verdict in verdicts.values() if verdict.overall]
+    comparisons = [verdict.overall for verdict in verdicts.values() if verdict.overall]
     names = facts.measured(records)
-    if settings.classifier is not None and len(judged) == len(study.sites):
+    if settings.classifier is not None and len(comparisons) == len(study.sites):
         # Omit the verdict's metric, which would repeat the column "together".
-        names = [name for name in names if text.word(name) != verdict_text.word(judged[0])]
+        names = [name for name in names if text.word(name) != verdict_text.word(comparisons[0])]
     names = names[:MAX_METRICS]
 
     last = final_step(study.sites, settings)
@@ -113,12 +113,12 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
 
     rows = []
     for site in study.sites:
-        row = _of_site(site, unit, last, sends_report)
+        row = _site_cells(site, unit, last, sends_report)
         if not trains[site.name]:
             role = "outside test" if settings.is_test_site(site.worker) else "test only"
             row[f"{unit}s"] = TableCell(role, {"role": role})
             row.pop(f"last {unit}", None)
-        row |= _of_metrics(records, names, site) if site in counted else {}
+        row |= _metric_cells(records, names, site) if site in counted else {}
         verdict = verdicts.get(site.name)
         row |= _compared(verdict.overall) if verdict and verdict.overall else {}
         rows.append(row | (_at_best(records, site, unit, best) if site in counted and best not in (None, last) else {}))
@@ -129,8 +129,8 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         if verdict and verdict.personal and verdict.personal.gain:
             title = f"{site.name}, personal model ({printable(verdict.personal.chosen)})"
             rows.append(_named(title) | _compared(verdict.personal.gain))
-    if len(judged) > 1:
-        rows.append(_named(f"mean of {len(judged)} sites") | _mean(judged))
+    if len(comparisons) > 1:
+        rows.append(_named(f"mean of {len(comparisons)} sites") | _mean(comparisons))
 
     # The order of the columns is that of the fullest row.
     head = list({title: None for row in sorted(rows, key=len, reverse=True) for title in row})
@@ -144,14 +144,14 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     protection = protected_by(settings)
     notes = [
         f"The sites of the study {settings.name}.",
-        "Each is tested on its own data, whose classes may differ from the others'." if names or judged else "",
+        "Each is tested on its own data, whose classes may differ from the others'." if names or comparisons else "",
         f"The study ended after {unit} {last:,} (run.patience)." if last < settings.run.steps else "",
         f"The best {unit} on the sites' validation data is {best:,}." if best else "",
         verdict_text.method(verdicts, "site"),
         "In the row of a personal model, together is that model, on the site's own data."
         if any(one.personal and one.personal.gain for one in verdicts.values())
         else "",
-        "Differences are in percentage points." if judged and not judged[0].metric else "",
+        "Differences are in percentage points." if comparisons and not comparisons[0].metric else "",
         *(
             f"Unclear for {name}: {one.overall.doubt}."
             for name, one in verdicts.items()
@@ -189,8 +189,8 @@ def _cautions(study: Study) -> list[str]:
             lambda site: site.report is not None and site.provenance is None and site.report.provenance is None
         ),
     }
-    found = {sentence: [site.name for site in study.sites if holds(site)] for sentence, holds in reasons.items()}
-    return [sentence.format(", ".join(names)) for sentence, names in found.items() if names]
+    affected = {sentence: [site.name for site in study.sites if holds(site)] for sentence, holds in reasons.items()}
+    return [sentence.format(", ".join(names)) for sentence, names in affected.items() if names]
 
 
 def _named(name: str) -> dict[str, TableCell]:
@@ -207,7 +207,7 @@ def _at_best(records: Records, site: SiteRecord, unit: str, best: int | None) ->
     return {f"best {unit}": TableCell(shown, {f"best_{unit}": value})}
 
 
-def _of_site(site: SiteRecord, unit: str, last: int, sends_report: bool) -> dict[str, TableCell]:
+def _site_cells(site: SiteRecord, unit: str, last: int, sends_report: bool) -> dict[str, TableCell]:
     report = site.report
     where = f" at {unit} {site.step:,}" if site.step and site.state not in ("finished", OTHER_MODEL) else ""
     row = _named(site.name) | {"state": TableCell(site.state + where, {"state": site.state, "step": site.step})}
@@ -220,7 +220,7 @@ def _of_site(site: SiteRecord, unit: str, last: int, sends_report: bool) -> dict
     return row
 
 
-def _of_metrics(records: Records, names: Sequence[str], site: SiteRecord) -> dict[str, TableCell]:
+def _metric_cells(records: Records, names: Sequence[str], site: SiteRecord) -> dict[str, TableCell]:
     row = {}
     line = records.details.get(names[0], {}).get(site.worker, {}) if names else {}
     if line.get("step") and (cases := as_count(line.get("cases"))):
@@ -268,7 +268,10 @@ def as_markdown(text: str) -> str:
 
 def as_csv(rows: Sequence[PlainRow]) -> str:
     """Format rows as CSV, with formulas escaped and None as an empty cell; "" without rows."""
-    inert = [{_inert(name): "" if value is None else _inert(value) for name, value in row.items()} for row in rows]
+    inert = [
+        {_escape_formula(name): "" if value is None else _escape_formula(value) for name, value in row.items()}
+        for row in rows
+    ]
     file = io.StringIO()
     writer = csv.DictWriter(file, list({name: None for row in inert for name in row}), lineterminator="\n")
     writer.writeheader()
@@ -281,7 +284,7 @@ def printable(cell: str) -> str:
     return "".join(char if char.isprintable() else " " for char in cell)
 
 
-def _inert(value: float | str) -> float | str:
+def _escape_formula(value: float | str) -> float | str:
     """Escape text that a spreadsheet would evaluate as a formula."""
     if not isinstance(value, str):
         return value if isinstance(value, int) else float(f"{value:.8g}")

@@ -123,10 +123,10 @@ def _x_axis(marks: Sequence[tuple[float, str]], label: str, height: int) -> Iter
 
 def scale(low: float, high: float, start: float, end: float, log: bool = False) -> Callable[[float], float]:
     """A function that maps `low` to the coordinate `start`, and `high` to `end`."""
-    bend: Callable[[float], float] = math.log10 if log else float
-    origin = bend(low)
-    span = (bend(high) - origin) or 1.0
-    return lambda value: start + (bend(value) - origin) / span * (end - start)
+    transform: Callable[[float], float] = math.log10 if log else float
+    origin = transform(low)
+    span = (transform(high) - origin) or 1.0
+    return lambda value: start + (transform(value) - origin) / span * (end - start)
 
 
 def ticks(low: float, high: float, wanted: int) -> list[float]:
@@ -142,8 +142,8 @@ def ticks(low: float, high: float, wanted: int) -> list[float]:
 
 def step_ticks(last: float) -> list[float]:
     """Round whole numbers that cover 0 to `last`."""
-    found = ticks(0, max(last, 5), 5)
-    return [tick for tick in found if float(tick).is_integer()]
+    candidates = ticks(0, max(last, 5), 5)
+    return [tick for tick in candidates if float(tick).is_integer()]
 
 
 def _log_ticks(low: float, high: float) -> list[float]:

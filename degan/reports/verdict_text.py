@@ -46,7 +46,7 @@ def sentence(verdicts: Verdicts) -> str:
         name, first = next(iter(verdicts.items()))
         return f"No verdict{'' if len(reasons) == 1 else f' for {name}'}: {first.why_not}."
     if len(judged) == 1:
-        return _of_one(*judged.popitem())
+        return _single_worker_sentence(*judged.popitem())
 
     overall = tally([verdict.overall for verdict in judged.values()])
     if not any(verdict.own for verdict in judged.values()):
@@ -55,7 +55,7 @@ def sentence(verdicts: Verdicts) -> str:
     return f"On all classes, training together was {overall}; on a worker's own classes it was {own}."
 
 
-def _of_one(name: str, verdict: Verdict) -> str:
+def _single_worker_sentence(name: str, verdict: Verdict) -> str:
     overall = verdict.overall
     own = verdict.own
     assert overall is not None, "the worker has a verdict"

@@ -22,11 +22,11 @@ VARIABLES = "MALLOC_TRIM_THRESHOLD_", "MALLOC_TOP_PAD_", "MALLOC_MMAP_THRESHOLD_
 @functools.cache
 def keep_large_memory() -> None:
     """Make this process reuse the memory of large tensors. It retains up to 2 GB of freed memory."""
-    change = getattr(ctypes.CDLL(None), "mallopt", None)
-    if change is None or any(map(os.environ.get, VARIABLES)) or "glibc.malloc" in os.environ.get("GLIBC_TUNABLES", ""):
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is None or any(map(os.environ.get, VARIABLES)) or "glibc.malloc" in os.environ.get("GLIBC_TUNABLES", ""):
         return
     # glibc up to 2.34 refuses an mmap threshold above 32 MiB. If no threshold is set, the next two calls would make it
     # return every block above 128 KiB immediately.
-    if change(M_MMAP_THRESHOLD, MOST) or change(M_MMAP_THRESHOLD, MOST_BEFORE_2_35):
-        change(M_TRIM_THRESHOLD, MOST)
-        change(M_TOP_PAD, THREAD_HEAP_BYTES)
+    if mallopt(M_MMAP_THRESHOLD, MOST) or mallopt(M_MMAP_THRESHOLD, MOST_BEFORE_2_35):
+        mallopt(M_TRIM_THRESHOLD, MOST)
+        mallopt(M_TOP_PAD, THREAD_HEAP_BYTES)

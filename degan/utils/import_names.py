@@ -36,9 +36,9 @@ def avoid_name_clashes() -> None:
     for name in IMPORTED:
         if name in _moved:
             continue
-        found = PathFinder.find_spec(name)
+        spec = PathFinder.find_spec(name)
         is_imported = name in sys.modules and not _is_loaded(name)
-        if is_imported or (found is not None and not _is_ours(name, found.origin)):
+        if is_imported or (spec is not None and not _is_ours(name, spec.origin)):
             _move(name)
 
 

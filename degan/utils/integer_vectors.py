@@ -33,25 +33,25 @@ def packed(vectors: Named) -> Named:
     """Replace the integer vectors with carriers; returns the argument itself if it has none."""
     if not isinstance(vectors, Mapping) or not any(map(_is_integer, vectors.values())):
         return vectors
-    found = {}
+    result = {}
     for name, vector in vectors.items():
         if _is_integer(vector):
             octets = np.ascontiguousarray(vector, vector.dtype.newbyteorder("<")).view(np.uint8)
-            found[f"{name}:{vector.dtype.name}:{vector.size}"] = to_floats(octets)
+            result[f"{name}:{vector.dtype.name}:{vector.size}"] = to_floats(octets)
         else:
-            found[name] = vector
-    return cast(Named, found)
+            result[name] = vector
+    return cast(Named, result)
 
 
 def unpacked(vectors: Named) -> Named:
     """The inverse of `packed`."""
     if not any(map(is_carrier, vectors)):
         return vectors
-    found = {}
+    result = {}
     for name, vector in vectors.items():
         if (parts := NAME.fullmatch(name)) is None:
-            found[name] = vector
+            result[name] = vector
         else:
             dtype = np.dtype(parts[2]).newbyteorder("<")
-            found[parts[1]] = to_octets(vector)[: int(parts[3]) * dtype.itemsize].view(dtype).astype(parts[2])
-    return cast(Named, found)
+            result[parts[1]] = to_octets(vector)[: int(parts[3]) * dtype.itemsize].view(dtype).astype(parts[2])
+    return cast(Named, result)

@@ -20,8 +20,8 @@ def free_bytes() -> int | None:
     try:
         lines = HOST.read_text(encoding="ascii").splitlines()
         bounds += [1024 * int(line.split()[1]) for line in lines if line.startswith("MemAvailable:")]
-        own = next((line[3:] for line in GROUP.read_text().splitlines() if line.startswith("0::")), "/")
-        folder = LIMITS / own.strip("/")
+        cgroup = next((line[3:] for line in GROUP.read_text().splitlines() if line.startswith("0::")), "/")
+        folder = LIMITS / cgroup.strip("/")
         limits = [each / "memory.max" for each in (folder, *folder.parents) if each.is_relative_to(LIMITS)]
         bounds += [int(text) for file in limits if file.is_file() and (text := file.read_text().strip()).isdigit()]
     except (OSError, ValueError, IndexError):

@@ -28,9 +28,9 @@ def worker_number(given: str | None, workers: int, environment: Mapping[str, str
     """
     if given is not None:
         return _number(given, "the command line", workers), "the command line"
-    found = {name: environment[name] for name in VARIABLES if environment.get(name)}
-    if found:
-        numbers = {name: _number(text, f"the variable {name}", workers) for name, text in found.items()}
+    variables = {name: environment[name] for name in VARIABLES if environment.get(name)}
+    if variables:
+        numbers = {name: _number(text, f"the variable {name}", workers) for name, text in variables.items()}
         if len(set(numbers.values())) > 1:
             listed = ", ".join(f"{name} is {number}" for name, number in numbers.items())
             first = next(iter(numbers))

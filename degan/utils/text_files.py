@@ -15,7 +15,7 @@ from pathlib import Path
 from degan.errors import UsageError
 
 # The BOM of UTF-32 begins with that of UTF-16. The BOM of UTF-8 decodes to U+FEFF, which is removed afterwards.
-_MARKS = (
+_BOMS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
@@ -53,8 +53,8 @@ def read(path: Path, where: str, most_bytes: int = -1) -> str:
 
 def decoded(content: bytes, where: str) -> str:
     """Decode a file's content as `read` does."""
-    mark, encoding = next(((mark, name) for mark, name in _MARKS if content.startswith(mark)), (b"", ""))
-    encoding = encoding or _without_mark(content)
+    mark, encoding = next(((mark, name) for mark, name in _BOMS if content.startswith(mark)), (b"", ""))
+    encoding = encoding or _guess_encoding(content)
     if encoding == "utf-8" and b"\0" in content:
         raise UsageError(f"{where}: this is not text; if it is UTF-16, save the file as UTF-8")
     try:
@@ -72,7 +72,7 @@ def decoded(content: bytes, where: str) -> str:
     return text.replace("\ufeff", "").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _without_mark(content: bytes) -> str:
+def _guess_encoding(content: bytes) -> str:
     """Guess the encoding of a text without a BOM. In UTF-16, every second byte of ASCII text is 0."""
     first = content[:4]
     if len(content) % 2 == 0 and first:
@@ -110,11 +110,11 @@ def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int,
     number = 1
     try:
         for row in reader:
-            found = [cell.strip() for cell in row]
-            while found and not found[-1]:
-                found.pop()
-            if found and not _COMMENT.match(found[0]):
-                yield number, found
+            values = [cell.strip() for cell in row]
+            while values and not values[-1]:
+                values.pop()
+            if values and not _COMMENT.match(values[0]):
+                yield number, values
             number = reader.line_num + 1
     except csv.Error as error:
         raise UsageError(

@@ -40,23 +40,23 @@ def quality(run: Run) -> list[Block]:
     if run.study is not None:
         return []
     name = facts.principal(run)
-    drawn = None if name is None else _of_metric(run, name, BESIDE_SAMPLES if _has_samples(run) else svg.HEIGHT)
-    if name is None or drawn is None:
-        return [next(_of_steps(run), "No evaluation yet.")]
+    chart = None if name is None else _metric_chart(run, name, BESIDE_SAMPLES if _has_samples(run) else svg.HEIGHT)
+    if name is None or chart is None:
+        return [next(_training_charts(run), "No evaluation yet.")]
 
     points = facts.curve(run, name)
     last = points[-1]
     best = facts.best(run, name)
     labels = Labels.of(run.experiment)
     whose = f"The worst {labels.worker} has" if len(run.measures[name]) > 1 else "The model has"
-    aside = f"{metrics.kind_of(name).better.capitalize()} is better. {whose} {finite(last.value)}"
+    caption = f"{metrics.kind_of(name).better.capitalize()} is better. {whose} {finite(last.value)}"
     if best is not None and finite(best.value) != finite(last.value):
         chosen = "chosen on validation data" if run.best_steps else "optimistic: chosen on the test data"
-        aside += f"; the best was {short(best.value)} at {labels.step} {count(best.step)} ({chosen})"
-    return [replace(drawn, aside=f"{aside}{_beside(run, name)}. {drawn.aside}".strip())]
+        caption += f"; the best was {short(best.value)} at {labels.step} {count(best.step)} ({chosen})"
+    return [replace(chart, aside=f"{caption}{_baseline_clause(run, name)}. {chart.aside}".strip())]
 
 
-def _beside(run: Run, name: str) -> str:
+def _baseline_clause(run: Run, name: str) -> str:
     """A caption clause with the range of the real-data baseline across workers; "" if the metric has no baseline."""
     span = " to ".join(dict.fromkeys(map(short, facts.span(run, metrics.kind_of(name).beside))))
     return span and f"; trained on a worker's own real data, the same classifier has {span}"
@@ -75,15 +75,15 @@ def training(run: Run) -> list[Block]:
     if run.study is not None:
         # The sites' own curves are complete, and have their own section.
         names = [] if any(site.history for site in run.study.sites) else facts.measured(run)
-    others = [_of_metric(run, name) for name in names]
-    figures = [*_of_steps(run), *filter(None, others)]
+    others = [_metric_chart(run, name) for name in names]
+    figures = [*_training_charts(run), *filter(None, others)]
     if not figures:
         return []
     note = None if run.study is None else "Only the values that this machine has polled from the relay."
     return [Heading("Training", switch=Labels.of(run.experiment).step + "s"), note, Grid(figures)]
 
 
-def _of_metric(run: Run, name: str, height: int = svg.HEIGHT) -> Figure | None:
+def _metric_chart(run: Run, name: str, height: int = svg.HEIGHT) -> Figure | None:
     return figure(
         f"{pretty(name)} {facts.doubt(run, name)}".strip(),
         run.measured(name),
@@ -94,8 +94,8 @@ def _of_metric(run: Run, name: str, height: int = svg.HEIGHT) -> Figure | None:
     )
 
 
-def _of_steps(run: Run) -> Iterator[Figure]:
-    noted = {key for worker in run.workers.values() for key, value in worker.line.items() if number(value) is not None}
-    for key in [*TITLES, *sorted(key for key in noted - TITLES.keys() if not NO_FIGURE.fullmatch(key))]:
+def _training_charts(run: Run) -> Iterator[Figure]:
+    logged = {key for worker in run.workers.values() for key, value in worker.line.items() if number(value) is not None}
+    for key in [*TITLES, *sorted(key for key in logged - TITLES.keys() if not NO_FIGURE.fullmatch(key))]:
         if drawn := figure(TITLES.get(key, key), series_of(run, key), labels=Labels.of(run.experiment), smooth=True):
             yield drawn

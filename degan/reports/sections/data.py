@@ -24,15 +24,15 @@ def section(run: Run) -> list[Block]:
         return [Heading("Data"), Table(["", "training samples"], rows)]
 
     # The same data may lie in different folders on two hosts.
-    finders: dict[str, list[int]] = {}
+    workers_by_data: dict[str, list[int]] = {}
     for worker, record in sorted(run.data.items()):
-        finders.setdefault(repr({**record, "root": ""}), []).append(worker)
+        workers_by_data.setdefault(repr({**record, "root": ""}), []).append(worker)
 
     blocks: list[Block] = [Heading("Data"), _shards(run.shards, labels) if run.shards else None]
-    for workers in finders.values():
+    for workers in workers_by_data.values():
         record = run.data[workers[0]]
-        by = labels.names(workers) if len(finders) > 1 or labels.seats else "the workers"
-        tables = Grid([Table([], list(_facts(record))), _parts(record)], "wide")
+        by = labels.names(workers) if len(workers_by_data) > 1 or labels.seats else "the workers"
+        tables = Grid([Table([], list(_summary_rows(record))), _class_counts(record)], "wide")
         is_odd = bool(record.get("left_out") or record.get("warnings"))
         blocks.append(Fold(f"The dataset as found by {by}", [tables], is_open=is_odd))
     return blocks
@@ -51,7 +51,7 @@ def _counts(record: Mapping[str, object], part: str) -> list[float]:
     return [number(value) or 0.0 for value in as_list(record.get(part))]
 
 
-def _facts(record: Mapping[str, object]) -> Iterator[tuple[str, str]]:
+def _summary_rows(record: Mapping[str, object]) -> Iterator[tuple[str, str]]:
     """The rows of a data record. It may be damaged or of another version, so unreadable fields are skipped."""
     training, test = (count(sum(_counts(record, part))) for part in ("train", "test"))
     yield "data", f"{record.get('data', '')} {record.get('root', '')}".strip()
@@ -62,15 +62,15 @@ def _facts(record: Mapping[str, object]) -> Iterator[tuple[str, str]]:
     for name in ("parts", "values", "digest"):
         if record.get(name):
             yield name, str(record[name])
-    for reason, noted in as_map(record.get("left_out")).items():
-        match noted:
+    for reason, details in as_map(record.get("left_out")).items():
+        match details:
             case [files, example]:
                 yield "left out", f"{files} {reason} ({example})"
     for warning in as_list(record.get("warnings")):
         yield "warning", str(warning)
 
 
-def _parts(record: Mapping[str, object]) -> Table | None:
+def _class_counts(record: Mapping[str, object]) -> Table | None:
     classes = [str(name) for name in as_list(record.get("classes"))]
     counts = by_place([_counts(record, part)[: len(classes)] for part in ("train", "test")])
     return Matrix(["training", "test"], classes, counts, count, merge=sum).table("Samples of each class")

@@ -45,7 +45,7 @@ def of_the_workers(run: Run) -> Iterator[str]:
         if (not worker.lines or worker.number in behind) and state.of_worker(run, worker.number) != "training":
             ended = f"{name} wrote its last line at {labels.step} {worker.step or 0:,}; another reached {reached:,}."
             yield ended if worker.lines else f"{name} wrote no statistics in this folder."
-        yield from _of_worker(worker, labels)
+        yield from _worker_faults(worker, labels)
         if lost := facts.lost_peers(run, worker):
             until = f", all of them again at {labels.step} {lost.back:,}" if lost.back is not None else ""
             seen = f"{lost.alive} of {lost.peers} peers alive at {labels.step} {lost.step:,}{until}"
@@ -84,7 +84,7 @@ def _events(run: Run) -> Table | None:
     return matrix.table("Events", ", ".join(f"{kind}: {count(number)}" for kind, number in kinds.items()) + ".")
 
 
-def _of_worker(worker: WorkerRecord, labels: Labels) -> Iterator[str]:
+def _worker_faults(worker: WorkerRecord, labels: Labels) -> Iterator[str]:
     """The faults in a worker's own records."""
     name = labels.name(worker.number)
     for left, back in worker.restarts:

@@ -37,10 +37,10 @@ def apart(run: Run) -> list[SeriesPoint]:
     gap = min((worker.last("gap") or 0.0 for worker in workers), default=0.0)
     if run.absent or gap <= 0:
         return []
-    noted = [{sample.step: sample for sample in worker.series("distance")} for worker in workers]
+    distances = [{sample.step: sample for sample in worker.series("distance")} for worker in workers]
     bounds = []
-    for step, first in noted[0].items():
-        squares = [value**2 for each in noted if step in each and (value := each[step].value) is not None]
+    for step, first in distances[0].items():
+        squares = [value**2 for each in distances if step in each and (value := each[step].value) is not None]
         if len(squares) == len(workers):
             bounds.append(SeriesPoint(step, first.seconds, math.sqrt(sum(squares) / (2 * gap * len(squares)))))
     return bounds
@@ -51,8 +51,8 @@ def _edges(run: Run) -> Table | None:
     sizes = {}
     tips = {}
     for reader in range(run.size):
-        for sender, noted in by_peer(newest_line(run, reader).get("neighbours"), run.size).items():
-            states, size, ages = (number(as_map(noted).get(key)) for key in ("states", "received_bytes", "staleness"))
+        for sender, edge in by_peer(newest_line(run, reader).get("neighbours"), run.size).items():
+            states, size, ages = (number(as_map(edge).get(key)) for key in ("states", "received_bytes", "staleness"))
             if states and size is not None and ages is not None:
                 sizes[reader, sender] = size
                 tips[reader, sender] = f"{sender} to {reader}: {octets(size)}, {short(ages / states)} rounds old"

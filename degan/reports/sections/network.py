@@ -24,11 +24,11 @@ def traffic(run: Run) -> list[Block]:
     sentence = f"{octets(sent)} sent {by_all(run)}"
     if full := facts.total(run, "full_exchange_bytes"):
         sentence += f", 1/{short(full / sent)} of the {octets(full)} of a full exchange"
-    formula = " ".join(_beside_the_formula(run, way) for way in ("sent", "received")).strip()
+    formula = " ".join(_versus_prediction(run, way) for way in ("sent", "received")).strip()
     return [Heading("Bytes"), f"{sentence}. {formula}".strip()]
 
 
-def _beside_the_formula(run: Run, way: str) -> str:
+def _versus_prediction(run: Run, way: str) -> str:
     """Compare measured and predicted bytes; "" if a worker has no prediction, as a partial sum is not comparable."""
     workers = [worker for worker in run.workers.values() if worker.lines]
     measured = facts.complete_total(workers, f"{way}_bytes")

@@ -25,14 +25,16 @@ def section(run: Run) -> list[Block]:
         return hidden(run)
     gaps = [str(gap) for gap in as_list(record.get("gaps"))]
     resumes = [str(step) for step in map(as_count, as_list(record.get(RESUMES))) if step is not None]
-    reached = _reached(run)
+    reached = _proven_epsilon(run)
     epsilon = number(record.get("epsilon"))
     is_defect = reached is not None and epsilon is not None and reached[0] > epsilon and not resumes
     labels = Labels.of(run.experiment)
     rows = list(_bounds(record, reached, labels))
     return [
         Heading("Privacy"),
-        Alert([f"The noise guarantees nothing: {'; '.join(gaps)}."]) if gaps else " ".join(_promise(record, resumes)),
+        Alert([f"The noise guarantees nothing: {'; '.join(gaps)}."])
+        if gaps
+        else " ".join(_guarantee_sentences(record, resumes)),
         Alert([DEFECT]) if is_defect else None,
         Table(["who learns", "", "epsilon"], rows) if rows else None,
         f"The bounds for single workers are unknown: {record['why']}." if record.get("why") and not gaps else None,
@@ -51,7 +53,7 @@ def hidden(run: Run) -> list[Block]:
     return [Heading("Privacy"), *protection.statement(settings), *sites, table]
 
 
-def _promise(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:
+def _guarantee_sentences(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:
     std, clip, delta = (or_dash(number(record.get(key))) for key in ("std", "clip", "delta"))
     yield (
         f"The noise ({record.get('noise')}, std {std}, clip {clip}) bounds what other workers learn about the data of "
@@ -94,7 +96,7 @@ def _bounds(record: Mapping[str, object], reached: tuple[float, str] | None, lab
         yield [f"the attack {reached[1]}", "at least", short(reached[0])]
 
 
-def _reached(run: Run) -> tuple[float, str] | None:
+def _proven_epsilon(run: Run) -> tuple[float, str] | None:
     """The largest epsilon that an attack on this run proves, and the attack's name; None without attacks."""
     if not run.attacks:
         return None

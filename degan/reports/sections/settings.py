@@ -17,7 +17,7 @@ def section(run: Run) -> list[Block]:
     if "redis" in shared:
         # The servers' URLs are in the settings.
         shared["redis"] = {key: value for key, value in as_map(shared["redis"]).items() if key != "urls"}
-    environment = [(key, _text(value)) for key, value in shared.items()] or list(_of_hosts(run))
+    environment = [(key, _text(value)) for key, value in shared.items()] or list(_host_rows(run))
     packages = [(key, _text(value)) for key, value in as_map(run.environment.get("packages")).items()]
     tables = [Table([], rows) for rows in (environment, packages) if rows]
     command = run.environment.get("command")
@@ -29,7 +29,7 @@ def section(run: Run) -> list[Block]:
     return [Fold("Settings and versions", blocks)]
 
 
-def _of_hosts(run: Run) -> Iterator[tuple[str, str]]:
+def _host_rows(run: Run) -> Iterator[tuple[str, str]]:
     """The workers' environments: one row if all have the same value, otherwise one for each worker."""
     for key in dict.fromkeys(key for record in run.hosts.values() for key in record):
         values = {worker: _text(record[key]) for worker, record in run.hosts.items() if key in record}

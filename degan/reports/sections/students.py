@@ -24,11 +24,11 @@ def section(run: Run) -> list[Block]:
         {str(row.get("who")): number(row.get("accuracy")) for row in _lines(record, "rows")}
         for record in run.students.values()
     ]
-    models = list(dict.fromkeys(model for of_student in accuracies for model in of_student))
+    models = list(dict.fromkeys(model for by_model in accuracies for model in by_model))
     if not models:
         return []
     students = [f"student of {Labels.of(run.experiment).name(worker)}" for worker in run.students]
-    values = by_place([[of_student.get(model) for of_student in accuracies] for model in models])
+    values = by_place([[by_model.get(model) for by_model in accuracies] for model in models])
     tables = [
         Matrix(models, students, values, percent, darkest=1.0).table("Accuracy on the test samples"),
         Matrix(["training alone", *STAGES], students, _seconds(run), seconds).table("Time of each stage"),

@@ -77,7 +77,7 @@ def _columns(run: Run, names: list[str]) -> Iterator[Column]:
     step = Labels.of(run.experiment).step
     yield f"{step}s", lambda worker: or_dash(worker.step, count)
     for name in names:
-        yield from _of_metric(run, name)
+        yield from _metric_columns(run, name)
     yield "sent", lambda worker: or_dash(worker.last("sent_bytes"), octets)
     yield "received", lambda worker: or_dash(worker.last("received_bytes"), octets)
     yield f"{step}s/s", lambda worker: or_dash(facts.steps_per_s(worker))
@@ -91,14 +91,14 @@ def _counter(key: str) -> Callable[[WorkerRecord], str]:
     return lambda worker: or_dash(worker.last(key), count)
 
 
-def _of_metric(run: Run, name: str) -> Iterator[Column]:
+def _metric_columns(run: Run, name: str) -> Iterator[Column]:
     """A metric's columns: the newest value and, for the primary metric, also the first, the best and the baseline."""
     kind = metrics.kind_of(name)
     is_principal = name == facts.principal(run)
     classes = facts.newest(run, metrics.CLASSES) if kind.unit == "classes" else None
     # Metrics with the same display name differ in their number of samples.
-    is_alone = sum(word(other) == kind.word for other in facts.measured(run)) == 1
-    title = kind.word if is_alone else pretty(name)
+    is_unique = sum(word(other) == kind.word for other in facts.measured(run)) == 1
+    title = kind.word if is_unique else pretty(name)
 
     def newest(worker: WorkerRecord) -> Cell | str:
         measure = facts.measure(run, name, worker.number)

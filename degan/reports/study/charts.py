@@ -96,11 +96,11 @@ def attendance(rows: Sequence[Presence], last_step: int, unit: str) -> Markup:
 
 def standalone(chart: Markup, title: str, legend: Sequence[tuple[int, str, str]] = ()) -> str:
     """Render a chart as a standalone SVG file, with its style, its title above and its legend below."""
-    found = re.fullmatch(r'<svg viewBox="0 0 \d+ (\d+)"[^>]*>(.*)</svg>', str(chart), re.DOTALL)
-    assert found is not None, "the chart is one of this package"
+    match = re.fullmatch(r'<svg viewBox="0 0 \d+ (\d+)"[^>]*>(.*)</svg>', str(chart), re.DOTALL)
+    assert match is not None, "the chart is one of this package"
     top = 22
-    height = top + int(found[1])
-    parts = [f'<text x="{MARGIN}" y="14">{escape(title)}</text>', f'<g transform="translate(0 {top})">{found[2]}</g>']
+    height = top + int(match[1])
+    parts = [f'<text x="{MARGIN}" y="14">{escape(title)}</text>', f'<g transform="translate(0 {top})">{match[2]}</g>']
     for index, name, _ in legend:
         parts.append(f'<path class="line {svg.style_of(index)}" d="M{svg.LEFT} {height + 8}h20"/>')
         parts.append(f'<text x="{svg.LEFT + 26}" y="{height + 12}">{escape(name)}</text>')

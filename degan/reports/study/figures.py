@@ -149,17 +149,18 @@ def by_class(results: Results) -> Table:
         remarks = [printable(record.metric)] * (is_mixed and results.settings.classifier is None)
         head.append(Cell(site.name, after=", ".join([*remarks, *[f"{unit} {record.step:,}"] * (not is_final)])))
 
-    found = [one for column in columns for one in column.values()]
+    class_results = [one for column in columns for one in column.values()]
     notes = (
         "n is the number of the site's test samples.",
-        "Alone is the result without the other sites, as in the verdict." * _has_alone(found),
+        "Alone is the result without the other sites, as in the verdict." * _has_alone(class_results),
         metrics.UTILITY.note * any(record.metric == metrics.UTILITY.key for _, record in shared),
-        verdict_text.method(results.verdicts, "site") * (results.settings.classifier is None and _has_alone(found)),
+        verdict_text.method(results.verdicts, "site")
+        * (results.settings.classifier is None and _has_alone(class_results)),
         (
             f"Withheld: classes with fewer than {FEW_SAMPLES} test samples, and the next smallest if subtraction from "
             "the total would reveal them."
         )
-        * any(one.samples is None for one in found),
+        * any(one.samples is None for one in class_results),
         missing,
     )
     words = {record.metric for _, record in shared}

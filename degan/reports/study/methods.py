@@ -212,7 +212,7 @@ def _disclosure(results: Results) -> Iterator[str]:
     optional: dict[str, list[str]] = {}
     for name, senders in received.items():
         if senders:
-            optional.setdefault(_some(senders, results), []).append(SUMMARIES[name])
+            optional.setdefault(_subject(senders, results), []).append(SUMMARIES[name])
     yield from (f"{who} also sent {'; '.join(what)}." for who, what in optional.items())
     yield outgoing.closing_lines(settings)[-1].replace("this site", "a site")
     if any(name.endswith(".py") for name in results.study.digests):
@@ -233,7 +233,7 @@ def _summary(kind: MessageKind, settings: Experiment) -> str:
     return SUMMARIES.get(kind.names[0], kind.words(settings)) if is_plain else kind.words(settings)
 
 
-def _some(sites: list[SiteRecord], results: Results) -> str:
+def _subject(sites: list[SiteRecord], results: Results) -> str:
     """The sites as the singular subject of a sentence."""
     if len(sites) == len(results.study.sites):
         return "Each site"
@@ -248,7 +248,7 @@ def _software(results: Results) -> Iterator[str]:
             named = {"degan": versions.degan, "PyTorch": versions.torch, "Python": versions.python}
             users.setdefault(joined([f"{name} {number}" for name, number in named.items() if number]), []).append(site)
     for software, sites in users.items():
-        yield f"{_some(sites, results)} last ran {software}." if software else ""
+        yield f"{_subject(sites, results)} last ran {software}." if software else ""
     if unknown := [site.name for site in results.counted if site.history is None and (site.report or site.step)]:
         yield f"The versions at {joined(unknown) if users else 'the sites'} were not shared."
     if version := version_of("degan"):

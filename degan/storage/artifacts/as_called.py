@@ -49,18 +49,18 @@ class AsCalled(nn.Module):
 
     def whole(self, *tensors: torch.Tensor) -> Any:
         """Call the model and return all of its outputs."""
-        given = dict(zip(self._places, tensors, strict=True))
-        leaves = [given.get(place, leaf) for place, leaf in enumerate(self._leaves)]
+        replacements = dict(zip(self._places, tensors, strict=True))
+        leaves = [replacements.get(place, leaf) for place, leaf in enumerate(self._leaves)]
         arguments, named = tree_unflatten(leaves, self._structure)
         return self.network(*arguments, **named)
 
 
 def main_output(outputs: Any) -> torch.Tensor:
     """A model's `logits`, or else the first tensor of its outputs that is not a scalar. Raises UsageError."""
-    found = [one for one in tree_leaves(getattr(outputs, "logits", outputs)) if isinstance(one, torch.Tensor)]
-    if not found:
+    tensors = [one for one in tree_leaves(getattr(outputs, "logits", outputs)) if isinstance(one, torch.Tensor)]
+    if not tensors:
         raise UsageError(f"your model returns a {type(outputs).__name__}; return a tensor, or a tuple or dict of them")
-    return next((one for one in found if one.dim()), found[0])
+    return next((one for one in tensors if one.dim()), tensors[0])
 
 
 def named_outputs(outputs: Any) -> dict[str, torch.Tensor]:
@@ -113,12 +113,12 @@ def as_called(saved: Saved) -> tuple[AsCalled, tuple[Input, ...]]:
     test = load(settings.data, settings.image_size, "test") or load(settings.data, settings.image_size, "train")
     batch = task.on_device(test.batch(range(min(SAMPLES, len(test)))), not saved.sample_shape, CPU)
 
-    given = [(one, one._version) for one in tensors_of(batch)]
+    versions = [(one, one._version) for one in tensors_of(batch)]
     called = observed(step, network, batch)
 
     def place_of(tensor: torch.Tensor) -> int | None:
         """Compares storage, not values: a loss may clamp or replace values that this batch happens to lack."""
-        same = (tensor.is_set_to(one) and one._version == version for one, version in given)
+        same = (tensor.is_set_to(one) and one._version == version for one, version in versions)
         return next((place for place, is_same in enumerate(same) if is_same), None)
 
     return called, tuple(input_of(name, one, place_of(one)) for name, one in called.inputs.items())

@@ -81,12 +81,12 @@ class Checkpoint:
         if not digest:
             return self.model
         tensors = {name: one for name, one in frozen_in(network).items() if f"{CLASSIFIER}.{name}" not in self.model}
-        found = digest_of(tensors)
-        if found != digest and self.home is not None:
+        actual_digest = digest_of(tensors)
+        if actual_digest != digest and self.home is not None:
             with contextlib.suppress(OSError, SafetensorError):
                 tensors = load_file(self.home / FROZEN_FILE.format(digest))
-                found = digest_of(tensors)
-        if found != digest:
+                actual_digest = digest_of(tensors)
+        if actual_digest != digest:
             raise ValueError(
                 f"it was trained on other frozen parameters (digest {digest}) than your model has now; give the model "
                 "the same pretrained weights, and freeze the same layers"
@@ -218,10 +218,10 @@ class Checkpoints:
         Only the worker that writes them may call this.
         """
         restore_earlier(self.folder)
-        whole = [step for step in self.steps() if self._is_whole(step)]
+        whole = [step for step in self.steps() if self._is_intact(step)]
         return [step for step in whole if not (self.path(step) / ONLY_BEST).exists()] or whole
 
-    def _is_whole(self, step: int) -> bool:
+    def _is_intact(self, step: int) -> bool:
         try:
             read_manifest(self.path(step))
             return True
@@ -312,14 +312,14 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
             f"{study!r} here; it belongs to another study, so choose another --out"
         )
 
-    free = ("run.", "bus.", "mode.standby", SEATS, STUDY)
-    mine = {key: value for key, value in json.loads(json.dumps(agreed)).items() if not key.startswith(free)}
-    theirs = {key: value for key, value in checkpoint.agreed.items() if not key.startswith(free)}
-    for key in sorted(mine.keys() | theirs.keys()):
-        if mine.get(key) != theirs.get(key) and (key in theirs or mine[key] or key in ONLY_WHEN_SET):
+    ignored = ("run.", "bus.", "mode.standby", SEATS, STUDY)
+    current = {key: value for key, value in json.loads(json.dumps(agreed)).items() if not key.startswith(ignored)}
+    stored = {key: value for key, value in checkpoint.agreed.items() if not key.startswith(ignored)}
+    for key in sorted(current.keys() | stored.keys()):
+        if current.get(key) != stored.get(key) and (key in stored or current[key] or key in ONLY_WHEN_SET):
             raise UsageError(
-                f"{where} belongs to another experiment: {key} is {theirs.get(key)!r} there and "
-                f"{mine.get(key)!r} here; restore that setting, or choose another --out"
+                f"{where} belongs to another experiment: {key} is {stored.get(key)!r} there and "
+                f"{current.get(key)!r} here; restore that setting, or choose another --out"
             )
 
 

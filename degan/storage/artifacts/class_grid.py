@@ -18,7 +18,7 @@ LONG_ROW, SHORT_ROW, FEW_CLASSES = 8, 4, 12
 MOST_CLASSES = 100
 # In pixels.
 _NAME_HEIGHT, _FONT_SIZE, _MARGIN, _BLOCK_GAP = 27, 21, 4, 12
-_PAPER, _INK = (32, 38, 46), (240, 243, 246)
+_BACKGROUND, _TEXT_COLOUR = (32, 38, 46), (240, 243, 246)
 
 Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 
@@ -42,7 +42,7 @@ def class_grid(
     height += _NAME_HEIGHT
 
     footer = _NAME_HEIGHT if len(shown) < len(names) else 0
-    sheet = Image.new("RGB", (blocks * (width + _BLOCK_GAP) - _BLOCK_GAP, rows * height + footer), _PAPER)
+    sheet = Image.new("RGB", (blocks * (width + _BLOCK_GAP) - _BLOCK_GAP, rows * height + footer), _BACKGROUND)
     for label, name in enumerate(shown):
         left = label // rows * (width + _BLOCK_GAP)
         top = label % rows * height
@@ -71,7 +71,7 @@ def _write(sheet: Image.Image, text: str, left: int, top: int, width: int) -> No
     while kept > 2 and _font().getlength(fitting) > width - 2 * _MARGIN:
         kept -= 1
         fitting = f"{text[: kept - kept // 2]}...{text[-(kept // 2) :]}"
-    ImageDraw.Draw(sheet).text((left + _MARGIN, top), fitting, _INK, _font())
+    ImageDraw.Draw(sheet).text((left + _MARGIN, top), fitting, _TEXT_COLOUR, _font())
 
 
 @functools.cache

@@ -20,9 +20,9 @@ from collections.abc import Sequence
 from degan.data.folder.released_rules import role
 
 _PUNCTUATION = " _-.,+&'()"
-_MOST_BYTES = 120
+_MAX_BYTES = 120
 _INTEGER = re.compile("0|[1-9][0-9]{0,8}")
-_NO_TEXT = re.compile(r"NA|NULL|None|null|(?i:true|false|nan|inf|infinity|[\d_.]+e[-+]?[\d_]+)")
+_NON_TEXT_VALUE = re.compile(r"NA|NULL|None|null|(?i:true|false|nan|inf|infinity|[\d_.]+e[-+]?[\d_]+)")
 _RESERVED = re.compile(
     r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?|readme\.md|metadata\.csv"
     r"|thumbs\.db|desktop\.ini|lost\+found|system volume information",
@@ -40,7 +40,7 @@ def portable(names: Sequence[str]) -> list[str]:
     cleaned = [_cleaned(name, index) for index, name in enumerate(names)]
     words = [word.casefold() for name in cleaned for word in _WORD.findall(name)]
     has_test = any(_LIKE_TEST.fullmatch(word) for word in words)
-    wanted = [_without_parts(name, has_test) for name in cleaned]
+    wanted = [_without_split_names(name, has_test) for name in cleaned]
 
     # A name that needs no change has priority for its folder.
     taken: set[str] = set()
@@ -58,16 +58,16 @@ def _cleaned(name: str, index: int) -> str:
         character if character in _PUNCTUATION or unicodedata.category(character)[0] in "LMN" else "_"
         for character in unicodedata.normalize("NFC", name)
     ]
-    text = "".join(characters).encode()[:_MOST_BYTES].decode(errors="ignore").rstrip(" .")
+    text = "".join(characters).encode()[:_MAX_BYTES].decode(errors="ignore").rstrip(" .")
     if not text:
         return f"class_{index}"
 
     is_word = text[0].isalnum() and any(map(str.isalpha, text))
-    is_text = is_word and not _NO_TEXT.fullmatch(text) and not _RESERVED.fullmatch(text)
+    is_text = is_word and not _NON_TEXT_VALUE.fullmatch(text) and not _RESERVED.fullmatch(text)
     return text if is_text or _INTEGER.fullmatch(name) else f"class_{text}"
 
 
-def _without_parts(name: str, has_test: bool) -> str:
+def _without_split_names(name: str, has_test: bool) -> str:
     """Append `class` to each word that would be read as a train, validation or test split."""
 
     def changed(word: re.Match[str]) -> str:

@@ -41,10 +41,10 @@ from degan.training.task import has_classes
 KEY = "degan"
 FORMAT = 1
 # The settings that affect neither the network nor its inputs; and the data settings that do.
-_OF_TRAINING = ("name", "peers", "mode.", "bus.", "security.", "run.", "optimiser.", "script.", "keep_local")
-_OF_DATA = ("name", "classes", "channels", "size", "window", "plane", "batch_size")
+_TRAINING_SETTINGS = ("name", "peers", "mode.", "bus.", "security.", "run.", "optimiser.", "script.", "keep_local")
+_INPUT_SETTINGS = ("name", "classes", "channels", "size", "window", "plane", "batch_size")
 # The number of trial samples from which a classifier's output type is inferred.
-_TRIED = 5
+_TRIAL_SAMPLES = 5
 
 Kind = Literal["classifier", "generator", "recommender", "model"]
 # A classifier's output type. `sigmoids` is the sigmoid of each logit; `values` means that the type is unknown.
@@ -149,9 +149,9 @@ def of_checkpoint(
     except DataError:
         record = None
     try:
-        found = msgspec.convert(read_object(home / DATA), DatasetSummary)
+        summary = msgspec.convert(read_object(home / DATA), DatasetSummary)
     except msgspec.ValidationError:
-        found = None
+        summary = None
     study = settings.security.study
     is_organiser = sites.read(home.parent) is not None
     is_current = is_organiser and study is not None and not study.startswith(STORED_STUDY)
@@ -163,15 +163,15 @@ def of_checkpoint(
     is_teacher = settings.mode.traits.distils and training.model in (None, "best") and not is_organiser
     is_alone = training.is_alone or is_teacher or model_names.trains_alone(settings)
     # The initial weights of a warm start may know the other classes.
-    has_gaps = is_alone and kind == "classifier" and not settings.init_from and not settings.has_epsilon
-    counts = _counts(settings, home, training.worker, found) if has_gaps else ()
+    may_lack_classes = is_alone and kind == "classifier" and not settings.init_from and not settings.has_epsilon
+    counts = _counts(settings, home, training.worker, summary) if may_lack_classes else ()
     training = msgspec.structs.replace(
         training,
         is_alone=is_alone,
         unseen=tuple(str(name) for name, count in zip(class_names, counts, strict=False) if count == 0),
         untrained=settings.keep_local if is_organiser else (),
     )
-    steps = preprocessing.of_run(settings.data, sample_shape, record, found, is_current)
+    steps = preprocessing.of_run(settings.data, sample_shape, record, summary, is_current)
     if settings.has_epsilon:
         # The site's pixel formats are not public. Without `data.window` it can only have trained on 8-bit images.
         steps = msgspec.structs.replace(steps, ranges={preprocessing.EIGHT_BITS: (0.0, 255.0)})
@@ -183,9 +183,9 @@ def of_checkpoint(
         sample_shape=sample_shape,
         outputs="logits" if kind == "classifier" else "values",
         preprocessing=steps,
-        scaling=found.values if found and not settings.has_epsilon else "",
+        scaling=summary.values if summary and not settings.has_epsilon else "",
         training=training,
-        settings=_of_network(settings),
+        settings=_network_settings(settings),
     )
 
 
@@ -197,12 +197,12 @@ def _counts(settings: Experiment, home: Path, worker: int, found: DatasetSummary
     return rows[worker] if isinstance(rows, list) and worker < len(rows) and isinstance(rows[worker], list) else ()
 
 
-def _of_network(settings: Experiment) -> dict[str, Any]:
+def _network_settings(settings: Experiment) -> dict[str, Any]:
     """The agreed settings that define the network and its inputs, as nested dicts."""
     blocks: dict[str, Any] = {"mode": {"name": "mixture" if settings.mode.mixes_generators else "local"}}
     for key, value in degan.settings.agreed(settings).items():
         *path, last = key.split(".")
-        if key.startswith(_OF_TRAINING) or path[:1] == ["data"] and last not in _OF_DATA:
+        if key.startswith(_TRAINING_SETTINGS) or path[:1] == ["data"] and last not in _INPUT_SETTINGS:
             continue
         block = blocks
         for name in path:
@@ -261,7 +261,7 @@ def with_outputs(described: Description, network: nn.Module, is_corrected: bool)
         with where_built(network) as device, torch.no_grad(), seeded(0, device), unchanged(network):
             return torch.as_tensor(user_code.call("classifier", network, samples.to(device))).cpu()
 
-    samples = trial_samples(network, _TRIED, described.sample_shape, torch.Generator().manual_seed(0))
+    samples = trial_samples(network, _TRIAL_SAMPLES, described.sample_shape, torch.Generator().manual_seed(0))
     with contextlib.suppress(UsageError):
         if outputs_of(samples).isfinite().all():
             return msgspec.structs.replace(described, outputs=_meaning(outputs_of, samples, network, is_corrected))
@@ -279,13 +279,13 @@ def _meaning(
     if is_corrected:
         return meaning
     with without_corrections(network):
-        written = outputs_of(samples)
-    if written.equal(outputs):
+        uncorrected = outputs_of(samples)
+    if uncorrected.equal(outputs):
         return meaning
 
     expected = probabilities_of(outputs, meaning)
     candidates: list[Outputs] = ["probabilities", "sigmoids", "logits"]
-    errors = {one: float((probabilities_of(written, one) - expected).abs().max()) for one in candidates}
+    errors = {one: float((probabilities_of(uncorrected, one) - expected).abs().max()) for one in candidates}
     best = min(errors, key=errors.__getitem__)
     # Sigmoids that have been rounded to 1 no longer determine their logits.
     return best if errors[best] < 1e-3 else "values"

@@ -104,9 +104,9 @@ def _onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) ->
     except ModuleNotFoundError as error:
         raise UsageError(f"ONNX needs the package {error.name}; pip install 'degan[export]'") from None
 
-    places = [parameter.data_ptr() for parameter in network.parameters()]
+    pointers = [parameter.data_ptr() for parameter in network.parameters()]
     network(*inputs.values())
-    if places != [parameter.data_ptr() for parameter in network.parameters()]:
+    if pointers != [parameter.data_ptr() for parameter in network.parameters()]:
         # torch's exporter would end this process with a segmentation fault.
         raise UsageError(
             "ONNX cannot hold a network that replaces its parameters in forward; use a file that ends with .pt"
@@ -155,6 +155,6 @@ def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metad
 
 def _tensors(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
     file.write_bytes(_as_bytes(network, metadata))
-    again = copy.deepcopy(network)
-    again.load_state_dict(load(file.read_bytes()))
-    return torch.as_tensor(again(*inputs.values()))
+    reloaded = copy.deepcopy(network)
+    reloaded.load_state_dict(load(file.read_bytes()))
+    return torch.as_tensor(reloaded(*inputs.values()))

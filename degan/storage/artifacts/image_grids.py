@@ -17,8 +17,8 @@ LARGEST_TILE = 128  # larger images are shrunk so that the grid fits in a report
 GAP = 96  # the grey level between tiles
 PLOT_PIXELS = 512
 PLOT_LIMIT = 1.25  # half the side of a scatter plot, in the units of the points
-_INK = np.array([24, 90, 188], dtype=np.float32)
-_STRAY = np.array([200, 30, 30], dtype=np.float32)
+_POINT_COLOUR = np.array([24, 90, 188], dtype=np.float32)
+_OUTLIER_COLOUR = np.array([200, 30, 30], dtype=np.float32)
 
 
 def to_uint8(samples: torch.Tensor | np.ndarray) -> np.ndarray:
@@ -128,7 +128,7 @@ def _scatter(points: np.ndarray) -> np.ndarray:
     for value in (-1.0, 0.0, 1.0):  # the unit square and the axes
         line = _pixel(np.array(value, np.float32))
         sheet[line, :] = sheet[:, PLOT_PIXELS - 1 - line] = 215.0 if value else 235.0
-    for chosen, colour in ((~stray, _INK), (stray, _STRAY)):
+    for chosen, colour in ((~stray, _POINT_COLOUR), (stray, _OUTLIER_COLOUR)):
         # Each point is a small disc with 50% opacity, so that dense regions are darker.
         clear = np.ones((PLOT_PIXELS, PLOT_PIXELS), dtype=np.float32)
         x = _pixel(points[chosen, 0])

@@ -103,8 +103,8 @@ def write(folder: Path, members: Sequence[MixtureMember], sample_shape: Sequence
     content = {**more, "sample_shape": list(sample_shape), "members": list(map(msgspec.structs.asdict, listed))}
     write_atomically(folder / FILE, dump(content))
 
-    named = {folder / entry.file for entry in listed}
-    for path in set((folder / FOLDER).glob("[0-9]*.safetensors")) - named:
+    referenced = {folder / entry.file for entry in listed}
+    for path in set((folder / FOLDER).glob("[0-9]*.safetensors")) - referenced:
         path.unlink(missing_ok=True)
 
 

@@ -45,7 +45,7 @@ def read(file: Path) -> tuple[Description, State]:
     if kind == ONNX:
         raise UsageError(f"{file}: an ONNX file can only predict; name the run, or export it as .safetensors")
     try:
-        return _of_safetensors(file) if kind == SAFETENSORS else _of_torchscript(file)
+        return _read_safetensors(file) if kind == SAFETENSORS else _read_torchscript(file)
     except UsageError:
         raise
     except Exception as error:  # The readers raise many exception types.
@@ -66,7 +66,7 @@ def _unreadable(file: Path, error: Exception) -> UsageError:
     return UsageError(f"{file} is damaged, or not a degan model ({reason_of(error)[:120]}); export the run again")
 
 
-def _of_safetensors(file: Path) -> tuple[Description, State]:
+def _read_safetensors(file: Path) -> tuple[Description, State]:
     with safe_open(file, "pt") as stored:
         described = description.of_metadata(stored.metadata() or {}, file)
         # Clone, so that the tensors stay valid if the file changes.
@@ -101,7 +101,7 @@ def entries_of(archive: zipfile.ZipFile) -> dict[str, str]:
     return entries
 
 
-def _of_torchscript(file: Path) -> tuple[Description, State]:
+def _read_torchscript(file: Path) -> tuple[Description, State]:
     if not zipfile.is_zipfile(file):
         # Raises PermissionError for an unreadable file.
         file.open("rb").close()

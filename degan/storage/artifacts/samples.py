@@ -94,7 +94,7 @@ def write_grid(path: Path, samples: SampleStream) -> None:
     if samples.are_images:
         _, height, width = samples.shape
         factor = magnification(height, width)
-        most = _most_tiles(MAX_GRID_PIXELS // ((height * factor + 1) * (width * factor + 1)))
+        most = _max_grid_samples(MAX_GRID_PIXELS // ((height * factor + 1) * (width * factor + 1)))
     if samples.count > most:
         raise UsageError(f"--count {samples.count}: one grid shows at most {most}; use FILE.npz or a folder for more")
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -115,21 +115,21 @@ def write_array(path: Path, samples: SampleStream) -> None:
         # A zip archive is written one member at a time, so the labels are buffered in a file.
         with (
             zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as archive,
-            tempfile.TemporaryFile(dir=path.parent) as waiting,
+            tempfile.TemporaryFile(dir=path.parent) as label_buffer,
         ):
             with archive.open(f"{samples.name}.npy", "w", force_zip64=True) as member:
                 for index, (array, labels) in enumerate(samples.arrays):
                     if index == 0:
                         _write_header(member, array, samples.count)
-                        _write_header(waiting, labels, samples.count)
+                        _write_header(label_buffer, labels, samples.count)
                         _check_disk(path, len(zlib.compress(array.tobytes())) * samples.count // len(array))
                     member.write(array.tobytes())
-                    waiting.write(labels.tobytes())
+                    label_buffer.write(labels.tobytes())
 
             if samples.classes:
-                waiting.seek(0)
+                label_buffer.seek(0)
                 with archive.open("labels.npy", "w", force_zip64=True) as member:
-                    shutil.copyfileobj(waiting, member)
+                    shutil.copyfileobj(label_buffer, member)
                 with archive.open("class_names.npy", "w") as member:
                     npy.write_array(member, np.array(samples.classes, dtype=np.str_), allow_pickle=False)
 
@@ -257,7 +257,7 @@ def _columns(count: int) -> int:
     return math.isqrt(count - 1) + 1
 
 
-def _most_tiles(tiles: int) -> int:
+def _max_grid_samples(tiles: int) -> int:
     """The largest number of samples whose grid has at most `tiles` cells; the last row is padded."""
     side = math.isqrt(tiles)
     return side * (side + 1) if side * (side + 1) <= tiles else side**2

@@ -215,10 +215,10 @@ class Saved:
         except (KeyError, TypeError, ValueError) as error:
             raise UsageError(f"the checkpoint does not fit the settings: {error!r} in its values; {_RESTORE}") from None
 
-        of_mixture = below(f"{MIXTURE}.", checkpoint.model)
-        tensors = checkpoint if settings.classifier else of_mixture or below("ema.", checkpoint.model)
+        mixture_tensors = below(f"{MIXTURE}.", checkpoint.model)
+        tensors = checkpoint if settings.classifier else mixture_tensors or below("ema.", checkpoint.model)
         try:
-            network = rebuilt(settings, shape, classes, tensors, bool(of_mixture))
+            network = rebuilt(settings, shape, classes, tensors, bool(mixture_tensors))
         except ValueError as error:
             raise UsageError(f"the checkpoint does not fit the settings: {error}; {_RESTORE}") from None
         return cls(

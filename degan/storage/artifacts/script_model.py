@@ -86,16 +86,20 @@ class ScriptModel(NamedTuple):
             )
         own = model if model in model_names.OWN else None
         numbers = range(settings.workers) if worker is None else [worker]
-        found = [number for number in numbers if Checkpoints(path / f"w{number}" / (own or "checkpoints"), 1).steps()]
-        if not found:
+        candidates = [
+            number for number in numbers if Checkpoints(path / f"w{number}" / (own or "checkpoints"), 1).steps()
+        ]
+        if not candidates:
             whose = "any worker" if worker is None else settings.name_of(worker)
             fix = f"train with run.{'personal' if own == 'personal' else 'baseline'}: true" if own else "train it first"
             raise UsageError(f"{path} has no {f'model {own}' if own else 'checkpoint'} of {whose}; {fix}")
-        if own and len(found) > 1:
-            raise UsageError(f"{path} has a model {own} for each worker; choose one by --worker {found[0]} and so on")
+        if own and len(candidates) > 1:
+            raise UsageError(
+                f"{path} has a model {own} for each worker; choose one by --worker {candidates[0]} and so on"
+            )
 
         # A worker that has left early has an older model than the others.
-        number = max(found, key=lambda one: (Checkpoints(path / f"w{one}" / "checkpoints", 1).steps()[-1:], -one))
+        number = max(candidates, key=lambda one: (Checkpoints(path / f"w{one}" / "checkpoints", 1).steps()[-1:], -one))
         home = path / f"w{number}"
         checkpoint = _newest(Checkpoints(home / (own or "checkpoints"), 1))
         if own and not own_models.is_current(home, checkpoint):

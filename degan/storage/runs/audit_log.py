@@ -97,8 +97,8 @@ class AuditLog:
     def _open(self) -> int:
         """Return the file descriptor. If the file was deleted, replaced or truncated, rewrite today's lines."""
         try:
-            found = os.stat(self.path)
-            is_same = found.st_ino == self._inode and found.st_size >= self._size
+            status = os.stat(self.path)
+            is_same = status.st_ino == self._inode and status.st_size >= self._size
         except FileNotFoundError:
             is_same = False
         if is_same and self._handle is not None:

@@ -34,20 +34,20 @@ class LifecycleEvent(NamedTuple):
 
 def of_launcher(run: Path) -> list[LifecycleEvent]:
     """The events of the launcher since its last start."""
-    found = _read(run)
-    return _since_start(_from_launcher_log(run) if found is None else found)
+    events = _read(run)
+    return _since_start(_from_launcher_log(run) if events is None else events)
 
 
 def end_of_worker(folder: Path) -> LifecycleEvent | None:
     """How the worker of a folder has ended; None if it has recorded no end since its last start."""
-    found = _read(folder)
-    return next(reversed(_since_start(_from_worker_log(folder) if found is None else found)), None)
+    events = _read(folder)
+    return next(reversed(_since_start(_from_worker_log(folder) if events is None else events)), None)
 
 
 def warnings_of(folder: Path) -> list[str]:
     """The distinct warnings that the worker of a folder has recorded since its last start."""
-    found = _since_start(_read(folder, ignored=()) or [])
-    return list(dict.fromkeys(event.why for event in found if event.name == "warning"))
+    events = _since_start(_read(folder, ignored=()) or [])
+    return list(dict.fromkeys(event.why for event in events if event.name == "warning"))
 
 
 class Activities:

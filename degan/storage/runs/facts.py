@@ -189,8 +189,8 @@ def curve(run: Run, name: str) -> list[EvaluationPoint]:
         EvaluationPoint(
             step=step,
             seconds=_seconds_at(run, name, step),
-            sent_bytes=_all_at(run, "sent_bytes", step),
-            images=_all_at(run, "images", step),
+            sent_bytes=_total_at(run, "sent_bytes", step),
+            images=_total_at(run, "images", step),
             value=worst(values),
         )
         for step, values in sorted(at.items())
@@ -204,13 +204,13 @@ def by_class(records: Records, name: str = "accuracy_by_class") -> dict[int, tup
 
 def _seconds_at(run: Run, name: str, step: int) -> float | None:
     """The slowest worker's time at `step`; if no worker has logged `step` yet, among the workers that evaluated it."""
-    there = [worker for worker in run.workers.values() if (worker.step or -1) >= step]
-    if not there:
-        there = [run.workers[index] for index, steps in run.measures[name].items() if step in steps]
-    return _largest(worker.seconds_at(step) for worker in there)
+    reached = [worker for worker in run.workers.values() if (worker.step or -1) >= step]
+    if not reached:
+        reached = [run.workers[index] for index, steps in run.measures[name].items() if step in steps]
+    return _largest(worker.seconds_at(step) for worker in reached)
 
 
-def _all_at(run: Run, key: str, step: int) -> float | None:
+def _total_at(run: Run, key: str, step: int) -> float | None:
     return _total(worker.count_at(key, step) for worker in run.workers.values())
 
 
@@ -295,8 +295,8 @@ def lags(worker: WorkerRecord) -> dict[int, float]:
 
 def dropped(worker: WorkerRecord) -> int:
     """The number of dropped messages, excluding late answers if the worker counts them separately."""
-    apart = "late" if worker.last("late") is not None else None
-    return int(sum(count for reason, count in worker.dropped.items() if reason != apart))
+    excluded = "late" if worker.last("late") is not None else None
+    return int(sum(count for reason, count in worker.dropped.items() if reason != excluded))
 
 
 def offences(worker: WorkerRecord) -> dict[str, int]:
@@ -311,14 +311,14 @@ def alone(worker: WorkerRecord) -> list[tuple[int, int, int]]:
 
     Log records have only a running count, so the bounds are logged steps, and an interval may include other steps.
     """
-    stretches: list[tuple[int, int, int]] = []
+    intervals: list[tuple[int, int, int]] = []
     for since, step, _, steps_alone in worker.growths["alone_steps"]:
-        if stretches and stretches[-1][1] == since:
-            first, _, earlier = stretches.pop()
-            stretches.append((first, step, earlier + steps_alone))
+        if intervals and intervals[-1][1] == since:
+            first, _, earlier = intervals.pop()
+            intervals.append((first, step, earlier + steps_alone))
         else:
-            stretches.append((since + 1, step, steps_alone))
-    return stretches
+            intervals.append((since + 1, step, steps_alone))
+    return intervals
 
 
 def banned(worker: WorkerRecord) -> list[str]:
@@ -390,13 +390,13 @@ class WorkerEvent:
 
 def events(run: Run) -> list[WorkerEvent]:
     """The events in the records of all workers, by time; at most `MOST_EVENTS` of each worker and kind."""
-    found: list[WorkerEvent] = []
+    all_events: list[WorkerEvent] = []
     for worker in run.workers.values():
-        found += _merged(_restarts(run, worker))
-        found += _merged(_peer_changes(run, worker))
-        found += _faults(run, worker, "dropped", "drop", "dropped {:,} messages")
-        found += _faults(run, worker, "offences", "offence", "counted {:,} violations")
-    return sorted(found, key=lambda event: event.seconds)
+        all_events += _merged(_restarts(run, worker))
+        all_events += _merged(_peer_changes(run, worker))
+        all_events += _faults(run, worker, "dropped", "drop", "dropped {:,} messages")
+        all_events += _faults(run, worker, "offences", "offence", "counted {:,} violations")
+    return sorted(all_events, key=lambda event: event.seconds)
 
 
 def _restarts(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
@@ -420,7 +420,7 @@ def _peer_changes(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
 
 
 def _faults(run: Run, worker: WorkerRecord, key: str, kind: str, what: str) -> Iterator[WorkerEvent]:
-    for growths in _close_together(worker.growths[key], attrgetter("step")):
+    for growths in _group_by_interval(worker.growths[key], attrgetter("step")):
         last = growths[-1]
         amount = sum(map(attrgetter("by"), growths))
         if last.seconds is not None:
@@ -431,12 +431,12 @@ def _faults(run: Run, worker: WorkerRecord, key: str, kind: str, what: str) -> I
 def _merged(single: Iterable[WorkerEvent]) -> Iterator[WorkerEvent]:
     by_kind = sorted(single, key=lambda event: (event.kind, event.seconds))
     for _, of_kind in itertools.groupby(by_kind, key=lambda event: event.kind):
-        for first, *more in _close_together(list(of_kind), attrgetter("seconds")):
+        for first, *more in _group_by_interval(list(of_kind), attrgetter("seconds")):
             text = first.text + (f", and {len(more):,} more like it" if more else "")
             yield WorkerEvent(first.worker, first.seconds, first.kind, text, 1 + len(more))
 
 
-def _close_together(items: list[_Item], when: Callable[[_Item], float]) -> list[list[_Item]]:
+def _group_by_interval(items: list[_Item], when: Callable[[_Item], float]) -> list[list[_Item]]:
     """Group items, which are sorted by `when`, into at most `MOST_EVENTS` intervals."""
     if len(items) <= MOST_EVENTS:
         return [[each] for each in items]

@@ -152,13 +152,13 @@ class Run(Records):
     @property
     def planned_steps(self) -> int | None:
         """How many steps the run should have."""
-        steps = self.experiment.run.steps if self.experiment else self._of_run("steps")
-        return choice.last_step(self.folder, steps) if steps and self._of_run("patience") else steps
+        steps = self.experiment.run.steps if self.experiment else self._raw_run_setting("steps")
+        return choice.last_step(self.folder, steps) if steps and self._raw_run_setting("patience") else steps
 
     @property
     def log_every(self) -> int:
         """Steps between two log records of a worker; 0 if it is not known."""
-        return self.experiment.run.log_every if self.experiment else self._of_run("log_every") or 0
+        return self.experiment.run.log_every if self.experiment else self._raw_run_setting("log_every") or 0
 
     @property
     def shared_settings(self) -> dict[str, Any]:
@@ -175,7 +175,7 @@ class Run(Records):
         """The different digests of the workers' data, sorted."""
         return sorted({str(record["digest"]) for record in self.data.values() if record.get("digest")})
 
-    def _of_run(self, key: str) -> int | None:
+    def _raw_run_setting(self, key: str) -> int | None:
         """Read a `run` setting from the raw file, for settings that do not load, such as those of another version."""
         block = self.plain.get("run")
         return as_count(block.get(key)) if isinstance(block, dict) else None
@@ -199,7 +199,7 @@ class RunReader:
             UsageError: the folder is missing, or has no file of a run.
         """
         run, homes = self._records(is_ended, is_brief=False)
-        _read_parts(run, homes)
+        _read_small_files(run, homes)
         if with_images:
             run.sample_grids, run.sample_grids_left_out = images.read_sample_grids(
                 self.folder / REALS, homes, MAX_SHOWN_IMAGES
@@ -314,29 +314,29 @@ def check_single_run(folder: Path) -> None:
         raise UsageError(f"{folder} is not a run folder but holds {len(inside)}; name them: {folder}/*")
 
 
-def _read_parts(run: Run, homes: Mapping[int, Path]) -> None:
+def _read_small_files(run: Run, homes: Mapping[int, Path]) -> None:
     """Read the small files."""
     run.environment = read_object(run.folder / ENVIRONMENT)
-    run.hosts = _of_workers(homes, ENVIRONMENT)
-    run.data = _of_workers(homes, DATA)
+    run.hosts = _read_per_worker(homes, ENVIRONMENT)
+    run.data = _read_per_worker(homes, DATA)
     run.shards = _shards(read_object(run.folder / SHARDS), run.data)
     run.attacks, damaged = read_findings(run.folder)
     if damaged:
         run.unreadable[ATTACKS] = damaged
     run.privacy = read_object(run.folder / PRIVACY)
-    run.students = _of_workers(homes, STUDENT)
+    run.students = _read_per_worker(homes, STUDENT)
     run.verdicts = read_verdicts(homes)
     run.study = sites.read(run.folder)
-    run.confusions = _of_workers(homes, CONFUSION)
+    run.confusions = _read_per_worker(homes, CONFUSION)
     run.log = last_of_log(run.folder)
 
 
 def read_verdicts(homes: Mapping[int, Path]) -> dict[int, Verdict]:
     """The verdicts in the folders of workers, by worker."""
-    return {index: found for index, home in homes.items() if (found := verdict.read(home))}
+    return {index: record for index, home in homes.items() if (record := verdict.read(home))}
 
 
-def _of_workers(homes: Mapping[int, Path], name: str) -> dict[int, Line]:
+def _read_per_worker(homes: Mapping[int, Path], name: str) -> dict[int, Line]:
     return {index: record for index, home in homes.items() if (record := read_object(home / name))}
 
 

@@ -62,7 +62,7 @@ class CrossValidation(NamedTuple):
     notes: list[str]
 
 
-class _Figure(NamedTuple):
+class _FoldValue(NamedTuple):
     value: float
     cases: int
     better: Better
@@ -85,19 +85,19 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
     missing = [fold for fold in range(folds) if fold not in by_fold]
     notes = [f"data.fold {_listed(missing)} of {folds} folds has no result"] * bool(missing)
 
-    figures: dict[tuple[str, str], dict[int, _Figure]] = {}
+    fold_values: dict[tuple[str, str], dict[int, _FoldValue]] = {}
     for fold, run in sorted(by_fold.items()):
-        for site, metric, figure in _figures_of(run):
-            figures.setdefault((site, metric), {})[fold] = figure
+        for site, metric, fold_value in _fold_values(run):
+            fold_values.setdefault((site, metric), {})[fold] = fold_value
 
     settings, rows = runs[0].settings, []
-    outside = provenance.seats_of(settings)[settings.workers :]
-    for (site, metric), found in figures.items():
-        cases = sum(one.cases for one in found.values())
-        pooled = {one.pooled for one in found.values()} - {None}
-        if lacking := [fold for fold in sorted(by_fold) if fold not in found]:
+    test_only_sites = provenance.seats_of(settings)[settings.workers :]
+    for (site, metric), per_fold in fold_values.items():
+        cases = sum(one.cases for one in per_fold.values())
+        pooled = {one.pooled for one in per_fold.values()} - {None}
+        if lacking := [fold for fold in sorted(by_fold) if fold not in per_fold]:
             notes.append(f"{site} has no {metric} in fold {_listed(lacking)}")
-        is_complete = len(found) == folds
+        is_complete = len(per_fold) == folds
         if len(pooled) > 1:
             notes.append(f"the data of {site} changed between the folds, so they overlap; repeat them on the same data")
             is_complete = False
@@ -105,14 +105,14 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
             notes.append(f"the folds of {site} tested {cases:,} cases, but its data has {pooled.pop():,}")
             is_complete = False
 
-        values = {fold: one.value for fold, one in found.items()}
-        mean = math.fsum(one.value * one.cases for one in found.values()) / cases
+        values = {fold: one.value for fold, one in per_fold.items()}
+        mean = math.fsum(one.value * one.cases for one in per_fold.values()) / cases
         deviation = statistics.stdev(values.values()) if len(values) > 1 else None
-        if site in outside:
+        if site in test_only_sites:
             # A test site tests the model of every fold on the same cases.
-            cases = max(one.cases for one in found.values())
+            cases = max(one.cases for one in per_fold.values())
         rows.append(
-            Combined(site, metric, next(iter(found.values())).better, values, cases, mean, deviation, is_complete)
+            Combined(site, metric, next(iter(per_fold.values())).better, values, cases, mean, deviation, is_complete)
         )
     return CrossValidation(folds, missing, rows, list(dict.fromkeys(notes)))
 
@@ -120,9 +120,9 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
 def _identity(settings: Experiment) -> dict[str, Any]:
     """What the runs of one cross-validation have in common. The service gives each run a different name."""
     agreed = degan.settings.between_workers(settings)
-    decisive = {key: value for key, value in agreed.items() if key not in (*provenance.FREE, "name", "data.fold")}
+    compared = {key: value for key, value in agreed.items() if key not in (*provenance.FREE, "name", "data.fold")}
     weights = settings.security.inputs or settings.init_from
-    return decisive | {"peers": provenance.training_seats(settings), "code or init_from": weights}
+    return compared | {"peers": provenance.training_seats(settings), "code or init_from": weights}
 
 
 def _by_fold(runs: Sequence[FoldRun]) -> dict[int, FoldRun]:
@@ -141,7 +141,7 @@ def _by_fold(runs: Sequence[FoldRun]) -> dict[int, FoldRun]:
     return by_fold
 
 
-def _figures_of(run: FoldRun) -> Iterator[tuple[str, str, _Figure]]:
+def _fold_values(run: FoldRun) -> Iterator[tuple[str, str, _FoldValue]]:
     for site, lines in run.metrics.items():
         # A report has no separate record for the best step if that is the last step.
         at_best = {
@@ -154,12 +154,16 @@ def _figures_of(run: FoldRun) -> Iterator[tuple[str, str, _Figure]]:
             if value is not None and math.isfinite(value) and cases > 0:
                 better = line.get("better")
                 better = better if better in ("higher", "lower") else kind_of(name.removesuffix(AT_BEST)).better
-                yield site, name, _Figure(value, cases, better, as_count(line.get(POOLED)))
+                yield site, name, _FoldValue(value, cases, better, as_count(line.get(POOLED)))
 
     for site, verdict in run.verdicts.items():
-        if (found := verdict.overall) is not None and found.samples:
-            for suffix, value in (("alone", found.alone), ("gain", found.difference)):
-                yield site, f"{found.metric or 'accuracy'} {suffix}", _Figure(value, found.samples, found.better, None)
+        if (overall := verdict.overall) is not None and overall.samples:
+            for suffix, value in (("alone", overall.alone), ("gain", overall.difference)):
+                yield (
+                    site,
+                    f"{overall.metric or 'accuracy'} {suffix}",
+                    _FoldValue(value, overall.samples, overall.better, None),
+                )
 
 
 def _listed(folds: Sequence[int]) -> str:

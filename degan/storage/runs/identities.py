@@ -42,8 +42,8 @@ def summary(settings: Experiment, pinned: Mapping[str, bytes]) -> str:
     """A sentence with a combined fingerprint of the pinned identities; sites that pinned the same ones get the same."""
     known = {seat: pinned[seat].hex() for seat in seats_of(settings) if seat in pinned}
     which = f"all {len(known)}" if len(known) == settings.workers else f"{len(known)} of {settings.workers}"
-    together = fingerprint(json.dumps(known, sort_keys=True).encode())
-    return f"the identities of {which} sites have the fingerprint {together}"
+    combined = fingerprint(json.dumps(known, sort_keys=True).encode())
+    return f"the identities of {which} sites have the fingerprint {combined}"
 
 
 def read_pinned(folder: Path) -> dict[str, bytes]:
@@ -62,14 +62,14 @@ def read_pinned(folder: Path) -> dict[str, bytes]:
 
 def summaries(run: Path, settings: Experiment) -> list[str]:
     """The `summary` of each site in a run folder, or a single line if they all agree."""
-    found = {}
+    by_seat = {}
     for seat in seats_of(settings):
         with contextlib.suppress(UsageError):
             if pinned := read_pinned(run / FOLDER / seat):
-                found[seat] = summary(settings, pinned)
-    if len(set(found.values())) == 1:
-        return [f"Here {next(iter(found.values()))}."]
-    return [f"At seat {seat} {line}." for seat, line in found.items()]
+                by_seat[seat] = summary(settings, pinned)
+    if len(set(by_seat.values())) == 1:
+        return [f"Here {next(iter(by_seat.values()))}."]
+    return [f"At seat {seat} {line}." for seat, line in by_seat.items()]
 
 
 class Identities:
@@ -101,14 +101,14 @@ class Identities:
     def trust(self, seat: str, identity: bytes) -> bool:
         """Pin the identity that a seat presents; returns whether it is new. Raises UntrustedError, UsageError."""
         before = self.pinned.get(seat)
-        found = fingerprint(identity)
+        shown = fingerprint(identity)
         if before == identity:
             return False
-        if seat == self._seat or found not in self._listed and (before is not None or self._listed):
+        if seat == self._seat or shown not in self._listed and (before is not None or self._listed):
             which = "privacy.identities does not list it" if before is None else f"it was {fingerprint(before)}"
             raise UntrustedError(
-                f"the identity of seat {seat} is {found}, and {which}; ask that site outside of degan, and only if it "
-                f"confirms, start again with --set 'privacy.identities=[{', '.join([*self._listed, found])}]'"
+                f"the identity of seat {seat} is {shown}, and {which}; ask that site outside of degan, and only if it "
+                f"confirms, start again with --set 'privacy.identities=[{', '.join([*self._listed, shown])}]'"
             )
         self._pin(seat, identity)
         return True

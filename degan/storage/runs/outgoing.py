@@ -209,7 +209,7 @@ def _buffers(settings: Experiment) -> list[str]:
     """Describe the buffers that may be sent with the networks; the settings do not show which ones stay local."""
     network = settings.model or settings.classifier
     has_spectral_norm = settings.regularisation.spectral_norm or isinstance(network, Projected)
-    found = {
+    candidates = {
         "the running statistics of BatchNorm": (
             isinstance(network, WITH_BATCH_NORM) or getattr(network, "norm", "") == "batch"
         ),
@@ -221,15 +221,15 @@ def _buffers(settings: Experiment) -> list[str]:
         "all buffers (own networks may have BatchNorm layers)": isinstance(network, AnyOwn | OwnScript),
     }
     but = " outside of keep_local" if settings.keep_local else ""
-    return [phrase + but for phrase, is_so in found.items() if is_so]
+    return [phrase + but for phrase, applies in candidates.items() if applies]
 
 
 def _trained(settings: Experiment) -> list[str]:
     mode = settings.mode
     networks = _networks(settings)
     if settings.has_epsilon:
-        of_generator = "class counts, means and covariances of coarse pixels, and means of pretrained features"
-        sums = of_generator if settings.classifier is None else "a count, pretrained features, and gradients"
+        generator_sums = "class counts, means and covariances of coarse pixels, and means of pretrained features"
+        sums = generator_sums if settings.classifier is None else "a count, pretrained features, and gradients"
         return [f"sums over its images, clipped for each patient and noised ({sums})"]
     if _is_custom(settings):
         return [f"the vectors that the algorithm {mode.algorithm} computes from its training ({networks})"]
@@ -318,7 +318,7 @@ def _sums(settings: Experiment) -> list[str]:
     ]
 
 
-def _leaves_final(settings: Experiment) -> bool:
+def _sends_final_model(settings: Experiment) -> bool:
     mode = settings.mode
     # Students that learn from the same teachers, and from nothing else, are the same.
     has_student = isinstance(mode, OneShot) and _is_site(settings) and not mode.student.own_data
@@ -466,7 +466,7 @@ KINDS = (
         ("final",),
         "the final model, for workers that are away at the end and for the organiser of a study",
         "partial exchange; a graph; rounds; one shot and cellular in a study; not with `bus.keep_result_h: 0`",
-        _leaves_final,
+        _sends_final_model,
         WithNoise.DERIVED,
         details=_final,
         kept="the final model",

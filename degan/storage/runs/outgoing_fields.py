@@ -153,13 +153,13 @@ def without_summary(facts: Mapping[str, Any], has_samples: bool = True) -> dict[
 def parts_of_bundle(facts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Like `parts_of_report`, for a bundle's metadata. A count of 1 says only that a worker has the class."""
     counts = facts["counts"]
-    told = {name: facts[name] for name in ("counts", "accuracy", "mean", "std")}
-    if told != without_summary(facts):
-        yield "summary", told
+    summary = {name: facts[name] for name in ("counts", "accuracy", "mean", "std")}
+    if summary != without_summary(facts):
+        yield "summary", summary
     if max(counts) > 1:
         yield "samples", sum(counts)
         yield "histogram", counts if any(counts[1:]) else None
-    yield from _unlisted(facts, (*told, *OF_FORM), "bundle")
+    yield from _unlisted(facts, (*summary, *OF_FORM), "bundle")
 
 
 # --- hello ----------------------------------------------------------------------------------------------

@@ -17,8 +17,8 @@ FALSE_ALARMS = 0.01
 def statement(settings: Experiment) -> list[str]:
     """The privacy statement, as a list of paragraphs."""
     if settings.has_epsilon or settings.privacy.has_secure_sum:
-        of_epsilon = _of_epsilon(settings) if settings.has_epsilon else []
-        return [*of_epsilon, *secure_sum_text.statement(settings), NOT_REVIEWED]
+        dp_paragraphs = _dp_paragraphs(settings) if settings.has_epsilon else []
+        return [*dp_paragraphs, *secure_sum_text.statement(settings), NOT_REVIEWED]
     if outgoing.has_noise(settings):
         return ["The vectors have noise, which protects a worker's data as a whole; `degan privacy` says how much."]
     if not outgoing.sent_in(settings):
@@ -34,12 +34,12 @@ def guarantee(settings: Experiment) -> str:
     """State the differential privacy guarantee of a run with `privacy.epsilon`, and what it means."""
     privacy = settings.privacy
     assert privacy.epsilon is not None, "the run has an epsilon"
-    found = _found_share(privacy.epsilon, privacy.delta)
-    meaning = f"At 1% false alarms, no test finds more than {math.ceil(100 * found)}% of the patients who took part."
+    max_tpr = _max_true_positive_rate(privacy.epsilon, privacy.delta)
+    meaning = f"At 1% false alarms, no test finds more than {math.ceil(100 * max_tpr)}% of the patients who took part."
     return (
         f"Differential privacy with epsilon {privacy.epsilon:g} and delta {privacy.delta:g}, for each patient where a "
         "site's data names patients, and else for each image or volume. "
-        + (meaning if found < 0.9 else "An epsilon this large is a weak guarantee.")
+        + (meaning if max_tpr < 0.9 else "An epsilon this large is a weak guarantee.")
     )
 
 
@@ -56,13 +56,13 @@ def assumption(settings: Experiment) -> str:
     )
 
 
-def _found_share(epsilon: float, delta: float) -> float:
+def _max_true_positive_rate(epsilon: float, delta: float) -> float:
     """The largest true positive rate that (epsilon, delta) allows at `FALSE_ALARMS`."""
     factor = math.exp(min(epsilon, 100))
     return min(factor * FALSE_ALARMS + delta, 1 - (1 - FALSE_ALARMS - delta) / factor)
 
 
-def _of_epsilon(settings: Experiment) -> list[str]:
+def _dp_paragraphs(settings: Experiment) -> list[str]:
     privacy = settings.privacy
     simulated = (
         "The workers divide one dataset, and that division depends on all of it: the guarantee is for the sums over "

@@ -98,8 +98,8 @@ def training_seats(settings: Experiment) -> list[str]:
 
 def experiment_of(settings: Experiment) -> str:
     """The digest of `Provenance.experiment`."""
-    decisive = {key: value for key, value in degan.settings.between_workers(settings).items() if key not in FREE}
-    return digest_of([decisive, settings.security.inputs])
+    relevant = {key: value for key, value in degan.settings.between_workers(settings).items() if key not in FREE}
+    return digest_of([relevant, settings.security.inputs])
 
 
 def digest_of(plain: Any) -> str:
@@ -151,20 +151,20 @@ def read_marks(settings: Experiment, notes: Mapping[int, bytes]) -> dict[int, Ma
 
     # The marks of stored studies include the batch size.
     ours = _fingerprint(degan.settings.between_workers(settings)), _fingerprint(degan.settings.agreed(settings))
-    mine = of(settings, 0)
+    expected = of(settings, 0)
     seats = seats_of(settings)
     marks = {}
     for slot, note in sorted(notes.items()):
         incarnation, _, text = note[FINGERPRINT_BYTES:].partition(b"\n")
         fits = note.startswith(ours)
-        found = msgspec.structs.replace(mine, seat=seats[slot]) if fits else None
+        provenance = msgspec.structs.replace(expected, seat=seats[slot]) if fits else None
         if text:
             try:
-                found = msgspec.json.decode(text, type=Provenance)
+                provenance = msgspec.json.decode(text, type=Provenance)
             except (msgspec.DecodeError, ValueError):
                 continue
-            fits = fits and found.experiment == mine.experiment
-        marks[slot] = Mark(incarnation.decode(errors="replace"), found, fits)
+            fits = fits and provenance.experiment == expected.experiment
+        marks[slot] = Mark(incarnation.decode(errors="replace"), provenance, fits)
     return marks
 
 

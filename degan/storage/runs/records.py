@@ -149,7 +149,7 @@ class WorkerRecord:
         """The time at which the worker reached `step`; linear interpolation between its lines."""
         before, after = self._around("time_s", step)
         if after is not None:
-            return _between(before or (0, 0.0), after, step)
+            return _interpolate(before or (0, 0.0), after, step)
         if before is None:
             return None
         return step * before[1] / before[0] if before[0] else None
@@ -168,14 +168,14 @@ class WorkerRecord:
             # Use the largest interval, because a run's last line may follow its predecessor sooner.
             distance = max((high - low for low, high in itertools.pairwise(steps)), default=0) if len(steps) > 2 else 0
             before = (after[0] - distance if 0 < distance < after[0] else 0, 0.0)
-        return _between(before, after, step) if step > before[0] else before[1]
+        return _interpolate(before, after, step) if step > before[0] else before[1]
 
     def _go_back_to(self, step: int) -> None:
         """Forget the lines from `step` on, because the worker trains these steps again."""
         newest = self.step
         if newest is None or step > newest:
             return
-        del self.lines[self._place_of(step) :]
+        del self.lines[self._index_of(step) :]
         for growths in self.growths.values():
             while growths and growths[-1].step >= step:
                 growths.pop()
@@ -184,7 +184,7 @@ class WorkerRecord:
         if step < newest:
             self.restarts.append((newest, step))
             self.incarnation = len(self.lines)
-        if self._place_of(self._thinned_to + 1) == len(self.lines) and self._thinned_to >= 0:
+        if self._index_of(self._thinned_to + 1) == len(self.lines) and self._thinned_to >= 0:
             self.is_exact = False
 
     def _count(self, line: Line) -> None:
@@ -196,7 +196,7 @@ class WorkerRecord:
             if key in line:
                 value = line[key] = number(line[key])
                 if value is not None:
-                    line[key] = counts[key] = _continued(value, counts.get(key), key, base)
+                    line[key] = counts[key] = _adjust_for_reset(value, counts.get(key), key, base)
         if base.get("time_s") != clock_base:
             # The worker's clock has restarted.
             self.incarnation = len(self.lines)
@@ -204,7 +204,7 @@ class WorkerRecord:
         dropped_before = sum(self.dropped.values())
         if line.get("dropped"):
             for reason, count in numbers(line["dropped"]).items():
-                self.dropped[reason] = _continued(count, self.dropped.get(reason), reason, self._dropped_base)
+                self.dropped[reason] = _adjust_for_reset(count, self.dropped.get(reason), reason, self._dropped_base)
 
         self._note_growth("alone_steps", line, counts.get("alone_steps", 0) - alone_before)
         if before:
@@ -218,19 +218,21 @@ class WorkerRecord:
             self.growths[key].append(Growth(self.step or 0, line["step"], line["time_s"], int(by)))
 
     def _thin(self) -> None:
-        taken_back = min((self._place_of(to) for _, to in self.foreseen[len(self.restarts) :]), default=len(self.lines))
-        end = max(0, taken_back - thinning.WHOLE)
+        first_discarded = min(
+            (self._index_of(to) for _, to in self.foreseen[len(self.restarts) :]), default=len(self.lines)
+        )
+        end = max(0, first_discarded - thinning.WHOLE)
         begun_at = self.lines[self.incarnation]["step"]
         kept, left_out = thinning.split(self.lines[:end], wanted={begun_at, *(to for _, to in self.restarts)})
         if left_out:
             self._thinned_to = max(self._thinned_to, left_out[-1]["step"])
             self._left_out = _summed(left_out, self._left_out)
             self.lines[:end] = kept
-            self.incarnation = self._place_of(begun_at)
+            self.incarnation = self._index_of(begun_at)
         # If few lines can be dropped, the next attempt comes later, which keeps the total time linear.
         self._most_lines = max(thinning.MOST, len(self.lines) * 5 // 4)
 
-    def _place_of(self, step: float) -> int:
+    def _index_of(self, step: float) -> int:
         """The index in `lines` of the first line at or after `step`."""
         return bisect.bisect_left(self.lines, step, key=itemgetter("step"))
 
@@ -238,7 +240,7 @@ class WorkerRecord:
         """The nearest (step, value) before `step`, and the nearest at or after `step`."""
         if key in COUNTERS and self._counts and key not in self._counts:
             return None, None
-        at = self._place_of(step)
+        at = self._index_of(step)
         return self._nearest(key, range(at - 1, -1, -1)), self._nearest(key, range(at, len(self.lines)))
 
     def _nearest(self, key: str, places: range) -> tuple[int, float] | None:
@@ -329,14 +331,14 @@ def _summed(lines: list[Line], earlier: dict[str, Sum]) -> dict[str, Sum]:
     return sums
 
 
-def _continued(value: float, before: float | None, key: str, base: dict[str, float]) -> float:
+def _adjust_for_reset(value: float, before: float | None, key: str, base: dict[str, float]) -> float:
     """Adjust a counter for resets: if it decreased, it was reset, so its earlier value is added."""
     if before is not None and value + base.get(key, 0.0) < before:
         base[key] = before
     return value + base.get(key, 0.0)
 
 
-def _between(before: tuple[int, float], after: tuple[int, float], step: float) -> float:
+def _interpolate(before: tuple[int, float], after: tuple[int, float], step: float) -> float:
     """Interpolate linearly at `step` between two points."""
-    share = (step - before[0]) / (after[0] - before[0]) if after[0] > before[0] else 1.0
-    return before[1] + share * (after[1] - before[1])
+    fraction = (step - before[0]) / (after[0] - before[0]) if after[0] > before[0] else 1.0
+    return before[1] + fraction * (after[1] - before[1])

@@ -97,9 +97,9 @@ class Summary(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         features = {len(values) for one in self.classes if one.samples for values in (one.means, one.deviations)}
-        found = len(self.left_out), len(self.sizes), [len(row) for row in self.histograms], features
-        of_images = len(Omission), len(SIZE_EDGES), [BINS] * CHANNELS, {len(FEATURES)}
-        if found not in (of_images, (len(Omission), 0, [], {0})) or not self.patients:
+        lengths = len(self.left_out), len(self.sizes), [len(row) for row in self.histograms], features
+        image_lengths = len(Omission), len(SIZE_EDGES), [BINS] * CHANNELS, {len(FEATURES)}
+        if lengths not in (image_lengths, (len(Omission), 0, [], {0})) or not self.patients:
             raise ValueError("the summary is empty, or has lists of a wrong length")
 
     @property
@@ -204,10 +204,10 @@ class Statistics(msgspec.Struct, frozen=True):
         """Collect the answers; `states` has the reason for each seat without a final answer."""
         answered = [(seat, answers[seat]) for seat in seats if seat in answers]
         sites = {seat: answer.summary for seat, answer in answered if answer.summary}
-        of_sum = next((answer for _, answer in answered if answer.total), StatsAnswer())
+        sum_answer = next((answer for _, answer in answered if answer.total), StatsAnswer())
         reasons = states | {seat: answer.refusal.value for seat, answer in answered if answer.refusal}
-        missing = {seat: reasons[seat] for seat in seats if seat not in sites and seat not in of_sum.cohort}
-        return cls(study, sites, of_sum.total, tuple(of_sum.cohort), missing)
+        missing = {seat: reasons[seat] for seat in seats if seat not in sites and seat not in sum_answer.cohort}
+        return cls(study, sites, sum_answer.total, tuple(sum_answer.cohort), missing)
 
     @property
     def columns(self) -> dict[str, Summary]:

@@ -68,7 +68,7 @@ def _detect(records: Records, settings: Experiment | None) -> list[Symptom]:
     if settings is None or settings.model is None:
         return symptoms
 
-    if evidence := _won(records, settings):
+    if evidence := _discriminator_dominates(records, settings):
         changes = [*_augment(settings), "lower optimiser.discriminator_lr"]
         if settings.data.name not in POINTS and settings.model.__struct_config__.tag != "projected":
             changes.append("use model.name: projected")
@@ -79,7 +79,7 @@ def _detect(records: Records, settings: Experiment | None) -> list[Symptom]:
         changes += ["let the workers exchange more often"] if _has_peers(settings) else []
         advice = _any_of(changes or ["train longer", "add samples of the missing classes"])
         symptoms.append(_symptom("Classes have collapsed", evidence, advice))
-    elif evidence := _alike(records, settings):
+    elif evidence := _low_variety(records, settings):
         changes = ["set conditional: false"] if settings.conditional else []
         advice = _any_of([*changes, "lower optimiser.generator_lr", "raise data.batch_size"])
         symptoms.append(_symptom("Classes have collapsed", evidence, advice))
@@ -113,7 +113,7 @@ def _copies(records: Records) -> dict[int, str]:
     return evidence
 
 
-def _won(records: Records, settings: Experiment) -> dict[int, str]:
+def _discriminator_dominates(records: Records, settings: Experiment) -> dict[int, str]:
     limit = NEAR_ZERO.get(settings.loss)
     if limit is None:
         return {}
@@ -153,7 +153,7 @@ def _collapsed(records: Records, settings: Experiment) -> dict[int, str]:
     return evidence
 
 
-def _alike(records: Records, settings: Experiment) -> dict[int, str]:
+def _low_variety(records: Records, settings: Experiment) -> dict[int, str]:
     evidence = {}
     for index, (step, _, variety) in _newest(records, metrics.VARIETY).items():
         is_trained = _is_trained(records.workers[index], step, settings)
