@@ -90,7 +90,7 @@ def check_preprocessing(settings: Experiment, saved: Saved) -> None:
             had = f"used {known[kind]}" if kind in known else "recorded no range for them"
             window = f"{known[kind].low!r},{known[kind].high!r}" if kind in known else "LOW,HIGH"
             raise UsageError(
-                f"this data would scale its {kind} by {scale}, but the training {had}; add "
+                f"the {kind} in this data would be scaled by {scale}, but the training {had}; add "
                 f"--set 'data.window=[{window}]'"
             )
 

@@ -161,7 +161,7 @@ def _training(settings: Experiment, training: TrainingOrigin, run: Path, chosen:
     elif settings.keep_local:
         yield f"Trained at this site alone: {_escaped(', '.join(settings.keep_local))}."
     if settings.init_from:
-        yield "The training began with the weights of an earlier one."
+        yield "Training started from the weights of an earlier run."
     yield f"Exported by degan {version_of('degan') or ''}".rstrip() + "."
 
 

@@ -177,7 +177,7 @@ def _metric_charts(name: str, entries: Sequence[ComparedRun], styles: Mapping[st
         remarks.append(f"{many(len(values) - len(known), 'value')} not finite: the curve has a gap.")
     doubts = [f"{entry.label}: {word(name)} {doubt}" for entry in entries if (doubt := facts.doubt(entry.run, name))]
     if doubts:
-        remarks.append(doubts[0] + (f"; so in {many(len(doubts) - 1, 'other run')}." if doubts[1:] else "."))
+        remarks.append(doubts[0] + (f"; likewise in {many(len(doubts) - 1, 'other run')}." if doubts[1:] else "."))
     if floors and max(floors) > 1.01 * min(floors):
         remarks.append(f"The floors are from {short(min(floors))} to {short(max(floors))}; the lowest is drawn.")
     yield " ".join([*remarks, metrics.kind_of(name).caution]).strip()

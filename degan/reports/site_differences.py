@@ -190,7 +190,7 @@ def _class_differences(columns: Columns) -> Iterator[Difference]:
         absent = [one.name for one in summary.classes if not one.samples and not one.is_suppressed]
         if lacking := [name for name in absent if _p_value(summary, others[site], name, True) < MAX_P_OF_NONE]:
             # A sum has no trace of the classes that its sites have suppressed.
-            verb = "has no samples of" if summary.sites == 1 else "has too few patients to show of"
+            verb = "has no samples of" if summary.sites == 1 else "has too few patients to report for"
             yield Difference(site, "classes", f"{site} {verb} {_listed(lacking)}.")
         else:
             complete[site] = summary

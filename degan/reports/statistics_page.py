@@ -214,4 +214,4 @@ def _notes(statistics: Statistics) -> Iterator[str]:
     declared = dict.fromkeys(one.name for summary in summaries for one in summary.classes)
     held = {one.name for summary in summaries for one in summary.classes if one.samples}
     if nowhere := [name for name in declared if name not in held]:
-        yield f"No site has enough patients to show of: {', '.join(nowhere)}."
+        yield f"No site has enough patients to report these classes: {', '.join(nowhere)}."

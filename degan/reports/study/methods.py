@@ -76,7 +76,7 @@ def _training(results: Results) -> Iterator[str]:
     if settings.run.evaluate_only:
         yield f"{_model(settings)} with given weights was tested, without training."
         if results.test_sites:
-            yield f"The organiser declared that it had never seen the data of {joined(results.test_sites)}."
+            yield f"The organiser declared that the model had never seen the data of {joined(results.test_sites)}."
         yield from _inputs(results)
         return
 
@@ -94,7 +94,7 @@ def _training(results: Results) -> Iterator[str]:
         values = _values(optimiser, (*rates, *["betas"] * (optimiser.algorithm != "sgd")), without=("algorithm",))
         own = ", which a site could change" * settings.has_own_batch_size
         yield (
-            f"The settings name the optimiser {optimiser.algorithm}{values} and a batch size of "
+            f"The settings specified the optimiser {optimiser.algorithm}{values} and a batch size of "
             f"{settings.data.batch_size:,}{own}."
         )
     if settings.keep_local:
@@ -223,7 +223,7 @@ def _disclosure(results: Results) -> Iterator[str]:
     if settings.privacy.has_secure_sum:
         yield f"Updates were masked by a secure sum. {protection.NOT_REVIEWED}"
     elif outgoing.has_noise(settings) and not settings.has_epsilon:
-        yield "The exchanged vectors had noise (mode.noise)."
+        yield "Noise was added to the exchanged vectors (mode.noise)."
     elif not settings.has_epsilon:
         yield "Neither differential privacy nor secure aggregation was used."
 

@@ -189,5 +189,7 @@ class OnnxNetwork(nn.Module):
             outputs = self._session.run(None, {name: array for name, array in arrays.items() if name in used})
         except Exception as error:
             wanted = ", ".join(f"{one.name} of {' x '.join(map(str, ('n', *one.shape)))}" for one in inputs)
-            raise UsageError(f"{self._file} takes {wanted}, and fails on these: {reason_of(error)[:200]}") from None
+            raise UsageError(
+                f"{self._file} takes {wanted}, but failed on the given inputs: {reason_of(error)[:200]}"
+            ) from None
         return torch.as_tensor(outputs[0])

@@ -381,7 +381,7 @@ def _why_no_own(run: Path, settings: Experiment, worker: int | None, name: Name)
     was_made = record is not None and record.personal is not None
     if settings.is_script:
         setting = "run.personal" if name == "personal" else "run.baseline"
-        return f"a worker makes it at the end of a run with {setting}: true, also of a resumed one, and keeps it"
+        return f"each worker saves it locally at the end of a new or resumed run with {setting}: true"
     if was_made and not any(run.glob(f"w*/{name}")):
         return f"it stays on the worker's host; use it there, or make it again by degan evaluate {run} --baseline"
     command = f"degan evaluate {run} --baseline" + " --set run.personal=true" * (name == "personal")
@@ -398,9 +398,9 @@ def _why_no_best(run: Path, settings: Experiment, worker: int | None) -> str:
     homes = run.glob("w[0-9]*") if worker is None else [run / f"w{worker}"]
     if record := next((one for one in map(choice.read, homes) if one and one.choice.best), None):
         best = f"the best {settings.unit}, {record.choice.best}"
-        return f"it was away at {best}; repeat its command to get that model from the others"
+        return f"the worker was absent at {best}; repeat its command to get that model from the others"
     if sites.read(run) is not None:
-        return "no site has named a best round, which needs validation data; set data.validation: 0.1 in the study"
+        return "no site has reported a best round, which needs validation data; set data.validation: 0.1 in the study"
     return "no checkpoint has a metric; evaluate where checkpoints are saved, or set data.validation: 0.1"
 
 

@@ -158,7 +158,7 @@ def basis_notes(records: Records) -> list[str]:
         word = metrics.kind_of(name).word
         left_out = max(as_count(one.get("left_out")) or 0 for one in lines.values())
         if any(one.get("mean_of_batches") is True for one in lines.values()):
-            notes.append(f"{word} is a mean of batches, not its value on the whole test part; the log has the fix")
+            notes.append(f"{word} is a mean of batches, not its value on the whole test set; the log has the fix")
         elif left_out and name != "loss":
             notes.append(f"{word} leaves out up to {left_out:,} test cases of a worker, for which it is NaN")
     return notes

@@ -83,7 +83,7 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
     by_fold = _by_fold(runs)
     folds = runs[0].settings.data.folds or 0
     missing = [fold for fold in range(folds) if fold not in by_fold]
-    notes = [f"data.fold {_listed(missing)} of {folds} folds has no result"] * bool(missing)
+    notes = [f"no result for data.fold {_listed(missing)} (of {folds} folds)"] * bool(missing)
 
     fold_values: dict[tuple[str, str], dict[int, _FoldValue]] = {}
     for fold, run in sorted(by_fold.items()):
