@@ -48,7 +48,7 @@ def describe(command_line: Sequence[str], redis: Mapping[str, Any]) -> str:
         command_line: the arguments that the user typed.
         redis: the servers' metadata: `kind`, `version`, `urls`, and more.
     """
-    record = {
+    found = {
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         "command": list(command_line),
         "host": socket.gethostname(),
@@ -59,7 +59,7 @@ def describe(command_line: Sequence[str], redis: Mapping[str, Any]) -> str:
         "git": _git(),
         "redis": dict(redis),
     }
-    return without_passwords(json.dumps(record, indent=2)) + "\n"
+    return without_passwords(json.dumps(found, indent=2)) + "\n"
 
 
 @functools.cache

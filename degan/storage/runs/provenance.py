@@ -98,8 +98,8 @@ def training_seats(settings: Experiment) -> list[str]:
 
 def experiment_of(settings: Experiment) -> str:
     """The digest of `Provenance.experiment`."""
-    relevant = {key: value for key, value in degan.settings.between_workers(settings).items() if key not in FREE}
-    return digest_of([relevant, settings.security.inputs])
+    decisive = {key: value for key, value in degan.settings.between_workers(settings).items() if key not in FREE}
+    return digest_of([decisive, settings.security.inputs])
 
 
 def digest_of(plain: Any) -> str:
