@@ -7,7 +7,7 @@
 | `.safetensors` | the tensors alone, by their names in the network | - |
 
 The file is reloaded, and gets its final name only if its outputs match the network's.
-Its metadata describes it (`degan.storage.artifacts.description`), and `FILE.md` beside it is its card.
+Its metadata describes it (`degan.storage.artifacts.description`), and `FILE.md` next to it is its model card.
 """
 
 from __future__ import annotations
@@ -48,18 +48,18 @@ def _parser() -> console.Parser:
 def _export(arguments: argparse.Namespace) -> int:
     if arguments.out.suffix not in KINDS:
         raise UsageError(f"--out {arguments.out}: expected a file that ends with {', '.join(KINDS)}")
-    # Torch takes seconds to load; a mistyped ending is reported before that.
+    # Torch takes seconds to load; a mistyped suffix is reported before that.
     from degan.cli import model_card
     from degan.storage.artifacts.exporting import export
     from degan.storage.artifacts.saved import Saved
     from degan.storage.artifacts.script_model import ScriptModel, is_of_script
 
     if is_of_script(arguments.run):
-        found = ScriptModel.load(arguments.run, arguments.worker, arguments.model)
-        found.export(arguments.out)
-        lacks = f"; it lacks {found.lacks}, so load it by degan.load(FILE, model)" if found.lacks else ""
-        print(f"worker {found.origin.worker} after step {found.origin.step} in {arguments.out}{lacks}")
-        _write_card(arguments, lambda: model_card.of_script(found.origin, arguments.run), arguments.run.is_dir())
+        model = ScriptModel.load(arguments.run, arguments.worker, arguments.model)
+        model.export(arguments.out)
+        lacks = f"; it lacks {model.lacks}, so load it by degan.load(FILE, model)" if model.lacks else ""
+        print(f"worker {model.origin.worker} after step {model.origin.step} in {arguments.out}{lacks}")
+        _write_card(arguments, lambda: model_card.of_script(model.origin, arguments.run), arguments.run.is_dir())
         return 0
 
     saved = Saved.load(arguments.run, arguments.worker, arguments.model)

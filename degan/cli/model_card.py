@@ -1,8 +1,8 @@
-"""The card beside an export: the model's inputs and outputs, its training, and its metrics with intervals.
+"""The model card of an export: the model's inputs and outputs, its training, and its metrics with intervals.
 
 The metrics are measured on the exported weights if the run's test data is on this machine. Otherwise they are those
-that the run has recorded for this very model. The card leaves the site with the file, so it has no path, no address and
-no name of a site; with `privacy.epsilon` it has no metrics either.
+that the run has recorded for this very model. The card is shared with the file, so it has no path, address or
+site name; with `privacy.epsilon` it has no metrics either.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_count, number
 from degan.synthetic import guarantee
 
-_MOST_CLASSES = 30
+_MAX_CLASSES = 30
 _RESAMPLING_S = 60.0
 _OUTPUTS = {
     "logits": "one logit for each class; their softmax is the probabilities",
@@ -60,7 +60,7 @@ _LIMITS = (
 
 
 def text(saved: Saved, described: Description, run: Path) -> str:
-    """The card as Markdown; `run` is the run folder, or the file of which the export is a conversion."""
+    """Render the card as Markdown; `run` is the run folder, or the export that is being converted."""
     title = "Custom model" if described.kind == "model" else described.kind.capitalize()
     training = _training(saved.settings, described.training, run, saved.chosen)
     # The settings in an export have one worker; its description has the number of sites.
@@ -74,15 +74,15 @@ def text(saved: Saved, described: Description, run: Path) -> str:
 
 
 def _inherited(saved: Saved, run: Path) -> list[str]:
-    """The lines on the guarantee of a model that was trained on a private synthetic dataset alone."""
+    """Describe the privacy guarantee that a model inherits if it trained only on a private synthetic dataset."""
     try:
-        found = guarantee.inherited(run, saved.settings, saved.settings.data, saved.data_digest)
+        inherited = guarantee.inherited(run, saved.settings, saved.settings.data, saved.data_digest)
     except guarantee.NotInheritedError as error:
         print(f"degan.export: {error}", file=sys.stderr)
         return []
-    if found is None:
+    if inherited is None:
         return []
-    promise = f"{guarantee.INHERITED} {found.statement} {found.assumption}"
+    promise = f"{guarantee.INHERITED} {inherited.statement} {inherited.assumption}"
     return [promise, protection.NOT_REVIEWED, "Any figures below are measured on synthetic images, not on real ones."]
 
 
@@ -97,7 +97,7 @@ def of_script(origin: ScriptOrigin, run: Path) -> str:
         name, origin.worker, origin.step, settings.mode.algorithm, settings.workers, is_alone, untrained=untrained
     )
     use = "The file has only the weights. Its networks and their preprocessing are in the script that has trained them."
-    figures = _of_records(settings, run, origin.worker, origin.step, name in (None, "joint") and not untrained)
+    figures = _recorded_metrics(settings, run, origin.worker, origin.step, name in (None, "joint") and not untrained)
     return _joined("Weights of a script", [use], _training(settings, training, run, chosen), figures)
 
 
@@ -123,8 +123,8 @@ def _use(described: Description) -> Iterator[str]:
     elif described.kind == "generator":
         yield f"Output: samples of {format_shape(described.sample_shape)}."
     if names := described.class_names:
-        more = f" and {len(names) - _MOST_CLASSES:,} more" * (len(names) > _MOST_CLASSES)
-        yield f"Classes, in order: {', '.join(map(_escaped, names[:_MOST_CLASSES]))}{more}."
+        more = f" and {len(names) - _MAX_CLASSES:,} more" * (len(names) > _MAX_CLASSES)
+        yield f"Classes, in order: {', '.join(map(_escaped, names[:_MAX_CLASSES]))}{more}."
     elif described.kind == "classifier":
         yield f"The run does not record the names of its {described.classes:,} classes."
     yield "The file's metadata `degan` has all of this as JSON."
@@ -161,7 +161,7 @@ def _training(settings: Experiment, training: TrainingOrigin, run: Path, chosen:
     elif settings.keep_local:
         yield f"Trained at this site alone: {_escaped(', '.join(settings.keep_local))}."
     if settings.init_from:
-        yield "The training began with the weights of an earlier one."
+        yield "Training started from the weights of an earlier run."
     yield f"Exported by degan {version_of('degan') or ''}".rstrip() + "."
 
 
@@ -170,7 +170,7 @@ def _figures(saved: Saved, run: Path) -> Iterator[str]:
         yield "None here; see the card of the file of which this one is a conversion."
         return
     settings, study = saved.settings, sites.read(run)
-    # Whether the records are those of these weights.
+    # Whether the run's recorded metrics describe the exported weights.
     is_final = saved.name in (None, "joint", "best") and saved.mixture is None
     is_final = is_final and not settings.mode.traits.distils and not saved.description.training.untrained
     record = choice.read(run / f"w{saved.worker}")
@@ -179,15 +179,20 @@ def _figures(saved: Saved, run: Path) -> Iterator[str]:
     measured = [] if study is not None else _measured(saved)
     if measured:
         yield from measured
-        found = verdict.read(run / f"w{saved.worker}")
-        if is_final and found is not None and found.overall is not None and found.step == saved.step:
-            yield _against_alone(found.overall)
+        stored_verdict = verdict.read(run / f"w{saved.worker}")
+        if (
+            is_final
+            and stored_verdict is not None
+            and stored_verdict.overall is not None
+            and stored_verdict.step == saved.step
+        ):
+            yield _against_alone(stored_verdict.overall)
     else:
-        yield from _of_records(settings, run, saved.worker, saved.step, is_final)
+        yield from _recorded_metrics(settings, run, saved.worker, saved.step, is_final)
 
 
-def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_final: bool) -> Iterator[str]:
-    """What the run has recorded for a step; `is_final`: whether that is of the exported weights."""
+def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, is_final: bool) -> Iterator[str]:
+    """Format the metrics recorded at a step; `is_final` says whether they describe the exported weights."""
     if (study := sites.read(run)) is not None:
         reports = {site.worker: site.report for site in study.sites if site.state == "finished" and site.report}
         reports = reports if is_final and not sites.is_mixed_by_organiser(settings) else {}
@@ -203,20 +208,20 @@ def _of_records(settings: Experiment, run: Path, worker: int, step: int, is_fina
     blocks = []
     for who, lines in recorded.items():
         # A resumed run may have measured a step twice.
-        of_step = {metrics.name_in(line): line for line in lines if line.get("step") == step}
-        if rows := [_recorded(name, of_step[name]) for name in metrics.shown(of_step) if _has_value(of_step[name])]:
+        at_step = {metrics.name_in(line): line for line in lines if line.get("step") == step}
+        if rows := [_recorded(name, at_step[name]) for name in metrics.shown(at_step) if _has_value(at_step[name])]:
             where = " with `degan.score`" if settings.is_script else ", on its test data"
             blocks += [f"As recorded by {who}{where}:", "\n".join([_HEAD, *rows])]
-        found = verdicts[who]
-        if found is not None and found.overall is not None and found.step == step:
-            blocks.append(f"At {who}: {_against_alone(found.overall)}")
+        site_verdict = verdicts[who]
+        if site_verdict is not None and site_verdict.overall is not None and site_verdict.step == step:
+            blocks.append(f"At {who}: {_against_alone(site_verdict.overall)}")
     yield from blocks or ["None: the run has recorded none for this model, and degan cannot measure it here."]
     if blocks:
         yield "Recorded figures have an interval only for an accuracy; it counts all cases of a patient as one."
 
 
 def _measured(saved: Saved) -> list[str]:
-    """The paragraphs of an evaluation on the test part; none if the run's own test data is not available."""
+    """Evaluate on the test split and return the paragraphs; empty if the run's test data is not available."""
     settings = saved.settings
     if settings.classifier is None:
         return []
@@ -256,7 +261,7 @@ def _rows(rows: Rows) -> Iterator[str]:
         yield _row(title, statistic.value, bounds, kind.unit == "share")
 
     answers, classes = rows.answers, rows.cases.source.classes
-    for label, name in enumerate(classes) if answers is not None and len(classes) <= _MOST_CLASSES else ():
+    for label, name in enumerate(classes) if answers is not None and len(classes) <= _MAX_CLASSES else ():
         assert answers is not None, "a classifier has answers"
         values = answers.is_right[answers.labels == label].astype(np.float64)
         if len(values):
@@ -265,7 +270,7 @@ def _rows(rows: Rows) -> Iterator[str]:
 
 
 def _bounds(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
-    """The interval; None also if resampling takes too long, since a metric may run the model each time."""
+    """The confidence interval; None also if resampling takes too long, since a metric may run the model each time."""
     if not isinstance(statistic, WholeSet):
         return intervals.of(statistic, patients)
     deadline_s, on = time.monotonic() + _RESAMPLING_S, statistic.on

@@ -24,7 +24,7 @@ from degan.utils.atomic import write_atomically
 
 
 def main(argv: list[str]) -> int:
-    """Print the privacy account, and save it if given a run folder; returns 0, or 2 after a usage error."""
+    """Print the privacy accounting, and save it if given a run folder; returns 0, or 2 after a usage error."""
     return console.run("degan.privacy", lambda: _print(_parser().parse_args(argv)))
 
 
@@ -67,26 +67,26 @@ def _print(arguments: argparse.Namespace) -> int:
     if settings.has_epsilon:
         return _print_epsilon(settings, arguments)
     releases = _releases(settings, Path(file), arguments)
-    found = account(settings, arguments.delta, arguments.every, arguments.coalition, releases=releases)
-    if found is None:
+    accounting = account(settings, arguments.delta, arguments.every, arguments.coalition, releases=releases)
+    if accounting is None:
         raise UsageError(
             "the experiment has no noise; use `degan new --epsilon E`, or set mode.name: gossip and mode.noise"
         )
-    if arguments.coalition and found.pairs is not None and found.coalition is None:
+    if arguments.coalition and accounting.pairs is not None and accounting.coalition is None:
         raise UsageError(
             f"--coalition {arguments.coalition}: no worker has that many neighbours; give a smaller number"
         )
-    record = json.dumps(found.as_record())
-    print(record if arguments.json else "\n".join(tables(found)))
+    record = json.dumps(accounting.as_record())
+    print(record if arguments.json else "\n".join(tables(accounting)))
     if Path(file).is_dir() and (arguments.delta, arguments.every, arguments.set) == (DELTA, 1, []):
         # For the report: the run may have started before all results were computed.
         path = Path(file) / PRIVACY
-        write_atomically(path, json.dumps(with_resumes(found.as_record(), read_object(path))))
+        write_atomically(path, json.dumps(with_resumes(accounting.as_record(), read_object(path))))
     return 0
 
 
 def _print_epsilon(settings: Experiment, arguments: argparse.Namespace) -> int:
-    """The guarantee of `privacy.epsilon`, which needs no account."""
+    """Print the guarantee of `privacy.epsilon`, which needs no accounting."""
     if (arguments.delta, arguments.every, arguments.coalition) != (DELTA, 1, 0):
         raise UsageError(
             "--delta, --every and --coalition apply only to gossip, not to privacy.epsilon; leave them out"
@@ -101,7 +101,7 @@ def _print_epsilon(settings: Experiment, arguments: argparse.Namespace) -> int:
 
 
 def _releases(settings: Experiment, file: Path, arguments: argparse.Namespace) -> Releases:
-    """The releases of one step. For an algorithm other than gossip they come from its run, or from a rehearsal."""
+    """The noised releases per step. Except for gossip, they come from the run's record or from a rehearsal."""
     if noise_of(settings) is None or is_gossip(settings):
         return OF_GOSSIP
     record = read_object(file / PRIVACY) if file.is_dir() else {}

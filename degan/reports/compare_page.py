@@ -30,7 +30,7 @@ from degan.storage.runs.images import RunImage
 MAX_CURVES, MAX_IMAGES = svg.COLOURS * svg.DASHES, 11
 # Keeps the page small enough to share.
 MAX_IMAGE_BYTES = 6_000_000
-# Above this ratio of most to fewest bytes the axis is logarithmic; otherwise small runs would collapse at its edge.
+# Use a log axis above this ratio of largest to smallest byte count; otherwise small runs would bunch at the edge.
 LOG_FROM = 20
 
 
@@ -96,12 +96,12 @@ def _best_first(entries: Sequence[ComparedRun]) -> list[ComparedRun]:
 
 
 def _styles(groups: Sequence[Group], drawn: Sequence[ComparedRun]) -> dict[str, int]:
-    """The line style of each drawn run, by its label: repeats of a setting differ in the dashes alone."""
+    """The line style of each drawn run, by its label: repeats of a configuration differ only in their dashes."""
     labels = {entry.label for entry in drawn}
     repeats = [[entry.label for entry in group.entries if entry.label in labels] for group in groups]
     styles = {}
-    for at, of_setting in enumerate(filter(None, repeats)):
-        for repeat, label in enumerate(of_setting):
+    for at, group_labels in enumerate(filter(None, repeats)):
+        for repeat, label in enumerate(group_labels):
             dashes = (at // svg.COLOURS + repeat) % svg.DASHES
             styles[label] = at % svg.COLOURS + svg.COLOURS * dashes
     return styles
@@ -133,7 +133,7 @@ def _curves(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterat
         yield "No run has measured a distance or an accuracy yet."
         return
     for name in names:
-        yield from _of_metric(name, [entry for entry in entries if name in entry.curves], styles)
+        yield from _metric_charts(name, [entry for entry in entries if name in entry.curves], styles)
     yield (
         "Each curve shows one run's worst worker, and the legend its newest value. Bytes and images are the "
         "whole run's running totals; time is training time."
@@ -142,8 +142,8 @@ def _curves(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterat
         yield "Values of different metrics, sample counts or networks are not comparable."
 
 
-def _of_metric(name: str, entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
-    """The four figures of one metric, and remarks."""
+def _metric_charts(name: str, entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
+    """Chart one metric over steps, bytes, time and images, and add remarks."""
     yield Heading(pretty(name), level=3)
     values = [point.value for entry in entries for point in entry.curves[name]]
     known = list(filter(math.isfinite, values))
@@ -177,7 +177,7 @@ def _of_metric(name: str, entries: Sequence[ComparedRun], styles: Mapping[str, i
         remarks.append(f"{many(len(values) - len(known), 'value')} not finite: the curve has a gap.")
     doubts = [f"{entry.label}: {word(name)} {doubt}" for entry in entries if (doubt := facts.doubt(entry.run, name))]
     if doubts:
-        remarks.append(doubts[0] + (f"; so in {many(len(doubts) - 1, 'other run')}." if doubts[1:] else "."))
+        remarks.append(doubts[0] + (f"; likewise in {many(len(doubts) - 1, 'other run')}." if doubts[1:] else "."))
     if floors and max(floors) > 1.01 * min(floors):
         remarks.append(f"The floors are from {short(min(floors))} to {short(max(floors))}; the lowest is drawn.")
     yield " ".join([*remarks, metrics.kind_of(name).caution]).strip()
@@ -253,15 +253,15 @@ def _groups(groups: Sequence[Group]) -> Iterator[Block]:
 
 
 def _settings(entries: Sequence[ComparedRun]) -> Iterator[Block]:
-    (head, rows), alone = settings_table(entries)
+    (head, rows), exclusive = settings_table(entries)
     yield Heading("Settings that differ")
     if not rows:
         yield "Only the seeds and the names."
     elif len(entries) > len(rows):
         # Transpose, so that the table is long rather than wide.
-        turned = list(zip(["run", *head[1:]], *rows, strict=True))
-        yield Table(turned[0], turned[1:], css="dense")
+        transposed = list(zip(["run", *head[1:]], *rows, strict=True))
+        yield Table(transposed[0], transposed[1:], css="dense")
     else:
         yield Table(head, rows, css="dense")
-    for mode, settings in alone.items():
+    for mode, settings in exclusive.items():
         yield f"Only {mode} has: {', '.join(f'{key} {value}' for key, value in settings)}."

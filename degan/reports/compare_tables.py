@@ -70,11 +70,11 @@ def _remark(entry: ComparedRun) -> str:
 
 
 def _on_real_data(entry: ComparedRun) -> str:
-    """The reference of the utility, as a range over the workers."""
+    """The utility's real-data baseline, as a range over the workers."""
     return " to ".join(dict.fromkeys(map(short, facts.span(entry.run, metrics.ON_REAL_DATA.key)))) or DASH
 
 
-def _of_kind(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
+def _metric_columns(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
     """The columns for the runs whose metric is of this kind."""
 
     def column(title: str, of: Callable[[ComparedRun], float | None]) -> tuple[str, Callable[[ComparedRun], str]]:
@@ -88,7 +88,7 @@ def _of_kind(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun]
     ]
 
 
-# The title of a column, and its text for a row; a column without any value is left out.
+# The title of a column, and a function that returns its text for a row; a column without any value is left out.
 COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
     ("run", lambda entry: entry.label),
     ("mode", lambda entry: entry.run.mode or DASH),
@@ -97,7 +97,7 @@ COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
     ("seed", lambda entry: DASH if entry.run.seed in (None, "") else str(entry.run.seed)),
     ("workers", lambda entry: f"{entry.run.seen} of {entry.run.size}" if entry.run.absent else str(entry.run.size)),
     ("steps", _steps),
-    *(column for kind in metrics.PRINCIPAL for column in _of_kind(kind)),
+    *(column for kind in metrics.PRINCIPAL for column in _metric_columns(kind)),
     (metrics.ON_REAL_DATA.word, _on_real_data),
     ("floor", lambda entry: or_dash(entry.floor, finite)),
     ("coverage", _coverage),
@@ -113,12 +113,12 @@ COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
 
 
 def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
-    """One row for each run; the data set is named where the runs differ in it."""
+    """One row for each run; the dataset column is shown only if the datasets differ."""
     custom = {
         metrics.kind_of(entry.metric): None for entry in entries if entry.metric and metrics.is_custom(entry.metric)
     }
     place = [title for title, _ in COLUMNS].index("steps") + 1
-    columns = [*COLUMNS[:place], *(column for kind in custom for column in _of_kind(kind)), *COLUMNS[place:]]
+    columns = [*COLUMNS[:place], *(column for kind in custom for column in _metric_columns(kind)), *COLUMNS[place:]]
     cells: dict[str, list[str]] = {}
     for title, show in columns:
         # A user's metric may have the name of a built-in one.
@@ -131,7 +131,7 @@ def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
 
 
 def groups_table(groups: Sequence[Group]) -> TextTable:
-    """One row for each setting: the median over its seeds, and the range from the lowest to the highest."""
+    """One row for each configuration: the median and the range over its seeds."""
     words = {word(entry.metric): None for group in groups for entry in group.entries if entry.metric}
     titles = ["setting", "runs", f"{' or '.join(words) or 'metric'} last", "coverage", "sent by all", "images/s"]
     texts: dict[str, Callable[[float], str]] = {
@@ -142,9 +142,9 @@ def groups_table(groups: Sequence[Group]) -> TextTable:
     }
     rows = []
     for group in groups:
-        whole = len(group.counted)
-        all_of_them = len(group.entries)
-        runs = str(all_of_them) if whole == all_of_them else f"{whole} of {all_of_them}"
+        counted = len(group.counted)
+        total = len(group.entries)
+        runs = str(total) if counted == total else f"{counted} of {total}"
         rows.append([group.label, runs, *(_spread(group.spread(SPREADS[what]), text) for what, text in texts.items())])
     return titles, rows
 
@@ -157,26 +157,26 @@ def _spread(spread: tuple[float, float, float] | None, text: Callable[[float], s
 
 
 def has_repeats(groups: Sequence[Group]) -> bool:
-    """Whether any setting was run more than once."""
+    """Whether any configuration was run more than once."""
     return any(len(group.entries) > 1 for group in groups)
 
 
 def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str, list[tuple[str, str]]]]:
-    """The settings in which the runs differ (a column for each run), and by mode the settings that only one mode has.
+    """Return the table of differing settings (one column per run), and each mode's exclusive settings.
 
-    A setting that only one mode has, and that is equal in its runs, is no difference between two runs. Such a setting
-    is listed by the mode's name.
+    A setting that only one mode has, with the same value in all of that mode's runs, does not count as a difference.
+    It is listed under the mode's name instead.
     """
     rows = []
-    alone: dict[str, list[tuple[str, str]]] = {}
+    exclusive: dict[str, list[tuple[str, str]]] = {}
     for key, values in differences(entries).items():
         modes = {entry.run.mode for entry, value in zip(entries, values, strict=True) if value is not None}
         known = [_setting(value) for value in values if value is not None]
         if key.startswith("mode.") and len(modes) == 1 and len(set(known)) == 1:
-            alone.setdefault(modes.pop(), []).append((key.removeprefix("mode."), known[0]))
+            exclusive.setdefault(modes.pop(), []).append((key.removeprefix("mode."), known[0]))
         else:
             rows.append([key, *map(_setting, values)])
-    return (["setting", *(entry.label for entry in entries)], rows), alone
+    return (["setting", *(entry.label for entry in entries)], rows), exclusive
 
 
 def _setting(value: object) -> str:
@@ -186,10 +186,10 @@ def _setting(value: object) -> str:
 
 
 def as_markdown(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
-    """The groups, then the runs, then utility against attack where runs were attacked; for a README."""
+    """Format the tables as Markdown: the groups, the runs, and any attack and cross-validation results."""
     tables = [groups_table(groups), runs_table(entries)]
-    if found := attacked(groups):
-        tables.append(attacks_table(found))
+    if attacked_runs := attacked(groups):
+        tables.append(attacks_table(attacked_runs))
     folds = [
         f"Cross-validation of {_plain('; '.join(names))}:\n\n{cross_validation.table(result).markdown().rstrip()}"
         for names, result in cross_validations(entries)
@@ -277,5 +277,5 @@ def _point(name: str, point: EvaluationPoint) -> dict[str, object]:
 
 
 def _finite(row: Mapping[str, object]) -> dict[str, object]:
-    """JSON has no infinity."""
+    """Replace non-finite floats with None, because JSON cannot represent them."""
     return {key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in row.items()}

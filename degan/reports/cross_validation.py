@@ -1,4 +1,4 @@
-"""The runs of a grid over `data.fold` as one table, for local runs and for the experiments of a study."""
+"""Tabulates a cross-validation (a grid over `data.fold`), for local runs and for a study's experiments."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ METHOD = (
 
 
 def grouped(runs: Sequence[Run]) -> list[list[int]]:
-    """The indices of the runs that differ in `data.fold` alone.
+    """Group the indices of runs that differ only in `data.fold`.
 
     A fold that was run again counts once: the later run, unless it has results from fewer sites.
     """
@@ -34,7 +34,7 @@ def grouped(runs: Sequence[Run]) -> list[list[int]]:
 
 
 def combined(runs: Sequence[Run]) -> CrossValidation:
-    """The result of one group of `grouped`."""
+    """Combine the runs of one group from `grouped`."""
     return folds.combine([final_results(run) for run in runs])
 
 
@@ -46,25 +46,25 @@ def final_results(run: Run) -> FoldRun:
     if run.study is not None:
         for site in run.study.sites:
             if site.state == "finished" and site.report is not None:
-                lines[site.name], verdict = _of_final_model(site.report.metrics, site.step), site.report.verdict
+                lines[site.name], verdict = _final_metrics(site.report.metrics, site.step), site.report.verdict
                 verdicts |= {site.name: verdict} if verdict and verdict.step == site.step else {}
     else:
         last = run.planned_steps or 0
         for worker, seat in enumerate(provenance.seats_of(run.experiment)):
-            lines[seat], verdict = _of_final_model(_newest_lines(run, worker), last), run.verdicts.get(worker)
+            lines[seat], verdict = _final_metrics(_newest_lines(run, worker), last), run.verdicts.get(worker)
             verdicts |= {seat: verdict} if verdict and verdict.step == last else {}
 
     # Without evaluations, the verdict has the only result.
     for seat, verdict in verdicts.items():
-        if (found := verdict.overall) is not None:
-            custom = {"better": found.better, "ranks": True} if found.metric else {}
-            line = {"metric": verdict_text.word(found), "value": found.together, "cases": found.samples, **custom}
-            lines[seat].setdefault(verdict_text.word(found), line | {"step": verdict.step})
+        if (overall := verdict.overall) is not None:
+            custom = {"better": overall.better, "ranks": True} if overall.metric else {}
+            line = {"metric": verdict_text.word(overall), "value": overall.together, "cases": overall.samples, **custom}
+            lines[seat].setdefault(verdict_text.word(overall), line | {"step": verdict.step})
     return FoldRun(run.experiment, {seat: own for seat, own in lines.items() if own}, verdicts)
 
 
 def _newest_lines(run: Run, worker: int) -> dict[str, Line]:
-    """A worker's lines as in `SiteReport.metrics`."""
+    """A worker's newest metric records, in the format of `SiteReport.metrics`."""
     lines = {}
     best = run.best_steps.get(worker)
     for name, by_worker in run.details.items():
@@ -75,7 +75,7 @@ def _newest_lines(run: Run, worker: int) -> dict[str, Line]:
     return lines
 
 
-def _of_final_model(lines: Mapping[str, Line], step: int) -> dict[str, Line]:
+def _final_metrics(lines: Mapping[str, Line], step: int) -> dict[str, Line]:
     """The scalar metrics at the last step, and at the best one."""
     return {
         name: line
@@ -118,7 +118,7 @@ def formatted(one: Combined) -> str:
     mean = value_text(one.metric, one.mean)
     spread = "" if one.deviation is None else f" ± {value_text(one.metric, one.deviation).strip('+%')}"
     if one.deviation is not None and metrics.kind_of(_stem(one.metric)).unit != "share" and 1e-3 <= abs(one.mean) < 1e3:
-        # Both with the decimals of three significant digits of the mean.
+        # Show the mean with three significant digits, and the deviation with the same number of decimals.
         decimals = 2 - math.floor(math.log10(abs(one.mean)))
         mean = f"{one.mean:{'+' * one.metric.endswith(GAIN)}.{decimals}f}"
         spread = f" ± {one.deviation:.{decimals}f}"
@@ -126,7 +126,7 @@ def formatted(one: Combined) -> str:
 
 
 def value_text(metric: str, value: float) -> str:
-    """A value of a metric in a row of `CrossValidation`."""
+    """Format a metric's value in a row of `CrossValidation`."""
     is_share = metrics.kind_of(_stem(metric)).unit == "share"
     if metric.endswith(GAIN):
         return verdict_text.points(value) if is_share else f"{value:+.3g}"
@@ -134,7 +134,7 @@ def value_text(metric: str, value: float) -> str:
 
 
 def as_plain(result: CrossValidation) -> dict[str, Any]:
-    """For JSON."""
+    """Convert the result to plain values for JSON."""
     return result._asdict() | {"rows": [one._asdict() for one in result.rows]}
 
 

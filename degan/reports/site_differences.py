@@ -1,8 +1,9 @@
-"""The sites whose statistics differ from the others', each difference as a sentence. No I/O.
+"""Finds the sites whose statistics differ from the others', and describes each difference in a sentence. No I/O.
 
-A difference must be both large and beyond chance, and must hold against most of the other columns, so one odd site
-does not make all others odd. Intensities are compared within each class, because sites that differ only in their
-class shares differ in their overall intensities too. Chance is judged by patients, not by images.
+A column is one site or a sum of sites. A difference must be large and statistically significant, and must hold against
+most other columns, so that one outlier does not make all others outliers. Intensities are compared within each class,
+because different class proportions alone change a site's overall intensity. Significance is computed over patients,
+not images.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from scipy.special import betainc
 
 from degan.storage.runs.statistics import FEATURES, SIZE_EDGES, ClassSummary, Omission, Summary
 
-# An intensity differs by so many standard errors, standard deviations between patients, and grey levels of 255.
+# The minimum intensity difference: in standard errors, in standard deviations between patients, and in grey levels.
 MIN_Z, MIN_EFFECT, MIN_LEVELS = 4.0, 0.5, 3.0
-# The share of a class, or of what is left out, differs by this factor.
+# The minimum factor by which the fraction of a class, or of omitted samples, must differ.
 MIN_RATIO = 2.0
 MAX_P_OF_NONE, MAX_P_OF_SHARE = 1e-2, 1e-4
 MIN_SIZE_RATIO = 1.1
-# Left out as a share of the used samples.
+# The minimum number of omitted samples, as a fraction of the used samples.
 MIN_LOSS = 0.1
 LOSSES = (Omission.OTHER_LABEL, Omission.NO_LABEL, Omission.UNREADABLE)
 MOST_NAMES = 8
@@ -49,26 +50,26 @@ class Difference(NamedTuple):
 def find(columns: Columns) -> list[Difference]:
     """All differences, in the order of the columns."""
     columns = {f"the {name}" if summary.sites > 1 else name: summary for name, summary in columns.items()}
-    found = [*_of_classes(columns), *_of_losses(columns)]
+    differences = [*_class_differences(columns), *_omission_differences(columns)]
     images = {name: summary for name, summary in columns.items() if summary.has_images}
     for site, others, _ in _outliers(images, _compare_sizes):
         theirs = _listed(list(dict.fromkeys(size_of(images[other]) for other in others)))
         text = f"{site} has other image sizes than {_listed(others)}: {size_of(images[site])}, against {theirs}."
-        found.append(Difference(site, "sizes", text))
+        differences.append(Difference(site, "sizes", text))
     for site, others, sign in _outliers(images, lambda one, other: one.has_colour - other.has_colour):
         text = f"{site} has {'colour' if sign > 0 else 'grey'} images, unlike {_listed(others)}."
-        found.append(Difference(site, "colour", text))
+        differences.append(Difference(site, "colour", text))
 
     # Darker images have less contrast and colour too, so a site gets only the first feature in which it differs.
-    named = {one.site for one in found if one.topic == "colour"}
+    named = {one.site for one in differences if one.topic == "colour"}
     for feature in FEATURES:
         rest = {name: summary for name, summary in images.items() if name not in named}
         for site, others, amount in _outliers(rest, _feature_comparison(feature)):
             words = WORDS[feature][1 if amount > 0 else 0]
             text = f"{site} has {words} than {_listed(others)}, by {abs(amount):.0f} of 255 levels."
-            found.append(Difference(site, feature, text))
+            differences.append(Difference(site, feature, text))
             named.add(site)
-    return sorted(found, key=lambda one: list(columns).index(one.site))
+    return sorted(differences, key=lambda one: list(columns).index(one.site))
 
 
 def not_compared(columns: Columns) -> list[str]:
@@ -82,7 +83,7 @@ def not_compared(columns: Columns) -> list[str]:
 
 
 def size_of(summary: Summary) -> str:
-    """The usual size, or else the commonest bin of the shorter side."""
+    """The usual size, or else the most common bin of the shorter side."""
     if summary.usual_size:
         return "{} x {}".format(*summary.usual_size)
     most = max(summary.sizes)
@@ -101,7 +102,7 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _outliers(columns: Columns, compare: Comparison) -> Iterator[tuple[str, list[str], float]]:
-    """Each column that differs in one direction from most comparable ones: those, and the mean difference."""
+    """Yield (column, others, mean difference) for each column that differs in one direction from most others."""
     candidates = []
     for site, summary in columns.items():
         compared = {name: compare(summary, other) for name, other in columns.items() if name != site}
@@ -111,7 +112,7 @@ def _outliers(columns: Columns, compare: Comparison) -> Iterator[tuple[str, list
             if 2 * len(others) > len(amounts):
                 candidates.append((site, others, sum(amounts[name] for name in others) / len(others)))
 
-    # A pair that differs is named once, from the side of a single site if possible.
+    # A pair that differs is reported once, from the side of a single site if possible.
     pairs: set[frozenset[str]] = set()
     for site, others, amount in sorted(candidates, key=lambda one: (-len(one[1]), columns[one[0]].sites, one[2])):
         own = {frozenset((site, other)) for other in others}
@@ -150,14 +151,14 @@ def _compare_sizes(one: Summary, other: Summary) -> float:
     if one.usual_size and other.usual_size:
         ratios = [max(sides) / max(1, min(sides)) for sides in zip(one.usual_size, other.usual_size, strict=True)]
         return float(max(ratios) >= MIN_SIZE_RATIO)
-    # What rounding and suppression hide may all overlap. A sum of sites has no usual size, and is always compared so.
+    # Assume that counts hidden by rounding or suppression overlap. Sums have no usual size and always get here.
     mine, theirs = ([count / summary.samples for count in summary.sizes] for summary in (one, other))
     overlap = sum(map(min, mine, theirs)) + (1 - sum(mine)) + (1 - sum(theirs))
     return float(overlap < 0.5)
 
 
 def _patients_of(summary: Summary, name: str, is_upper: bool) -> float:
-    """The samples of a class in units of patients; of a suppressed class a bound."""
+    """A class's sample count, scaled to patients; for a suppressed class, the upper or lower bound."""
     one = next((one for one in summary.classes if one.name == name), ClassSummary(name))
     if one.is_suppressed:
         return summary.min_count - 1 if is_upper else 1
@@ -172,8 +173,8 @@ def _class_comparison(name: str) -> Comparison:
     return lambda one, other: is_rarer(other, one) - is_rarer(one, other)
 
 
-def _chance(summary: Summary, others: Sequence[Summary], name: str, is_rarer: bool) -> float:
-    """The binomial probability of so few, or so many, of a class's patients at one site, if all had equal shares."""
+def _p_value(summary: Summary, others: Sequence[Summary], name: str, is_rarer: bool) -> float:
+    """The binomial p-value of a site's patient count in a class, if all sites had the same class proportions."""
     mine = _patients_of(summary, name, is_upper=is_rarer)
     theirs = sum(_patients_of(other, name, is_upper=not is_rarer) for other in others)
     share = summary.patients / (summary.patients + sum(other.patients for other in others))
@@ -181,32 +182,32 @@ def _chance(summary: Summary, others: Sequence[Summary], name: str, is_rarer: bo
     return float(betainc(many, few + 1, of_many)) if many else 1.0
 
 
-def _of_classes(columns: Columns) -> Iterator[Difference]:
+def _class_differences(columns: Columns) -> Iterator[Difference]:
     names = list(dict.fromkeys(one.name for summary in columns.values() for one in summary.classes))
     others = {site: [other for key, other in columns.items() if key != site] for site in columns}
     complete = {}
     for site, summary in columns.items():
         absent = [one.name for one in summary.classes if not one.samples and not one.is_suppressed]
-        if lacking := [name for name in absent if _chance(summary, others[site], name, True) < MAX_P_OF_NONE]:
+        if lacking := [name for name in absent if _p_value(summary, others[site], name, True) < MAX_P_OF_NONE]:
             # A sum has no trace of the classes that its sites have suppressed.
-            verb = "has no samples of" if summary.sites == 1 else "has too few patients to show of"
+            verb = "has no samples of" if summary.sites == 1 else "has too few patients to report for"
             yield Difference(site, "classes", f"{site} {verb} {_listed(lacking)}.")
         else:
             complete[site] = summary
 
-    # At a site that lacks classes, all other shares are larger.
+    # At a site that lacks classes, all other classes have larger fractions.
     shares: dict[tuple[str, bool], list[str]] = {}
     for name in names:
         for site, _, sign in _outliers(complete, _class_comparison(name)):
             rest = [other for key, other in complete.items() if key != site]
-            if _chance(complete[site], rest, name, is_rarer=sign < 0) < MAX_P_OF_SHARE:
+            if _p_value(complete[site], rest, name, is_rarer=sign < 0) < MAX_P_OF_SHARE:
                 shares.setdefault((site, sign < 0), []).append(name)
     for (site, is_rarer), unusual in shares.items():
         text = f"{site} has {'at most half' if is_rarer else 'at least twice'} the usual share of {_listed(unusual)}."
         yield Difference(site, "classes", text)
 
 
-def _of_losses(columns: Columns) -> Iterator[Difference]:
+def _omission_differences(columns: Columns) -> Iterator[Difference]:
     def lost(summary: Summary) -> dict[Omission, int]:
         return {reason: count for reason, count in zip(Omission, summary.left_out, strict=True) if reason in LOSSES}
 

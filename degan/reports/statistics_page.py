@@ -24,12 +24,12 @@ NO_DIFFERENCE = "No site differs clearly from the others."
 
 
 def page(statistics: Statistics) -> str:
-    """The HTML page."""
+    """Render the statistics as an HTML page."""
     columns = statistics.columns
     differences = [one.text for one in site_differences.find(columns)]
     blocks: list[Block] = [
         Alert(differences) if differences else _without_differences(statistics),
-        *_of_seats(statistics),
+        *_seat_notes(statistics),
         Grid(list(_tables(statistics)), "wide"),
         *_histograms(statistics),
         Heading("Notes"),
@@ -41,7 +41,7 @@ def page(statistics: Statistics) -> str:
 
 
 def text(statistics: Statistics) -> str:
-    """The same without the histograms, as plain text."""
+    """Render the statistics as plain text, without the histograms."""
     rows: list[list[str]] = []
     for table in _tables(statistics):
         head = [table.title.lower(), *map(_plain, table.head[1:])]
@@ -51,7 +51,7 @@ def text(statistics: Statistics) -> str:
 
     differences = [f"! {one.text}" for one in site_differences.find(statistics.columns)]
     lines += [note.replace("`", "") for note in _notes(statistics)]
-    return "\n".join([*lines, "", *_of_seats(statistics), *(differences or [_without_differences(statistics)])])
+    return "\n".join([*lines, "", *_seat_notes(statistics), *(differences or [_without_differences(statistics)])])
 
 
 def _plain(cell: Cell | str) -> str:
@@ -63,21 +63,21 @@ def _without_differences(statistics: Statistics) -> str:
     return NO_DIFFERENCE if len(statistics.columns) > 1 else "There are no two columns to compare."
 
 
-def _of_seats(statistics: Statistics) -> Iterator[str]:
+def _seat_notes(statistics: Statistics) -> Iterator[str]:
     if statistics.summed:
         yield f"The sum is of {', '.join(statistics.summed)}. A difference among these sites cannot be seen."
     yield from (f"{seat} is not included: {reason}." for seat, reason in statistics.missing.items())
 
 
 def _rounded(count: int, summary: Summary) -> str:
-    """A count that each term has rounded down."""
+    """Format a count that each site has rounded down."""
     if summary.sites > 1:
         return f"≥{count:,}" if count else f"<{summary.min_count} each"
     return f"{count:,}–{count + summary.min_count - 1:,}" if count else f"<{summary.min_count}"
 
 
 def _total(count: int, summary: Summary) -> str:
-    """A count without the suppressed classes, of which a sum may always have some."""
+    """Format a total that excludes suppressed classes. A sum may always have some, so it is shown as a lower bound."""
     if summary.is_rounded:
         return _rounded(count, summary)
     is_undeclared = summary.classes[0].name == ALL_SAMPLES
@@ -93,7 +93,7 @@ def _patients(summary: Summary) -> str:
 
 def _mean_of(feature: str, summary: Summary) -> str:
     index, shown = FEATURES.index(feature), [one for one in summary.classes if one.patients]
-    # The patients of a class are rounded, and its samples are not.
+    # Weight by samples, because patient counts are rounded and sample counts are not.
     return f"{sum(one.samples * one.means[index] for one in shown) / summary.samples:.1f}"
 
 
@@ -140,7 +140,7 @@ def _tables(statistics: Statistics) -> Iterator[Table]:
     yield table("Overview", rows)
 
     if names != [ALL_SAMPLES]:
-        yield table("Samples by class", by_class(_of_class))
+        yield table("Samples by class", by_class(_class_count))
         if any(one.names_patients for one in summaries):
             patients = by_class(lambda one, of: _rounded(one.patients, of) if of.names_patients else UNKNOWN)
             yield table("Patients by class", patients)
@@ -164,7 +164,7 @@ def _tables(statistics: Statistics) -> Iterator[Table]:
     yield table("Left out", left_out or [row("for each reason", lambda one: _rounded(0, one))])
 
 
-def _of_class(one: ClassSummary, summary: Summary) -> str:
+def _class_count(one: ClassSummary, summary: Summary) -> str:
     if summary.is_rounded:
         return _rounded(one.samples, summary)
     return f"{'≥' * (summary.sites > 1)}{one.samples:,}"
@@ -214,4 +214,4 @@ def _notes(statistics: Statistics) -> Iterator[str]:
     declared = dict.fromkeys(one.name for summary in summaries for one in summary.classes)
     held = {one.name for summary in summaries for one in summary.classes if one.samples}
     if nowhere := [name for name in declared if name not in held]:
-        yield f"No site has enough patients to show of: {', '.join(nowhere)}."
+        yield f"No site has enough patients to report these classes: {', '.join(nowhere)}."

@@ -15,18 +15,18 @@ M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
 MOST, MOST_BEFORE_2_35 = 2**31 - 1, 32 * 2**20
 # A thread allocates from heaps of this size, and keeps an empty one only if the padding is as large.
 THREAD_HEAP_BYTES = 64 * 2**20
-# The user's own tuning takes precedence.
+# If the user has set one of these variables, the allocator is left alone.
 VARIABLES = "MALLOC_TRIM_THRESHOLD_", "MALLOC_TOP_PAD_", "MALLOC_MMAP_THRESHOLD_"
 
 
 @functools.cache
 def keep_large_memory() -> None:
     """Make this process reuse the memory of large tensors. It retains up to 2 GB of freed memory."""
-    change = getattr(ctypes.CDLL(None), "mallopt", None)
-    if change is None or any(map(os.environ.get, VARIABLES)) or "glibc.malloc" in os.environ.get("GLIBC_TUNABLES", ""):
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is None or any(map(os.environ.get, VARIABLES)) or "glibc.malloc" in os.environ.get("GLIBC_TUNABLES", ""):
         return
     # glibc up to 2.34 refuses an mmap threshold above 32 MiB. If no threshold is set, the next two calls would make it
     # return every block above 128 KiB immediately.
-    if change(M_MMAP_THRESHOLD, MOST) or change(M_MMAP_THRESHOLD, MOST_BEFORE_2_35):
-        change(M_TRIM_THRESHOLD, MOST)
-        change(M_TOP_PAD, THREAD_HEAP_BYTES)
+    if mallopt(M_MMAP_THRESHOLD, MOST) or mallopt(M_MMAP_THRESHOLD, MOST_BEFORE_2_35):
+        mallopt(M_TRIM_THRESHOLD, MOST)
+        mallopt(M_TOP_PAD, THREAD_HEAP_BYTES)

@@ -1,8 +1,8 @@
 """Integer vectors of an algorithm, packed into the float32 vectors that the runtime handles.
 
-Each float32 carries three bytes below a fixed top byte. It is finite and about 1e-9, so it passes every check for bad
-values and adds nothing to a norm. The carrier's name, `indices:uint16:150`, says how to read it back, and tells the
-wire to use `peers.codecs.octets`, which sends the three bytes as they are.
+Each float32 holds three payload bytes and a fixed top byte. It is finite and about 1e-9, so it passes every check
+for bad values and adds nothing to a norm. Such a vector is called a carrier. Its name, such as `indices:uint16:150`,
+says how to unpack it and selects the codec `peers.codecs.octets`, which sends the payload bytes unchanged.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ def packed(vectors: Named) -> Named:
     """Replace the integer vectors with carriers; returns the argument itself if it has none."""
     if not isinstance(vectors, Mapping) or not any(map(_is_integer, vectors.values())):
         return vectors
-    found = {}
+    result = {}
     for name, vector in vectors.items():
         if _is_integer(vector):
             octets = np.ascontiguousarray(vector, vector.dtype.newbyteorder("<")).view(np.uint8)
-            found[f"{name}:{vector.dtype.name}:{vector.size}"] = to_floats(octets)
+            result[f"{name}:{vector.dtype.name}:{vector.size}"] = to_floats(octets)
         else:
-            found[name] = vector
-    return cast(Named, found)
+            result[name] = vector
+    return cast(Named, result)
 
 
 def unpacked(vectors: Named) -> Named:
     """The inverse of `packed`."""
     if not any(map(is_carrier, vectors)):
         return vectors
-    found = {}
+    result = {}
     for name, vector in vectors.items():
         if (parts := NAME.fullmatch(name)) is None:
-            found[name] = vector
+            result[name] = vector
         else:
             dtype = np.dtype(parts[2]).newbyteorder("<")
-            found[parts[1]] = to_octets(vector)[: int(parts[3]) * dtype.itemsize].view(dtype).astype(parts[2])
-    return cast(Named, found)
+            result[parts[1]] = to_octets(vector)[: int(parts[3]) * dtype.itemsize].view(dtype).astype(parts[2])
+    return cast(Named, result)

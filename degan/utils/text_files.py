@@ -15,7 +15,7 @@ from pathlib import Path
 from degan.errors import UsageError
 
 # The BOM of UTF-32 begins with that of UTF-16. The BOM of UTF-8 decodes to U+FEFF, which is removed afterwards.
-_MARKS = (
+_BOMS = (
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
@@ -28,7 +28,7 @@ _NUMBER = re.compile(r"\s*(-?\d+(,\d+)?)?\s*")
 
 
 def read(path: Path, where: str, most_bytes: int = -1) -> str:
-    """The text of a file, with `\\n` as the end of each line.
+    """Read a text file, and normalise its line endings to `\\n`.
 
     Args:
         where: the prefix of error messages: the setting or option, and the file.
@@ -54,8 +54,8 @@ def read(path: Path, where: str, most_bytes: int = -1) -> str:
 
 def decoded(content: bytes, where: str) -> str:
     """Decode a file's content as `read` does."""
-    mark, encoding = next(((mark, name) for mark, name in _MARKS if content.startswith(mark)), (b"", ""))
-    encoding = encoding or _without_mark(content)
+    mark, encoding = next(((mark, name) for mark, name in _BOMS if content.startswith(mark)), (b"", ""))
+    encoding = encoding or _guess_encoding(content)
     if encoding == "utf-8" and b"\0" in content:
         raise UsageError(f"{where}: this is not text; if it is UTF-16, save the file as UTF-8")
     try:
@@ -73,8 +73,8 @@ def decoded(content: bytes, where: str) -> str:
     return text.replace("\ufeff", "").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _without_mark(content: bytes) -> str:
-    """The encoding of a text without a BOM. In UTF-16 every second byte of a first line in ASCII is 0."""
+def _guess_encoding(content: bytes) -> str:
+    """Guess the encoding of a text without a BOM. In UTF-16, every second byte of ASCII text is 0."""
     first = content[:4]
     if len(content) % 2 == 0 and first:
         if not any(first[1::2]) and all(first[::2]):
@@ -94,12 +94,12 @@ def _separator_of(lines: list[str], candidates: str) -> str:
 
 
 def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int, list[str]]]:
-    """The rows of a table: each line number with its stripped cells, up to the last non-empty one.
+    """Yield the line number and the stripped cells of each table row, without trailing empty cells.
 
     Empty lines and comments, which begin with `#`, are skipped.
 
     Args:
-        text: as `read` returns it.
+        text: the table, as returned by `read`.
         where: the prefix of error messages.
         separators: the candidates, of which the first lines decide on one. A space stands for any whitespace.
 
@@ -123,11 +123,11 @@ def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int,
         for row in reader:
             if reader.line_num > len(lines) > number:
                 raise csv.Error("a quoted cell reaches to the end of the file")
-            found = [cell.strip() for cell in row]
-            while found and not found[-1]:
-                found.pop()
-            if found and not _COMMENT.match(found[0]):
-                yield number, found
+            values = [cell.strip() for cell in row]
+            while values and not values[-1]:
+                values.pop()
+            if values and not _COMMENT.match(values[0]):
+                yield number, values
             number = reader.line_num + 1
     except csv.Error as error:
         raise UsageError(

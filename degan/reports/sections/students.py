@@ -14,7 +14,7 @@ from degan.reports.text import percent, seconds, whole_or_short
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import number
 
-# The stages after the exchange, each with the key of its timed lines in a student's record.
+# The stages after the exchange, each with the key of its timed entries in a student's record.
 STAGES = {"synthesising images": "batches", "learning from them": "epochs"}
 
 
@@ -24,11 +24,11 @@ def section(run: Run) -> list[Block]:
         {str(row.get("who")): number(row.get("accuracy")) for row in _lines(record, "rows")}
         for record in run.students.values()
     ]
-    models = list(dict.fromkeys(model for of_student in accuracies for model in of_student))
+    models = list(dict.fromkeys(model for by_model in accuracies for model in by_model))
     if not models:
         return []
     students = [f"student of {Labels.of(run.experiment).name(worker)}" for worker in run.students]
-    values = by_place([[of_student.get(model) for of_student in accuracies] for model in models])
+    values = by_place([[by_model.get(model) for by_model in accuracies] for model in models])
     tables = [
         Matrix(models, students, values, percent, darkest=1.0).table("Accuracy on the test samples"),
         Matrix(["training alone", *STAGES], students, _seconds(run), seconds).table("Time of each stage"),
@@ -63,7 +63,7 @@ def _seconds(run: Run) -> dict[tuple[int, int], float]:
 
 
 def _figure(run: Run, title: str, lines: str, key: str) -> Figure | None:
-    """One value of each student's record, plotted against the line number."""
+    """One value of each student's record, plotted against the batch or epoch number."""
     short = Labels.of(run.experiment).short
     curves = [
         (worker, short(worker), [(at, number(line.get(key))) for at, line in enumerate(_lines(record, lines), start=1)])

@@ -1,7 +1,7 @@
 """The methods of one experiment, as paragraphs for a paper.
 
-Every statement comes from the settings on which all sites must agree, or from what the sites have reported. What a site
-may set for itself is named as such, and the data that left a site is given as what the gate allowed.
+Every statement comes from the settings on which all sites must agree, or from what the sites have reported. Per-site
+settings are marked as such. Outgoing data is described by what the settings allowed, not by what was sent.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from degan.storage.runs.outgoing import MessageKind, WithNoise
 from degan.storage.runs.provenance import BEST
 from degan.storage.runs.sites import INITIAL_WEIGHTS, SiteRecord, vote
 
-# Short descriptions of outgoing kinds, by their first names. Any other kind is described in the table's own words.
+# Short descriptions of outgoing message kinds, keyed by `kind.names[0]`. Other kinds use `kind.words()`.
 SUMMARIES = {
     **dict.fromkeys(
         ("part", "result", "model", "initial", "final", "best"), "model weights, their updates or gradients"
@@ -76,7 +76,7 @@ def _training(results: Results) -> Iterator[str]:
     if settings.run.evaluate_only:
         yield f"{_model(settings)} with given weights was tested, without training."
         if results.test_sites:
-            yield f"The organiser declared that it had never seen the data of {joined(results.test_sites)}."
+            yield f"The organiser declared that the model had never seen the data of {joined(results.test_sites)}."
         yield from _inputs(results)
         return
 
@@ -94,7 +94,7 @@ def _training(results: Results) -> Iterator[str]:
         values = _values(optimiser, (*rates, *["betas"] * (optimiser.algorithm != "sgd")), without=("algorithm",))
         own = ", which a site could change" * settings.has_own_batch_size
         yield (
-            f"The settings name the optimiser {optimiser.algorithm}{values} and a batch size of "
+            f"The settings specified the optimiser {optimiser.algorithm}{values} and a batch size of "
             f"{settings.data.batch_size:,}{own}."
         )
     if settings.keep_local:
@@ -200,7 +200,7 @@ def _disclosure(results: Results) -> Iterator[str]:
         "curves": [site for site in results.study.sites if site.history],
         "class_metrics": [site for site in results.study.sites if site.by_class],
     }
-    # A seat that only tests may send other kinds than one that trains.
+    # A seat that only tests may send different message kinds from a seat that trains.
     allowed = [kind for site in results.study.sites for kind in outgoing.sent_in(settings.at_site(site.worker))]
     kinds = [kind for kind in outgoing.KINDS if kind in allowed and kind.names[0] not in received]
     contents = dict.fromkeys(_summary(kind, settings) for kind in kinds if kind.with_noise is not WithNoise.PUBLIC)
@@ -212,7 +212,7 @@ def _disclosure(results: Results) -> Iterator[str]:
     optional: dict[str, list[str]] = {}
     for name, senders in received.items():
         if senders:
-            optional.setdefault(_some(senders, results), []).append(SUMMARIES[name])
+            optional.setdefault(_subject(senders, results), []).append(SUMMARIES[name])
     yield from (f"{who} also sent {'; '.join(what)}." for who, what in optional.items())
     yield outgoing.closing_lines(settings)[-1].replace("this site", "a site")
     if any(name.endswith(".py") for name in results.study.digests):
@@ -223,7 +223,7 @@ def _disclosure(results: Results) -> Iterator[str]:
     if settings.privacy.has_secure_sum:
         yield f"Updates were masked by a secure sum. {protection.NOT_REVIEWED}"
     elif outgoing.has_noise(settings) and not settings.has_epsilon:
-        yield "The exchanged vectors had noise (mode.noise)."
+        yield "Noise was added to the exchanged vectors (mode.noise)."
     elif not settings.has_epsilon:
         yield "Neither differential privacy nor secure aggregation was used."
 
@@ -233,7 +233,7 @@ def _summary(kind: MessageKind, settings: Experiment) -> str:
     return SUMMARIES.get(kind.names[0], kind.words(settings)) if is_plain else kind.words(settings)
 
 
-def _some(sites: list[SiteRecord], results: Results) -> str:
+def _subject(sites: list[SiteRecord], results: Results) -> str:
     """The sites as the singular subject of a sentence."""
     if len(sites) == len(results.study.sites):
         return "Each site"
@@ -248,7 +248,7 @@ def _software(results: Results) -> Iterator[str]:
             named = {"degan": versions.degan, "PyTorch": versions.torch, "Python": versions.python}
             users.setdefault(joined([f"{name} {number}" for name, number in named.items() if number]), []).append(site)
     for software, sites in users.items():
-        yield f"{_some(sites, results)} last ran {software}." if software else ""
+        yield f"{_subject(sites, results)} last ran {software}." if software else ""
     if unknown := [site.name for site in results.counted if site.history is None and (site.report or site.step)]:
         yield f"The versions at {joined(unknown) if users else 'the sites'} were not shared."
     if version := version_of("degan"):

@@ -1,4 +1,4 @@
-"""The result of a script's run: tensors by name. Only the script has the networks that they belong to."""
+"""Loads the result of a run that a user's script trained: named tensors. Only the script defines the networks."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ class ScriptOrigin(msgspec.Struct, frozen=True):
 
     Attributes:
         model: the name by which they were chosen; None for the newest checkpoint.
-        is_single: whether they are those of one network, and not of a dict.
+        is_single: whether they belong to a single network rather than a dict of networks.
         frozen: the digest of the frozen parameters, if these are missing; else "".
-        is_shared_only: whether they are the organiser's, who has only what the sites have sent.
-        keep_local: the patterns of the run.
+        is_shared_only: whether this is the organiser's copy, which has only the tensors that the sites sent.
+        keep_local: the run's `keep_local` patterns.
     """
 
     worker: int
@@ -57,7 +57,7 @@ class ScriptOrigin(msgspec.Struct, frozen=True):
 
 
 def is_of_script(path: Path) -> bool:
-    """Whether a run folder or an exported file is that of a script."""
+    """Whether a run folder or an exported file comes from a script's run."""
     if (path / FILE).is_file():
         return settings_of(path).is_script
     with contextlib.suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
@@ -73,7 +73,7 @@ class ScriptModel(NamedTuple):
 
     @classmethod
     def load(cls, path: Path, worker: int | None = None, model: Name | None = None) -> ScriptModel:
-        """Read a model of a run, or an export. Raises UsageError: it is not there."""
+        """Read a model of a run, or an export. Raises UsageError if it is not there."""
         if not path.is_dir():
             if worker is not None or model is not None:
                 raise UsageError(f"{path} has one model; choose a worker or a model when you export it")
@@ -86,16 +86,20 @@ class ScriptModel(NamedTuple):
             )
         own = model if model in model_names.OWN else None
         numbers = range(settings.workers) if worker is None else [worker]
-        found = [number for number in numbers if Checkpoints(path / f"w{number}" / (own or "checkpoints"), 1).steps()]
-        if not found:
+        candidates = [
+            number for number in numbers if Checkpoints(path / f"w{number}" / (own or "checkpoints"), 1).steps()
+        ]
+        if not candidates:
             whose = "any worker" if worker is None else settings.name_of(worker)
             fix = f"train with run.{'personal' if own == 'personal' else 'baseline'}: true" if own else "train it first"
             raise UsageError(f"{path} has no {f'model {own}' if own else 'checkpoint'} of {whose}; {fix}")
-        if own and len(found) > 1:
-            raise UsageError(f"{path} has a model {own} for each worker; choose one by --worker {found[0]} and so on")
+        if own and len(candidates) > 1:
+            raise UsageError(
+                f"{path} has a model {own} for each worker; choose one by --worker {candidates[0]} and so on"
+            )
 
         # A worker that has left early has an older model than the others.
-        number = max(found, key=lambda one: (Checkpoints(path / f"w{one}" / "checkpoints", 1).steps()[-1:], -one))
+        number = max(candidates, key=lambda one: (Checkpoints(path / f"w{one}" / "checkpoints", 1).steps()[-1:], -one))
         home = path / f"w{number}"
         checkpoint = _newest(Checkpoints(home / (own or "checkpoints"), 1))
         if own and not own_models.is_current(home, checkpoint):
@@ -126,7 +130,7 @@ class ScriptModel(NamedTuple):
 
     @property
     def lacks(self) -> str:
-        """The tensors that are not here, in words; "" for none."""
+        """A description of the missing tensors; "" if none are missing."""
         origin = self.origin
         frozen = ["the frozen parameters"] if origin.frozen else []
         return " and ".join(frozen + ([f"{', '.join(origin.keep_local)} (keep_local)"] if self._lacks_local else []))
@@ -153,7 +157,7 @@ class ScriptModel(NamedTuple):
         """Load these values into the user's networks, in place; a dict may hold a subset of the networks.
 
         Raises:
-            UsageError: they have other layers or frozen parameters; they are unchanged then.
+            UsageError: the networks' layers or frozen parameters differ; the networks are left unchanged.
         """
         networks = networks_of(model)
         origin = self.origin
@@ -172,7 +176,7 @@ class ScriptModel(NamedTuple):
                 "model as the script does, with the same pretrained weights"
             )
 
-        # The organiser has no buffer that a site keeps to itself, such as an integer one.
+        # The organiser lacks the buffers that sites never send, such as integer buffers.
         buffers = [name for name, one in absent.items() if not isinstance(one, nn.Parameter) and origin.is_shared_only]
         copy_into(tensors, saved, optional=[*frozen, *local, *buffers])
         if local:
@@ -180,7 +184,7 @@ class ScriptModel(NamedTuple):
 
 
 def _newest(checkpoints: Checkpoints) -> Checkpoint:
-    """The newest intact checkpoint. Raises DamagedError: there is none."""
+    """The newest intact checkpoint. Raises DamagedError if there is none."""
     oldest, *others = checkpoints.steps()
     for step in reversed(others):
         with contextlib.suppress(DamagedError):
@@ -189,7 +193,7 @@ def _newest(checkpoints: Checkpoints) -> Checkpoint:
 
 
 def _frozen(path: Path, digest: str) -> Tensors:
-    """The frozen parameters in a worker's folder; none where they are missing or damaged."""
+    """The frozen parameters in a worker's folder; empty if they are missing or damaged."""
     with contextlib.suppress(OSError, SafetensorError):
         if digest and digest_of(tensors := load_file(path)) == digest:
             return tensors
