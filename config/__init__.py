@@ -1,4 +1,4 @@
-"""The built-in experiment files, and the names of `degan.settings` under their first import path."""
+"""The built-in experiment files, and re-exports of `degan.settings` that keep its original import path working."""
 
 import pkgutil
 
@@ -31,7 +31,7 @@ __all__ = [
     "parse",
 ]
 
-# The modules in a folder config/ of the user come first, also before the names above.
+# Modules in the user's own config/ folder take precedence, even over the names imported above.
 __path__ = [*plain_folders(__name__), *__path__]
 for _module in pkgutil.iter_modules(__path__):
     globals().pop(_module.name, None)

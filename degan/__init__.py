@@ -1,6 +1,6 @@
 """GANs on several machines: models, losses, data, metrics, training modes and the worker.
 
-`degan.train`, `degan.load` and the rest of `degan.api` are loaded when they are used, so that a command starts at once.
+`degan.train`, `degan.load` and the rest of `degan.api` are imported lazily, so that commands start quickly.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = [
     "score",
     "train",
 ]
-# The module of each name that `degan.api` does not have.
+# The defining module of each public name that is not in `degan.api`.
 _HOMES = {
     "Standardise": "degan.models.standardise",
     "rounds": "degan.worker.script.rounds",
@@ -51,13 +51,13 @@ def __getattr__(name: str) -> Any:
         if name not in ("RunError", "UsageError"):
             raise errors.UsageError(errors.NEEDS_POSIX)
         return getattr(errors, name)
-    # The user may have changed the folder or `sys.path` since the import.
+    # The user may have changed the working directory or `sys.path` since the import.
     avoid_name_clashes()
     return getattr(importlib.import_module(_HOMES.get(name, "degan.api")), name)
 
 
 def __dir__() -> list[str]:
-    """All names, for `help` and for a shell that completes them."""
+    """Include the lazily imported names, for `help` and tab completion."""
     return sorted({*globals(), *__all__})
 
 

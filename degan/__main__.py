@@ -1,4 +1,4 @@
-"""`degan COMMAND`: the commands of `launch.commands`, whose hints then have this name."""
+"""The entry point `degan COMMAND`. It runs `launch.commands`, and makes hints in messages use this command name."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from launch import commands
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run the command of `argv`, by default that of the command line; returns the exit code."""
+    """Run the command in `argv` (by default `sys.argv`), and return the exit code."""
     if argv is None:
         argv = sys.argv[1:]
         os.environ.setdefault(VARIABLE, "python -m degan" if sys.argv[0].endswith("__main__.py") else "degan")

@@ -14,22 +14,23 @@ these, for built-in and custom algorithms alike.
 | `OnAll`     | one vector, exchanged with all in parts, under a staleness bound | `step` |
 | `OnGraph`   | local steps, and vectors exchanged with the neighbours | `step` |
 | `OnRounds`  | a round: a leader asks a cohort, which answers | `answer`, `merge` |
-| `OnEnd`     | training alone; after the last step each sends vectors to all | `give`, `finish` |
+| `OnEnd`     | training alone; after the last step, each worker sends vectors to all others | `give`, `finish` |
 
 **Settings** are the typed fields of the class: `beta: Fraction = 0.9` is `mode: {name: my_algorithm, beta: 0.9}`, and
-`self.beta`. Those of the base (`graph`, `slack`, `codec`, `fraction`, `local_steps`, ...) are there as well.
+`self.beta`. The base class's settings (`graph`, `slack`, `codec`, `fraction`, `local_steps`, ...) are inherited.
 
 **State** is every array and number that `start` puts on `self`, under a name without a leading underscore. It is in
-each checkpoint, and a resume restores it exactly. A worker that takes over another one's model begins with what
-`start` makes.
+each checkpoint, and a resume restores it exactly. A worker that joins by copying a peer's model begins with the state
+that `start` creates.
 
 **Vectors** are named, one-dimensional float32 arrays. Names and sizes are the same in every step. They are not
-declared: before the rendezvous the algorithm takes a few steps in a dry run, which also reports its errors. A vector
-with a name may also have integers or booleans, which arrive exactly, whatever the codec is.
+declared: before the rendezvous the algorithm takes a few steps in a dry run, which also reports its errors. A named
+vector may also hold integers or booleans, which are sent losslessly with any codec.
 
 **Arrays** that you read are yours: change them or keep them. Arrays that you pass are copied, so you may change them
-afterwards. This holds wherever the class is defined. `class Mine(OnAll, zero_copy=True)` gives up the copies for speed.
-A write into a `self.model` that you do not keep changes the networks: `self.model[part] = 0`, or `prune(self.model)`.
+afterwards. This holds wherever the class is defined. `class Mine(OnAll, zero_copy=True)` skips these copies for speed.
+Modifying `self.model` without storing it in a variable updates the networks: `self.model[part] = 0`, or
+`prune(self.model)`.
 """
 
 from __future__ import annotations
@@ -66,9 +67,9 @@ __all__ = [
 ]
 
 Vectors = Mapping[str, np.ndarray]
-# The vector of an offer that is always sent, and losslessly.
+# The name of the vector that `OnGraph.offer` always sends, and sends losslessly.
 DETAILS = "details"
-# Called in each local step with the gradient, the weights that it belongs to, and their place in `model`; returns the
+# Called in each local step with the gradient, the corresponding weights, and their slice of `model`; returns the
 # gradient to apply.
 Correct = Callable[[Any, Any, slice], Any]
 
@@ -76,14 +77,14 @@ Value = TypeVar("Value")
 
 
 class Layer(NamedTuple):
-    """A trained tensor: `self.model[layer.part].reshape(layer.shape)`."""
+    """A trainable tensor: `self.model[layer.part].reshape(layer.shape)`."""
 
     part: slice
     shape: tuple[int, ...]
 
 
 class Provided(Generic[Value]):
-    """As `property`, but an algorithm's own setting or attribute of the same name takes its place."""
+    """Like `property`, but an algorithm can override it with a setting or attribute of the same name."""
 
     def __init__(self, read: Callable[[Any], Value]):
         self._read, self.__doc__ = read, read.__doc__
@@ -100,12 +101,12 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
     """The received vectors by worker, in order, including our own. Dead, late and rejected workers are absent.
 
     Args:
-        vectors: gives the vectors of a worker by name, as new arrays.
-        mean: gives the mean of the vectors of one name, as a new array.
-        total: gives the sum of vectors, as a new array.
+        vectors: returns a worker's vectors by name, as new arrays.
+        mean: returns the mean of the vectors with a given name, as a new array.
+        total: returns the sum of a list of vectors, as a new array.
 
     Attributes:
-        weights: of each worker, by number. Their sum is 1, whoever is missing.
+        weights: the averaging weights by worker number. They sum to 1, even if workers are missing.
         ages: how many exchanges old each worker's vectors are; above 0 only with a `slack`.
     """
 
@@ -123,25 +124,25 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
         self._repair_steps: Callable[[], int] = lambda: 0
 
     def mean(self, name: str) -> np.ndarray:
-        """The weighted mean of one vector, or what the settings put in its place (`reduce`, `share`, `codec`)."""
+        """Return the weighted mean of one vector. The settings `reduce`, `share` and `codec` can alter the rule."""
         try:
             return self._mean(name)
         except KeyError:
-            # Integers travel under another name.
+            # Integer vectors are packed and sent under a different name.
             return np.asarray(sum(weight * self[one][name] for one, weight in self.weights.items()), np.float32)
 
     def sum(self, name: str, workers: Iterable[int] | None = None) -> np.ndarray:
-        """The sum of one vector over these workers, without weights; in rounds by the robust rule of the settings."""
+        """Return the unweighted sum of one vector over `workers`. In `OnRounds`, any robust aggregation applies."""
         terms = [unpacked(self._vectors(worker))[name] for worker in (self.weights if workers is None else workers)]
         return self._sum(terms) if not terms or terms[0].dtype.kind == "f" else np.sum(terms, axis=0)
 
     def total(self, vectors: Iterable[np.ndarray]) -> np.ndarray:
-        """As `sum`, of any vectors, such as those that a leader has kept from earlier answers."""
+        """Like `sum`, but for arbitrary vectors, such as earlier answers that a leader has stored."""
         terms = list(vectors)
         return self._sum(terms) if len(terms) > 1 else terms[0].copy()
 
     def flow(self, name: str) -> np.ndarray:
-        """On a graph: this worker's inflow of a vector minus its outflow. The flows of all workers sum to zero.
+        """Return this worker's inflow minus outflow of a vector (`OnGraph` only). All workers' flows sum to zero.
 
         With symmetric weights it is `mean` minus our own vector. A fault can change the sum; see `repair_steps`.
         """
@@ -151,14 +152,15 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
 
     @property
     def repair_steps(self) -> int:
-        """0, except in one step after a fault that has changed the sum of the flows, the same step at all workers.
+        """The number of steps over which to cancel accumulated flows after a fault; normally 0.
 
-        A worker that adds its flows up then subtracts its present sum, in equal shares over this many steps.
+        After a fault has changed the sum of the flows, it is positive in one step, the same on all workers. A worker
+        that accumulates its flows then subtracts its current total, in equal fractions over this many steps.
         """
         return self._repair_steps()
 
     def with_flows(self, flow: Callable[[Received, str], np.ndarray], repair_steps: Callable[[], int]) -> Received:
-        """For a runner: this object, with the functions behind `flow` and `repair_steps`."""
+        """Set the functions that implement `flow` and `repair_steps`, and return `self`. Called by a runner."""
         self._flow, self._repair_steps = flow, repair_steps
         return self
 
@@ -174,7 +176,7 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
         return len(self.weights)
 
     def keep(self) -> None:
-        """Copy everything. A runner calls this before it uses the memory behind the vectors again."""
+        """Copy all vectors and means. A runner calls this before it reuses their buffers."""
         vectors = {worker: self._vectors(worker) for worker in self.weights}
         means = {name: self._mean(name) for name in next(iter(vectors.values()), ())}
         self._vectors = lambda worker: {name: vector.copy() for name, vector in vectors[worker].items()}
@@ -182,22 +184,22 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
 
 
 class AllExchange(Protocol):
-    """The other workers of an `OnAll`. Over Redis: `degan.runtime.on_all.runner.AllRunner`."""
+    """The communication backend of `OnAll`. For Redis, see `degan.runtime.on_all.runner.AllRunner`."""
 
     def combine(self, gradient: np.ndarray) -> np.ndarray: ...
     def agree(self, model: np.ndarray) -> np.ndarray: ...
 
     def combine_in_place(self) -> bool:
-        """As `OnAll.combine_in_place`; False where the caller has to do it by copies."""
+        """Run `OnAll.combine_in_place`, or return False if the caller must fall back to copying."""
         return False
 
     def agree_in_place(self) -> bool:
-        """The same for `OnAll.agree_in_place`."""
+        """Run `OnAll.agree_in_place`, or return False if the caller must fall back to copying."""
         return False
 
 
 class GraphExchange(Protocol):
-    """The neighbours of an `OnGraph`. Over Redis: `degan.runtime.on_graph.runner.GraphRunner`."""
+    """The communication backend of `OnGraph`. For Redis, see `degan.runtime.on_graph.runner.GraphRunner`."""
 
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received: ...
     def offer(self, vectors: Vectors) -> Received: ...
@@ -205,14 +207,14 @@ class GraphExchange(Protocol):
 
 
 class Algorithm:
-    """An algorithm whose workers train alone, and the common part of all others.
+    """An algorithm whose workers train alone, and the base class of all algorithms.
 
     Attributes:
         worker, workers: this worker's number, and how many the run has.
-        t: the number of the step, from 1.
-        lr_share: the share of the learning rates that `schedule` and `warm_up` leave in this step; 1 without them.
+        t: the current step, counted from 1.
+        lr_share: the factor by which `schedule` and `warm_up` scale the learning rates in this step; 1 without them.
         search_space: the values that the arena tries for the key settings, as `{"local_steps": [1, 5, 20]}`.
-        keep_local: the tensors that stay at their worker, where the experiment's `keep_local` names none.
+        keep_local: the tensors that are never sent; used if the experiment's `keep_local` is empty.
         uses_sgd: whether `optimiser.algorithm` is `sgd`, whose steps are proportional to the gradient.
     """
 
@@ -229,10 +231,10 @@ class Algorithm:
     _is_zero_copy = False
 
     def __init_subclass__(cls, zero_copy: bool = False, **others: Any):
-        """With `zero_copy` a class works in the runner's memory; a class that derives from it does not.
+        """With `zero_copy`, a class uses the runner's buffers directly. Subclasses do not inherit the flag.
 
-        Such a class uses an array only in the method that got it, changes none that it was called with, and does not
-        modify what it has passed or returned. If `merge` takes steps of the optimiser, it returns the trained networks.
+        Such a class must use an array only in the method that received it, and must not modify its arguments or any
+        array that it has passed on or returned. If `merge` takes optimiser steps, it must return the trained networks.
         """
         super().__init_subclass__(**others)
         cls._is_zero_copy = zero_copy
@@ -246,12 +248,12 @@ class Algorithm:
         """Create the algorithm's state; the networks have their initial weights."""
 
     def step(self) -> None:
-        """One step of this worker."""
+        """Run one step on this worker."""
         raise NotImplementedError
 
     @property
     def model(self) -> np.ndarray:
-        """All trained values, then all running statistics (BatchNorm); a copy. Assign to it or a slice to load."""
+        """A flat copy of the trainable parameters, then the running statistics. Assign to it or a slice to load."""
         return self._training.model(sys._getframe(1))
 
     @model.setter
@@ -260,12 +262,12 @@ class Algorithm:
 
     @property
     def trained(self) -> slice:
-        """The place of the trained values in `model`. The rest are running statistics: average them, and no more."""
+        """The slice of `model` with the trainable parameters. The rest is running statistics: only average those."""
         return slice(0, self._training.size)
 
     @Provided
     def layers(self) -> dict[str, Layer]:
-        """The trained tensors of `model`, in its order, by their names in a checkpoint: `classifier.head.weight`."""
+        """The trainable tensors of `model` in order, keyed by checkpoint name, such as `classifier.head.weight`."""
         return self._training.layers
 
     @Provided
@@ -275,20 +277,20 @@ class Algorithm:
 
     @Provided
     def lr(self) -> float:
-        """The learning rate of this step, with its schedule; of a GAN the generator's."""
+        """The scheduled learning rate of this step; for a GAN, that of the generator."""
         return self._training.lr
 
     def train(self, correct: Correct | None = None, on_device: bool = False) -> int:
-        """Take `local_steps` steps on this worker's own data; returns how many, since a straggler may take fewer.
+        """Take `local_steps` steps on this worker's data, and return the number taken: a straggler may take fewer.
 
         Args:
-            on_device: `correct` gets and returns vectors as those of `to_device`, so that none leaves the device.
-                There a result that is not finite counts as zeros.
+            on_device: whether `correct` takes and returns vectors of the type that `to_device` returns, which avoids
+                copies to the host. A non-finite result is then replaced by zeros.
         """
         return self._training.train(correct, on_device)
 
     def to_device(self, values: np.ndarray) -> Any:
-        """A copy of a vector beside the networks: an array on a CPU, else a tensor. Both have slices and `+ - * /`."""
+        """Copy a vector to the networks' device: an array on CPU, else a tensor. Both support slices and `+ - * /`."""
         return self._training.to_device(values)
 
     def to_host(self, values: Any) -> np.ndarray:
@@ -296,15 +298,15 @@ class Algorithm:
         return self._training.to_host(values)
 
     def data(self, batches: int) -> Iterable[Any]:
-        """The next batches of this worker's own data, each with `samples` and `labels`."""
+        """Return the next batches of this worker's data, each with `samples` and `labels`."""
         return self._training.data(batches)
 
     def gradient(self, same_batch: bool = False) -> np.ndarray:
-        """The gradient at `model` on the next batch, or once more on this step's newest batch; a copy."""
+        """Return a copy of the gradient at `model` on the next batch or, with `same_batch`, this step's latest one."""
         return self._training.gradient(same_batch)
 
     def apply(self, gradient: np.ndarray) -> None:
-        """One step of the optimiser with a gradient; one that is not finite is counted and skipped."""
+        """Take one optimiser step with this gradient. A non-finite gradient is counted and skipped."""
         self._training.apply(gradient)
 
     @property
@@ -313,16 +315,16 @@ class Algorithm:
         return self._training.networks
 
     def network(self, name: str) -> np.ndarray:
-        """The part of `model` that is one network: `generator`, `discriminator` or `classifier`; a copy."""
+        """Return a copy of one network's slice of `model`: `generator`, `discriminator` or `classifier`."""
         return self._training.network(name, sys._getframe(1))
 
     def load(self, name: str, values: np.ndarray) -> None:
-        """The inverse of `network`."""
+        """Load one network's values, in the format that `network` returns."""
         self._training.load(name, values)
 
     @property
     def gan(self) -> Any:
-        """A GAN's networks, separately: fakes, steps of one network, and the feedback between them.
+        """Access to a GAN's individual networks: generated samples, single-network steps, and discriminator feedback.
 
         See `degan.runtime.gan.Gan`.
         """
@@ -336,35 +338,35 @@ class Algorithm:
 class OnAll(Algorithm):
     """Peers that exchange one vector with all others, one part of it in each step (`parts`).
 
-    A step uses one of the methods, once. An extra step without data follows the last one and flushes pending updates:
+    Each step calls one method, once. An extra step without data follows the last one and flushes pending updates:
     in it `train` takes no step, and `gradient` is zeros.
     """
 
     _exchange: AllExchange
 
     def combine(self, gradient: np.ndarray) -> np.ndarray:
-        """The mean (or `reduce`) of our gradient and all received ones; each value counts exactly once."""
+        """Return the mean (or `reduce`) of our gradient and the received gradients; each value counts exactly once."""
         with self._driver.exchanging(gradient):
             return self._exchange.combine(gradient)
 
     def combine_in_place(self) -> None:
-        """`self.apply(self.combine(self.gradient()))`, for which only the parts that travel leave the device."""
+        """Like `self.apply(self.combine(self.gradient()))`, but copy only the exchanged parts off the device."""
         if not self._exchange.combine_in_place():
             self.apply(self.combine(self.gradient()))
 
     def agree_in_place(self) -> None:
-        """`self.model = self.agree(self.model)`, which copies and touches only the parts that travel."""
+        """Like `self.model = self.agree(self.model)`, but copy and modify only the exchanged parts."""
         if not self._exchange.agree_in_place():
             self.model = self.agree(self.model)
 
     def agree(self, model: np.ndarray) -> np.ndarray:
-        """Our model, moved to what the workers agree on. Running statistics are averaged at sync points."""
+        """Return `model` moved towards the workers' consensus. Running statistics are averaged at sync points."""
         with self._driver.exchanging(model):
             return self._exchange.agree(model)
 
 
 class OnGraph(Algorithm):
-    """Peers that exchange vectors with their neighbours on the graph of the settings.
+    """Peers that exchange vectors with their neighbours on the configured graph.
 
     Each step has the same number of exchanges, with the same names.
     """
@@ -374,83 +376,84 @@ class OnGraph(Algorithm):
 
     @Provided
     def in_degree(self) -> int:
-        """How many neighbours send to this worker in the next exchange, by the graph; some of them may be dead."""
+        """How many neighbours send to this worker in the next exchange, including any that are dead."""
         return self._exchange.degrees()[0]
 
     @Provided
     def out_degree(self) -> int:
-        """How many workers read this one in the next exchange. It differs from `in_degree` on a directed graph."""
+        """How many workers this worker sends to in the next exchange; may differ from `in_degree` if directed."""
         return self._exchange.degrees()[1]
 
     def exchange(self, each: Callable[[int], Vectors] | None = None, **vectors: np.ndarray) -> Received:
         """Send vectors to the neighbours and receive theirs: from the same exchange, or older ones with a `slack`.
 
         Args:
-            each: for a different message to each neighbour: called with each neighbour's number, and then with our own.
-            vectors: by name, for all neighbours.
+            each: builds a separate message for each neighbour. It is called with each neighbour's number, and then with
+                this worker's.
+            vectors: the named vectors to send to all neighbours.
         """
         with self._driver.exchanging(*vectors.values()):
             of_each = (lambda worker: packed(each(worker))) if callable(each) else each
             return self._exchange.exchange(of_each, packed(vectors))
 
     def offer(self, **vectors: np.ndarray) -> Received:
-        """As `exchange`, for vectors that seldom change, such as the networks of a population.
+        """Like `exchange`, but for vectors that seldom change, such as the networks of a population.
 
-        A vector that is the same as in the exchange before is not sent again. One called `details` is always sent,
-        losslessly with any codec: use it for metadata of the others, such as learning rates.
+        A vector that is unchanged since the previous exchange is not sent again. A vector named `details` is always
+        sent, losslessly with any codec: use it for metadata about the other vectors, such as learning rates.
 
-        The workers need not become alike, so one that returns resumes with the networks and the state of its own
-        checkpoint, however far the others are by now.
+        The workers need not reach consensus, so a restarted worker resumes with the networks and state of its own
+        checkpoint, however far ahead the others are.
         """
         with self._driver.exchanging(*vectors.values()):
             return self._exchange.offer(packed(vectors))
 
 
 class OnRounds(Algorithm):
-    """A leader and its cohort; without methods of its own an algorithm is FedAvg.
+    """Rounds between a leader and its cohort. The default methods implement FedAvg.
 
-    The shared vectors belong to the run: they outlive every leader. One with the name of a network, or `model` for all
-    of them, is what is evaluated, sampled from and saved.
+    The shared vectors are the run's global state, and survive a change of leader. Evaluation, sampling and checkpoints
+    use the shared vector that is named after a network, or `model` for all networks.
 
-    Where `ask` gives something else than the shared vectors, these do not travel in every round. The workers that may
-    lead read them every `standby` rounds, and with them the state of an optimiser that `merge` uses.
+    If `ask` returns something other than the shared vectors, these are not sent in every round. The workers that may
+    lead then read them every `standby` rounds, along with the state of any optimiser that `merge` uses.
 
     Attributes:
         cohort: the numbers of the workers that take part in this round.
-        swapped: a network that the members of a cohort pass on to each other every `swap_every` epochs, at random and
-            with its optimiser's state. Each keeps its own until another one has fully arrived.
+        swapped: the name of a network that cohort members swap at random every `swap_every` epochs, together with its
+            optimiser state. A member keeps its current network until the replacement has fully arrived.
     """
 
     cohort: list[int]
     swapped: str = ""
 
     def start(self) -> Vectors:
-        """The shared vectors before the first round, the same on every worker."""
+        """Return the initial shared vectors, which must be the same on every worker."""
         return {"model": self.model}
 
     def choose(self, live: list[int]) -> list[int]:
-        """As the leader: the cohort, out of the workers that are here; by default as `fraction` and `sampling` ask."""
+        """On the leader: select the cohort from the live workers; by default according to `fraction` and `sampling`."""
         return self._driver.sample(live)
 
     def ask(self, shared: Vectors) -> Vectors:
-        """As the leader: what the cohort gets. The workers that may lead read all shared vectors."""
+        """On the leader: return the vectors to send to the cohort. Workers that may lead read all shared vectors."""
         return shared
 
     def answer(self, asked: Vectors) -> Vectors:
-        """As a member of the cohort: train, and answer."""
+        """On a cohort member: train, and return the vectors to send to the leader."""
         self.model = asked["model"]
         self.train()
         return {"model": self.model}
 
     def merge(self, shared: Vectors, answers: Received) -> Vectors:
-        """As the leader: the next shared vectors. A round with too few answers is void, and is not merged."""
+        """On the leader: return the next shared vectors. A round with too few answers is void, and is not merged."""
         return {"model": answers.mean("model")}
 
     def on_unmerged(self) -> None:
-        """As a member: this worker's newest answer is not in the shared vectors; undo what `answer` did to the state.
+        """On a cohort member: undo the state changes of the latest `answer`, whose result was not merged.
 
-        It was late or left out, or its round was void or lost with a leader. The call comes once, before the next
-        `answer` and the next sync point.
+        The answer was late or rejected, or its round was void or lost with a leader. This is called once, before the
+        next `answer` and the next sync point.
         """
 
 
@@ -461,21 +464,21 @@ class OnEnd(Algorithm):
     after it ends, so workers may end at any time.
 
     Attributes:
-        mixes_generators: set it where `finish` calls `gan.mix`. A conditional generator then records the classes that
-            it is trained on, so that each class is drawn from those that hold it.
+        mixes_generators: set it if `finish` calls `gan.mix`. A conditional generator then records the classes that it
+            is trained on, so that each class is sampled from the generators that have seen it.
     """
 
     mixes_generators: ClassVar[bool] = False
 
     def step(self) -> None:
-        """One step of this worker; by default `train`."""
+        """Run one step on this worker; by default `train`."""
         self.train()
 
     def give(self) -> Vectors:
-        """After the last step: the vectors for all others."""
+        """Return the vectors to send to all other workers after the last step."""
         return {name: self.network(name) for name in self.networks}
 
     def finish(self, given: Received) -> None:
-        """The end, with the vectors of all workers. The weights are the shares of the samples; `train` has data."""
+        """Combine all workers' vectors. `given.weights` are proportional to sample counts; `train` still works."""
         for name in self.networks:
             self.load(name, given.mean(name))

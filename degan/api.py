@@ -1,13 +1,15 @@
-"""degan in a script or a notebook: train your own networks on your own data, and use what was trained.
+"""The API for scripts and notebooks: train your own networks on your own data, and use the trained models.
 
     import degan
 
     run = degan.train({"peers": 3, "run": {"steps": 2000}}, generator=G, discriminator=D, data=images)
     samples = run.network()(torch.randn(64, 64))
 
-The first argument has the settings: an experiment file, the name of a built-in one, or a dict. The workers are
-processes of this machine, or threads of this process. On several hosts each host runs the same script with its own
-`worker`, and `peers` lists every worker's Redis.
+The first argument gives the settings: an experiment file, the name of a built-in experiment, or a dict. The workers are
+processes on this machine, or threads of this process. To use several hosts, run the same script on each with a
+different `worker`, and list every worker's Redis in `peers`.
+
+A "part" here is a piece of user code, such as a network, a loss or a dataset; see `degan.user_code`.
 """
 
 from __future__ import annotations
@@ -58,20 +60,20 @@ OF_A_DATASET = (
 LARGE_BASE_BYTES = 50 * 10**6
 # By run folder, the custom networks with which this process has trained or loaded it.
 _NETWORKS_OF: dict[Path, Mapping[str, Any]] = {}
-# By run folder, the user's functions that prediction needs; None for one that was not given.
+# By run folder, the user's functions that prediction needs; None for a function that was not given.
 _FUNCTIONS_OF: dict[Path, Mapping[str, Any]] = {}
-# The networks as modules, built at the end of a run. They may be large, so they live only as long as its `Run`.
+# By run, the custom networks as modules, built when it ends. They may be large, so they are freed with the `Run`.
 _BUILT: weakref.WeakKeyDictionary[Run, Mapping[str, Any]] = weakref.WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
 class Run:
-    """The folder of a run; see the page about run folders for its files."""
+    """A handle to a run's output folder. The docs on run folders describe its files."""
 
     folder: Path
 
     def network(self, worker: int | None = None, best: bool = False, model: str | None = None) -> Any:
-        """The trained generator (its EMA) or classifier, a `torch.nn.Module`; see `load`."""
+        """Load the trained generator (its EMA) or classifier as a `torch.nn.Module`; see `load`."""
         return load(self.folder, worker, best, model)
 
     def predict(
@@ -86,12 +88,12 @@ class Run:
         as_samples: bool = False,
         code: str | Path | None = None,
     ) -> Any:
-        """Apply the model to new data, as `degan predict`; `folder` may also be a file of `degan export`.
+        """Apply the model to new data, like `degan predict`. `folder` may also be a file from `degan export`.
 
         Args:
-            inputs: a file or a folder, or a list of them; or an array, or a dict of arrays, as an .npz file has them.
+            inputs: a file or a folder, or a list of them; or an array, or a dict of arrays as in an .npz file.
             out: a .csv or .npz file to write.
-            code: the file with the custom code, where this process has not trained or loaded the run.
+            code: the file with the custom code; needed if this process has not trained or loaded the run.
 
         Returns:
             A `degan.prediction.run.Predictions`: `files`, `predictions`, `probabilities` or `outputs`, and `failed`.
@@ -113,11 +115,11 @@ class Run:
         return result
 
     def metrics(self) -> list[dict[str, Any]]:
-        """One map for each measured value: worker, step, metric, value."""
+        """Return one dict per logged metric value, with the keys worker, step, metric and value."""
         return read_lines(self.folder / METRICS)
 
     def _repr_html_(self) -> str | None:
-        """The run as a notebook shows it; None where its folder is gone."""
+        """Render the run for a notebook; None if its folder cannot be read."""
         from degan.reports.notebook import cell_output
 
         try:
@@ -148,25 +150,26 @@ def train(
     """Train until the last step, and return the run.
 
     Args:
-        experiment: a file, the name of a built-in experiment, or a map with the same keys.
-        generator, discriminator, classifier: a class or a function without arguments that gives a `torch.nn.Module`, or
-            a module, which then starts with the weights that it has; see `degan.user_code` for the shapes.
-        model: any network, in the same forms, which learns by `loss` on the dataset's batches as they are.
-        loss, metrics: functions of `(model, batch)` or `(outputs, targets)` that give a scalar, and numbers by name.
+        experiment: a file, the name of a built-in experiment, or a dict with the same keys.
+        generator, discriminator, classifier: a `torch.nn.Module`, which starts from its current weights, or a class or
+            function that returns a module when called without arguments. See `degan.user_code` for the shapes.
+        model: any network, in the same forms, which is trained with `loss` on the dataset's unmodified batches.
+        loss, metrics: functions of `(model, batch)` or `(outputs, targets)` that return a scalar and a dict of numbers,
+            respectively.
         optimiser: a function from the trainable parameters to a `torch.optim` optimiser.
-        collate_fn: makes a batch of a list of items, as for a `DataLoader`.
-        data: a dataset with a length and numbered samples; a pair of them for training and for testing; or a function.
-        at_sync: called at each sync point, in the process of the worker.
-        algorithm: a class of `degan.algorithms`; its settings are in the block `mode` of the experiment.
-        worker: this process is this worker, and the others run elsewhere; None for all workers here.
-        out: the run folder; None for runs/NAME, and in a notebook for the first free one of runs/NAME-2 and so on.
+        collate_fn: merges a list of samples into a batch, as for a `DataLoader`.
+        data: a map-style dataset, a (train, test) pair of datasets, or a function that returns the data.
+        at_sync: called at each sync point, in the worker's process.
+        algorithm: a subclass of `degan.algorithms.Algorithm`; its settings go in the experiment's `mode` block.
+        worker: the number of the one worker to run in this process, while the others run elsewhere; None to run all.
+        out: the run folder; None for runs/NAME or, in a notebook, the first unused of runs/NAME, runs/NAME-2, ...
         resume: continue from the newest checkpoints.
-        processes: whether each of the local workers is a process, which imports the parts from their file again, as
-            `multiprocessing` does; else all are threads of this one, without any server. They are threads in any
-            case if a part is defined in a notebook's cell.
+        processes: whether each local worker is a process, which re-imports your code from its file, as in
+            `multiprocessing`. Otherwise the workers are threads of this process, and need no Redis server. They are
+            always threads if any of the code is defined in a notebook cell.
 
     Raises:
-        UsageError: a setting, a network or the data does not fit; one line that says what to do.
+        UsageError: a setting, a network or the data is invalid. The one-line message says what to do.
         RunError: a worker has failed.
     """
     user_code.check_not_running()
@@ -203,10 +206,11 @@ def train(
 
 @contextlib.contextmanager
 def _device_released(*functions: Any) -> Iterator[None]:
-    """A context after which this process keeps no device memory of its own tensors.
+    """A context that frees this process's device memory on exit.
 
     Args:
-        functions: the user's; a worker moves one that is a module, such as a loss with class weights, to its device.
+        functions: the user's functions. A worker moves any that is a module (such as a loss with class weights) to its
+            device, so those that started on the CPU are moved back.
     """
     torch = sys.modules.get("torch")
     modules = [one for one in functions if torch and isinstance(one, torch.nn.Module)]
@@ -230,14 +234,14 @@ def join(
     settings: Mapping[str, Any] = MappingProxyType({}),
     out: str | Path | None = None,
 ) -> Run:
-    """Take part in a study until its end, as `degan join`, and return this site's run.
+    """Take part in a study until it ends, like `degan join`, and return this site's run.
 
     Args:
         invitation: the file that the study's organiser has sent.
         root: the folder with this site's data.
-        code: the file with the networks or the data, where the study needs one.
-        settings: more settings of this site, such as `{"data.batch_size": 16}`.
-        out: the run folder; None for one with the names of the study and the site.
+        code: the Python file that defines the networks or the dataset, if the study needs one.
+        settings: overrides for this site, such as `{"data.batch_size": 16}`.
+        out: the run folder; None for a folder named after the study and the site.
 
     Raises:
         UsageError: the invitation, the data or a setting cannot be used.
@@ -259,19 +263,19 @@ def join(
 
 
 def load(run: str | Path, worker: Any = None, best: bool = False, name: str | None = None, **parts: Any) -> Any:
-    """A trained `torch.nn.Module`, on the CPU and in evaluation mode: a generator's EMA, or a classifier.
+    """Load a trained generator (its EMA) or classifier as a `torch.nn.Module`, on the CPU and in evaluation mode.
 
-    Its attribute `description` is a dict with its classes, its inputs and their preprocessing. Where a custom network
-    has an attribute of that name, it is `degan_description`.
+    Its attribute `description` is a dict with its classes, its inputs and their preprocessing. If a custom network
+    already has an attribute of that name, the dict is stored as `degan_description`.
 
     Args:
-        run: the run folder, or a file of `degan export`.
-        worker: whose model; None for the first that has a checkpoint. For a script's run this or `model=` is your
-            network, or a dict of them, which gets the weights in place and is returned.
+        run: the run folder, or a file from `degan export`.
+        worker: the worker whose model to load; None for the first worker that has a checkpoint. For a run trained by a
+            script, pass your network (or a dict of networks) here or as `model=`; it is loaded in place and returned.
         best: load the best checkpoint instead of the newest.
         name: joint, best, personal, alone, mixture or student, as `--model`; None for the newest checkpoint.
             `model="personal"` means the same.
-        parts: custom networks as given to `train`, where this process has not trained them itself.
+        parts: custom networks as given to `train`; needed if this process has not trained them itself.
 
     Raises:
         UsageError: there is no such run, or no checkpoint in it.
@@ -316,9 +320,10 @@ def _has_custom_networks(folder: Path) -> bool:
 
 
 def _built(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
-    """The networks as the workers have built them; empty if they cannot be copied, or have a large frozen base.
+    """Build the networks as the workers did; return {} if they cannot be copied or have a large frozen base.
 
-    A function may build other layers later: it may read a variable of a loop, or a class of a notebook.
+    They are built now because a factory may return different layers later: it may read a loop variable, or a class
+    that a notebook redefines.
     """
     if not networks:
         return {}
@@ -347,7 +352,7 @@ def _values(experiment: str | Path | Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings with the user's parts replacing the built-in ones."""
+    """Return the settings with the user's networks and dataset in place of the built-in ones."""
     if ("generator" in parts) != ("discriminator" in parts):
         raise UsageError("a GAN needs both networks: give generator and discriminator")
     if "generator" in parts:
@@ -367,18 +372,18 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
 
 
 def _own_data(data: Mapping[str, Any]) -> dict[str, Any]:
-    """The block `data` for the user's dataset. Keys that describe a built-in dataset are dropped."""
+    """Return the `data` block for the user's dataset. Keys that describe a built-in dataset are dropped."""
     of_other = () if data.get("name", "own") == "own" else OF_A_DATASET
     return {**{key: value for key, value in data.items() if key not in of_other}, "name": "own"}
 
 
 def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> None:
-    """Refuse a part of a task that the run cannot use; the workers would take it for a helper. Raises UsageError."""
+    """Raise UsageError for an unusable `loss`, `metrics` or the like, which the workers would ignore as a helper."""
     for name in (name for name in TASK if name in parts):
         if values.get("classifier") is None:
             fix = "a GAN takes its loss, metrics and optimiser from the settings"
             raise UsageError(f"{name}= is for a model or a classifier; {fix}")
-        # A task's functions are tried later, and their errors show the user's line.
+        # With `model`, the functions are test-called later, and errors then point to the user's source line.
         if "model" in parts and not callable(parts[name]):
             raise UsageError(f"{name}= is a {type(parts[name]).__name__}; give a function")
         if "model" not in parts and (fix := user_code.signature_problem(name, parts)):
@@ -386,7 +391,7 @@ def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> No
 
 
 def _with_algorithm(values: dict[str, Any], algorithms: Own) -> dict[str, Any]:
-    """The settings with the custom algorithm as their mode; other keys are kept or dropped as by `--set`."""
+    """Return the settings with the custom algorithm as their mode. Other keys are kept or dropped as with `--set`."""
     mode = values.get("mode") or {}
     for tag, struct in algorithms.items():
         if isinstance(mode, dict):
@@ -397,7 +402,7 @@ def _with_algorithm(values: dict[str, Any], algorithms: Own) -> dict[str, Any]:
 
 
 def _block(before: Any, kept: tuple[str, ...]) -> dict[str, Any]:
-    """The block of a custom network. The settings of a built-in one that it replaces are dropped silently."""
+    """Return a custom network's settings block. The settings of a replaced built-in network are dropped silently."""
     before = before or {}
     dropped = [key for key in before if key not in (*kept, "name")]
     if dropped and before.get("name", "own") in ("own", "task"):
@@ -409,10 +414,12 @@ def _block(before: Any, kept: tuple[str, ...]) -> dict[str, Any]:
 
 
 def _folder(out: str | Path | None, name: str, resume: bool, worker: int | None) -> Path:
-    """The run folder. A cell that runs again without `out` gets runs/NAME-2 and so on, and resumes the last of them.
+    """Choose the run folder.
+
+    A notebook cell that is rerun without `out` gets runs/NAME-2 and so on. With `resume` it gets the last of these.
 
     Raises:
-        UsageError: a new run would replace the checkpoints of another.
+        UsageError: a new run would overwrite an earlier run's checkpoints.
     """
     folder = run_folder(None if out is None else str(out), name)
     if out is None and worker is None and _is_interactive():
@@ -427,13 +434,13 @@ def _folder(out: str | Path | None, name: str, resume: bool, worker: int | None)
 
 
 def _is_interactive() -> bool:
-    """Whether the caller's code is in no file, as in a notebook or at Python's prompt."""
+    """Whether `__main__` has no source file, as in a notebook or at Python's prompt."""
     return not Path(getattr(sys.modules["__main__"], "__file__", "")).is_file()
 
 
 @contextlib.contextmanager
 def _naming_arguments() -> Iterator[None]:
-    """A context whose errors advise the arguments of `train` instead of the options of a command."""
+    """A context that rewrites error messages to suggest arguments of `train` instead of command-line options."""
     with called_as("degan"):
         try:
             yield
@@ -443,7 +450,7 @@ def _naming_arguments() -> Iterator[None]:
 
 
 def _launch(settings: degan.settings.Experiment, folder: Path, code: str, resume: bool) -> None:
-    """All workers as processes of this machine; `code` is their `--code`, or empty."""
+    """Run all workers as local processes; `code` is their `--code`, or empty."""
     from launch.local import plan
     from launch.local import run as local
     from launch.output import Output
@@ -462,20 +469,20 @@ def _launch(settings: degan.settings.Experiment, folder: Path, code: str, resume
 
 
 def _code_of(parts: Mapping[str, Any]) -> str | None:
-    """The `--code` by which another process finds these parts: names at the top of one file.
+    """Return the `--code` value with which another process imports these parts, as top-level names of one file.
 
     Returns:
-        "" for no parts; None for those of a notebook's cell, which only threads can use.
+        "" if there are no parts; None if they are defined in a notebook cell, so that only threads can use them.
 
     Raises:
-        UsageError: a script defines some of the parts elsewhere.
+        UsageError: the caller is a script, and the parts are not all top-level names of one file.
     """
     if not parts:
         return ""
     modules = [sys.modules["__main__"], *(sys.modules.get(getattr(one, "__module__", "")) for one in parts.values())]
     for module in modules:
         file = getattr(module, "__file__", None)
-        # Of two names the first counts: a script may give its parts others where it is not imported.
+        # If an object has several names, use the first: later ones may be bound only when the script runs as __main__.
         names = (
             {id(value): name for name, value in reversed(vars(module).items())} if file and Path(file).is_file() else {}
         )

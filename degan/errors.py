@@ -1,15 +1,15 @@
-"""Errors that the user can fix: shown as a line or a few, with exit code 2, never as a traceback."""
+"""Errors that the user can fix: shown as a short message with exit code 2, never as a traceback."""
 
 import re
 
 from degan.utils.command_names import as_called
 
-# The password of a Redis URL, up to the last "@" before the next URL: a password may contain any character. The URL of
-# a hint (`redis://:PASSWORD@host:6379`) has none.
+# Matches the password of a Redis URL, up to the last "@" before the next URL, since a password may contain any
+# character. The placeholder in a hint (`redis://:PASSWORD@host:6379`) is not matched.
 _SCHEME = r"(?:rediss?|unix)://"
 _BEGINNING = rf"{_SCHEME}(?!(?-i:(?:USER)?:PASSWORD@host:))"
-# A password with spaces, in one line. HOST:PORT before the first space is no login, and an address in the words behind
-# that URL stays as it is.
+# The start of a login whose password may contain spaces, but no newline. HOST:PORT before the first space is not a
+# login, so an address with "@" in the text after such a URL is left unchanged.
 _LOGIN = r"""(?::|[\w.-]+:(?!\s|(?:[0-9]{1,5}|port)(?:[:/?,;.)\]}'"`\s]|\Z)))"""
 _PASSWORD = re.compile(
     rf"({_BEGINNING}(?:[\w.-]*:)?)(?:(?!{_SCHEME})\S)*@"
@@ -21,14 +21,14 @@ NEEDS_POSIX = "degan needs Linux or another POSIX system; on Windows, run it in 
 
 
 def without_passwords(text: str) -> str:
-    """The text with `***` in the place of the password of every Redis URL."""
+    """Replace the password of every Redis URL in the text with `***`."""
     return _PASSWORD.sub(r"\1\2***@", text)
 
 
 class UsageError(Exception):
     """An error in the user's command line, file or settings. The message names the fix.
 
-    The text is printable and has no password of a URL, whatever a file or a command line put into the message.
+    `str` masks URL passwords and unprintable characters, since the message may quote a file or a command line.
     """
 
     def __str__(self) -> str:
@@ -52,7 +52,7 @@ class DataError(UsageError):
 
 
 class DivergedError(UsageError):
-    """The gradients of a worker are not finite any more."""
+    """A worker's gradients have become NaN or infinite."""
 
 
 class DeviceMemoryError(UsageError):
@@ -64,8 +64,8 @@ class CacheError(UsageError):
 
 
 class WeightsError(UsageError):
-    """A weights file that the user named is missing or holds another network."""
+    """A weights file that the user specified is missing, or is for a different network."""
 
 
 class RunError(RuntimeError):
-    """A run of `degan.train` has started and failed; the message ends with the last lines of the worker that failed."""
+    """A run of `degan.train` failed after it had started. The message ends with the failed worker's last log lines."""

@@ -4,23 +4,26 @@
     def discriminator():           samples to logits, (batch,) or (batch, 1)
     def classifier():              samples to logits, (batch, classes)
     def model():                   any network, with:
-    def loss(model, batch):        a scalar; or `loss(outputs, targets)`, also beside a classifier
-    def metrics(model, batch):     numbers by name, in either form
+    def loss(model, batch):        a scalar; or `loss(outputs, targets)`; also works with a classifier
+    def metrics(model, batch):     a dict of numbers; takes either signature of `loss`
     def optimiser(parameters):     a `torch.optim` optimiser
     def collate_fn(items):         a batch, as for a `DataLoader`
     def dataset(part):             a map-style dataset of samples, or of samples with labels; part: train, valid, test
-    def dataset():                 the same, of which degan holds a tenth out for testing
+    def dataset():                 the same, but degan holds out a tenth for testing
     def dataset(root):             the same; root is `data.root`, or the `--root` of a site; also dataset(root, part)
     def at_sync(point):            called with a `SyncPoint` of each worker
     class Mine(OnGraph):           an algorithm; see `degan.algorithms`
 
-Each function may be a class as well. A network that is an instance starts from its current weights.
+Each function may also be a class. A network that is given as an instance starts from its current weights.
+
+Terms: each of these definitions is a "part" of the user's code, except that the `part` argument of `dataset` is the
+split. A "task" is a `model` with its `loss`. A "helper" is a function that has a part's name only by chance.
 
 Invariants:
 
-* An error in this code, `sys.exit` included, is shown with its own traceback, from its first line of this code on.
+* An error in this code, `sys.exit` included, is shown with its traceback, without degan's frames.
 * The file, `dataset` and the networks' functions draw the same random numbers in every process and on every host, so a
-  random split is one split. torch's numbers for the networks are those of the experiment's seed.
+  random split is the same everywhere. For the networks, torch's generator is seeded from the experiment's seed.
 """
 
 from __future__ import annotations
@@ -77,13 +80,13 @@ SEED = 20261
 SHOWN_CHARACTERS = 80
 # In Python 3.11 two threads that parse at once may fail: "AST constructor recursion depth mismatch".
 PARSING = threading.Lock()
-# Names of a `dataset` parameter that is true for the training part.
+# Names of a `dataset` parameter that is true for the training split.
 BOOLEAN_PARTS = "train", "is_train", "training"
 # Names of the parameter that receives `data.root`.
 ROOTS = "root", "data_root", "root_dir", "data_dir"
-# Names of the parameter that receives the part, if there is also a root.
+# Names of the parameter that receives the split, if there is also a root.
 PARTS = "part", "split", "subset", "phase", "mode"
-# The names of a first parameter by which a function takes (targets, outputs), as scikit-learn's do.
+# First-parameter names that show that a function takes (targets, outputs), as in scikit-learn.
 TARGETS = "y_true", "true", "target", "targets", "label", "labels"
 
 
@@ -91,12 +94,12 @@ class LoadedCode(NamedTuple):
     """The user code of a process.
 
     Attributes:
-        name: of its file.
-        parts: functions, classes or objects by the names above.
-        digest: of the file, on which all workers must agree; "" for objects.
-        unread: the names of parts that the settings cannot know of, because only running the file shows them.
+        name: the name of the source file.
+        parts: functions, classes or objects by part name; see the module docstring.
+        digest: the hash of the file, on which all workers must agree; "" if the parts were passed as objects.
+        unread: the parts that only running the file reveals. The settings, which only parse it, do not know of them.
         classes: all classes of the file by name; its algorithms are among them.
-        is_listed: whether the user has named each part; else a function may have a part's name by chance.
+        is_listed: whether the user listed the parts explicitly. If not, a function may have a part's name by chance.
     """
 
     name: str = ""
@@ -112,10 +115,10 @@ class SyncPoint(NamedTuple):
 
     Attributes:
         step, worker: the step, from 0, and the worker's number.
-        metrics: the newest values by name, if this worker evaluates.
-        networks: the worker's own networks by name, and as `ema` the generator's moving average. Training continues on
-            them, so copy what you keep.
-        folder: of this worker in the run folder.
+        metrics: the latest metrics by name, if this worker evaluates.
+        networks: the worker's networks by name, with the generator's EMA as `ema`. Training continues on these objects,
+            so copy what you keep.
+        folder: this worker's subfolder of the run folder.
     """
 
     step: int
@@ -126,20 +129,19 @@ class SyncPoint(NamedTuple):
 
 
 class _Process:
-    """Holds the custom code of this process, whether its file is being executed, and each thread's warnings about
-    it."""
+    """Process-wide state: the user code, whether its file is being executed, and the warnings logged per thread."""
 
     code = LoadedCode()
     is_running = False
     warned: set[tuple[int, str]] = set()
 
 
-# The networks of an earlier run while a thread rebuilds them; they take the place of those of the process.
+# The networks of an earlier run while a thread rebuilds them; they override the process-wide parts.
 _EARLIER = contextvars.ContextVar[Mapping[str, Any] | None]("earlier", default=None)
 
 
 def use(given: str | None) -> None:
-    """Run the file of a `--code`, and use its parts from now on. Raises UsageError: it cannot be read, or fails."""
+    """Run the `--code` file and register its parts. Raises UsageError if it cannot be read, or fails."""
     if given is None:
         return
     file, names = parted(given)
@@ -164,8 +166,8 @@ def use(given: str | None) -> None:
         sys.modules[MODULE] = module
         _Process.is_running = True
         if given == file:
-            # A file that reads the command line finds its defaults there. A script of `degan.train` must keep its
-            # arguments.
+            # Hide degan's arguments, so that a file that parses the command line gets its defaults. A script that calls
+            # `degan.train` (its parts are listed) must keep its arguments.
             sys.argv = [file]
         try:
             spec.loader.exec_module(module)
@@ -176,7 +178,7 @@ def use(given: str | None) -> None:
     there = {name: getattr(module, own) for name, own in names.items() if hasattr(module, own)}
     parts = {name: one for name, one in there.items() if not isinstance(one, ModuleType)}
     read = names_in(given)
-    # These are usual names of variables, modules and helpers too.
+    # These part names are also common names for variables, modules and helpers.
     usual = [name for name in TASK if names.get(name) == name and (given == file or name in there)]
     left_out = _left_out(file, usual, parts, read)
     parts = {name: one for name, one in parts.items() if name not in left_out}
@@ -200,7 +202,7 @@ def use(given: str | None) -> None:
 
 
 def _left_out(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[str]) -> dict[str, str]:
-    """The names of task parts that are not usable as parts, each with its fix; "" if no warning is needed."""
+    """Return the names in `usual` that cannot serve as parts, each with its fix, or "" if no warning is needed."""
     has_task, has_network = "model" in read and is_task(parts), "generator" in parts or "classifier" in parts
     found = {}
     for name in usual:
@@ -211,7 +213,7 @@ def _left_out(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[s
         elif name == "model" and has_network or "generator" in parts:
             found[name] = ""
         elif has_task:
-            # The mistakes in a task are refused later.
+            # Mistakes in a task's parts are reported later.
             if name not in read and name in bound_in(file):
                 found[name] = f"your other code uses it; to make it the {name}, pass {_listing(file, read | {name})}"
         elif name == "model":
@@ -219,7 +221,7 @@ def _left_out(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[s
             add = "" if callable(parts.get("loss")) else "add a function loss(model, batch); for a LightningModule, "
             found[name] = f"to train it, {add}pass {listing}"
         elif found.get("model") and name not in read:
-            found[name] = ""  # The warning about the model has it.
+            found[name] = ""  # The warning about `model` covers this part.
         elif fix := signature_problem(name, parts):
             is_helper = name not in read and not hasattr(one, "step")
             found[name] = "" if is_helper else fix
@@ -229,14 +231,14 @@ def _left_out(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[s
 
 
 def _listing(file: str, names: Set[str]) -> str:
-    """The option that gives exactly these parts of a file, and its first algorithm."""
+    """Return the `--code` option that selects exactly these parts of a file, and its first algorithm."""
     pairs = [f"{name}={name}" for name in NAMES if name in names]
     pairs += [f"{ALGORITHM}={one.__name__}" for one in algorithms_in(file).values()][:1]
     return f"--code {file}:{','.join(pairs)}"
 
 
 def signature_problem(name: str, parts: Mapping[str, Any]) -> str:
-    """Why a `loss`, `metrics`, `optimiser` or `collate_fn` cannot serve a classifier, as its fix; "" if it can."""
+    """Return the fix if a `loss`, `metrics`, `optimiser` or `collate_fn` does not suit a classifier; else empty."""
     given = parts[name]
     if name == "collate_fn":
         is_used = all(callable(parts.get(one)) for one in ("classifier", "loss")) and "dataset" in parts
@@ -260,7 +262,7 @@ def signature_problem(name: str, parts: Mapping[str, Any]) -> str:
 
 
 def add_option(parser: argparse.ArgumentParser) -> None:
-    """Add `--code FILE` to a command; the file runs as soon as it is read."""
+    """Add `--code FILE` to a command; the file runs as soon as the option is parsed."""
     parser.add_argument("--code", metavar="FILE", type=use, help=HELP)
 
 
@@ -271,7 +273,7 @@ def give(
     unread: Set[str] = frozenset(),
     classes: Mapping[str, type] = MappingProxyType({}),
 ) -> None:
-    """Use these parts from now on. Raises UsageError: `dataset` is a function that cannot be called with the part."""
+    """Register these parts for this process. Raises UsageError if a `dataset` function has an unusable signature."""
     parts = dict(parts)
     if "dataset" in parts:
         parts["dataset"] = DatasetFactory(parts["dataset"])
@@ -279,14 +281,14 @@ def give(
 
 
 def give_classes(variables: Mapping[str, Any]) -> None:
-    """Use the classes among the variables of the running script; its algorithm is one of them."""
+    """Register the classes among the running script's variables, so that its algorithm can be found."""
     classes = {name: one for name, one in variables.items() if issubclass(type(one), type)}
     _Process.code = _Process.code._replace(classes=classes)
 
 
 @contextlib.contextmanager
 def using(parts: Mapping[str, Any]) -> Iterator[None]:
-    """A context in which this thread builds networks from these parts, and does not warn of them again."""
+    """A context in which this thread builds networks from these parts, and does not repeat their warnings."""
     token = _EARLIER.set(parts)
     try:
         yield
@@ -295,7 +297,7 @@ def using(parts: Mapping[str, Any]) -> Iterator[None]:
 
 
 def warn(text: str) -> None:
-    """Log a warning about the custom code; once, although a worker builds its networks several times."""
+    """Log a warning about the user code only once, although a worker builds its networks several times."""
     key = threading.get_ident(), text
     if _EARLIER.get() is None and key not in _Process.warned:
         _Process.warned.add(key)
@@ -303,7 +305,7 @@ def warn(text: str) -> None:
 
 
 def check_not_running() -> None:
-    """Refuse to train from a file that a worker imports. Raises UsageError."""
+    """Raise UsageError if the user's file starts training while a worker is importing it."""
     if _Process.is_running:
         raise UsageError(
             'the workers import your file, and it trains again: put `if __name__ == "__main__":` before it'
@@ -311,10 +313,10 @@ def check_not_running() -> None:
 
 
 def check_used(settings: Experiment) -> None:
-    """Refuse settings with an algorithm that is not here, and a file with a part that they leave out without a reason.
+    """Check that the user code defines the configured algorithm, and that the settings miss none of its parts.
 
     Raises:
-        UsageError: names the setting, or the part.
+        UsageError: they do not match. The message names the setting or the part.
     """
     code = _Process.code
     if settings.is_script:
@@ -342,7 +344,7 @@ def check_used(settings: Experiment) -> None:
 
 
 def pass_over(name: str, error: UsageError) -> None:
-    """Warn of a part that has failed, if it may be a helper that has this name by chance. Raises `error` otherwise."""
+    """Only warn about a failed part if it may be a helper that has this name by chance; otherwise raise `error`."""
     code = _Process.code
     if code.is_listed or is_task(code.parts) or name not in code.parts:
         raise error
@@ -350,15 +352,15 @@ def pass_over(name: str, error: UsageError) -> None:
 
 
 def facts() -> dict[str, Any]:
-    """The values on which all workers must agree."""
+    """Return the values on which all workers must agree: the hash of the user's file, if there is one."""
     return {"code (sha256)": _Process.code.digest} if _Process.code.digest else {}
 
 
 def part(name: str, key: str) -> Any:
-    """A part as it was given; for `dataset` a `DatasetFactory`.
+    """Return a part as the user gave it; for `dataset`, a `DatasetFactory`.
 
     Raises:
-        UsageError: there is none; `key` is the setting that wants it.
+        UsageError: the part is missing. The message names `key`, the setting that requires it.
     """
     if name in (earlier := _EARLIER.get() or {}):
         return earlier[name]
@@ -371,13 +373,13 @@ def part(name: str, key: str) -> Any:
 
 
 def optional(name: str) -> Any:
-    """A part as it was given; None where there is none."""
+    """Like `part`, but return None if the part is missing."""
     earlier = _EARLIER.get() or {}
     return earlier[name] if name in earlier else _Process.code.parts.get(name)
 
 
 def refusal(name: str, function: Any, why: str) -> UsageError:
-    """The error about a function's result, with its last `return`: `your loss (my.py, line 9: ...)`."""
+    """Build an error about a function's result that quotes its last `return`: `your loss (my.py, line 9: ...)`."""
     try:
         function = getattr(function, "func", getattr(function, "forward", function))
         with PARSING:
@@ -393,7 +395,7 @@ def refusal(name: str, function: Any, why: str) -> UsageError:
 
 
 def made(name: str, key: str) -> Any:
-    """A new object of a part: what its function returns, or a copy of the object itself. Raises UsageError."""
+    """Instantiate a part: call its factory, or copy it if it is already a module. Raises UsageError."""
     import torch
 
     from degan.utils.device_draws import drawn_on_cpu
@@ -412,13 +414,13 @@ def made(name: str, key: str) -> Any:
 
 
 def call(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call user code. Raises UsageError: it fails, with its traceback."""
+    """Call user code. If it fails, raise UsageError with its traceback."""
     with _Explained(f"your {name} fails"):
         return function(*arguments)
 
 
 def algorithm(mode: ModeSettings) -> type:
-    """The class of a custom algorithm. Raises UsageError: the user code does not define it."""
+    """Return the class of a custom algorithm. Raises UsageError if the user code does not define it."""
     code, tag = _Process.code, str(mode.__struct_config__.tag)
     by_name = {plain(name): one for name, one in code.classes.items()}
     if plain(tag) not in by_name:
@@ -444,13 +446,13 @@ def keep(mode: ModeSettings, folder: Path) -> None:
 
 
 def callback() -> Callable[[Any], Any] | None:
-    """The function `at_sync`; None where there is none."""
+    """Return the user's `at_sync` function, or None."""
     return _Process.code.parts.get("at_sync")
 
 
 @contextlib.contextmanager
 def same_numbers() -> Iterator[None]:
-    """A context in which all global generators begin at one seed; their states are restored afterwards."""
+    """A context in which all global random generators start from a fixed seed; their states are restored afterwards."""
     import torch
 
     from degan.utils.device_draws import drawn_on_cpu
@@ -461,13 +463,13 @@ def same_numbers() -> Iterator[None]:
 
 
 class DatasetFactory:
-    """Calls the user's `dataset`: once, or once for each part if it takes the part.
+    """Calls the user's `dataset`: once, or once per split if it takes the split as an argument.
 
     Attributes:
-        root: its parameter that gets `data.root`; None without one.
+        root: the function's parameter that receives `data.root`, or None.
 
     Raises:
-        UsageError: the given function needs more than the root and the part.
+        UsageError: the function has required parameters other than the root and the split.
     """
 
     def __init__(self, given: Any) -> None:
@@ -481,10 +483,10 @@ class DatasetFactory:
             self._check_needs()
 
     def __call__(self, root: str | None = None, optional: Collection[str] = ()) -> list[Any]:
-        """The data; an empty list stands for a part that the function does not have.
+        """Return `[dataset]`, or `[train, test]` if the function takes the split. A missing split is an empty list.
 
         Args:
-            optional: the parts whose files may be missing.
+            optional: the splits whose files may be missing.
 
         Raises:
             UsageError: the function fails, or needs a root that is not given.
@@ -511,7 +513,7 @@ class DatasetFactory:
         return parts
 
     def _without_root(self, name: str) -> list[Any]:
-        """Version 0.1.0 gave the part to the only required parameter, whatever its name. Raises UsageError."""
+        """Pass the split as the root, as version 0.1.0 did for any single required parameter. Raises UsageError."""
         fix = "set data.root, or give a site's --root"
         others = [one for one in inspect.signature(self._given).parameters.values() if one.name != name]
         if any(
@@ -528,14 +530,14 @@ class DatasetFactory:
         return parts
 
     def part(self, name: str, root: str | None = None) -> Any:
-        """What a `dataset` that takes the part gives for this one. Raises UsageError: the function fails."""
+        """Load one split from a `dataset` function that takes the split. Raises UsageError if the function fails."""
         of_part = _of_part(self._with(root))
         assert of_part is not None, "the dataset was given once for each part"
         with same_numbers():
             return call("dataset", of_part, name)
 
     def _check_needs(self) -> None:
-        """Beside a required root, only a parameter named like the part may lack a default. Raises UsageError."""
+        """Raise UsageError if the function has a required parameter other than the root and the split."""
         function = self._with("")
         needs_root = self.root is not None and self.root.default is self.root.empty
         for one in inspect.signature(function).parameters.values() if needs_root else ():
@@ -547,7 +549,7 @@ class DatasetFactory:
         _of_part(function)
 
     def _with(self, root: str | None) -> Any:
-        """The function with its root."""
+        """Return the function with its root argument bound."""
         if self.root is None or root is None:
             return self._given
         is_path = self.root.annotation in (Path, "Path", "pathlib.Path") or isinstance(self.root.default, Path)
@@ -555,10 +557,10 @@ class DatasetFactory:
 
 
 def _of_part(function: Callable[..., Any]) -> Callable[[str], Any] | None:
-    """The function with the part as its only argument; None where no parameter is for the part.
+    """Wrap the function so that its only argument is the split. Returns None if no parameter takes the split.
 
-    The part goes to a parameter called `part`, or to the only one without a default; to one called `train`, `is_train`
-    or `training` as a boolean, because "test" would be true there.
+    The split is passed to the parameter named `part`, or else to the only required parameter. A parameter named
+    `train`, `is_train` or `training` receives a boolean instead, because the string "test" would be truthy.
 
     Raises:
         UsageError: other parameters have no default.
@@ -609,7 +611,7 @@ class _Explained:
             self._torch.set_grad_enabled(self._has_grad)
         if self._torch.get_default_dtype() is not self._dtype:
             self._torch.set_default_dtype(self._dtype)
-        # Also `sys.exit`, which would end the worker as if it had finished.
+        # This includes `sys.exit`, which would end the worker as if it had finished.
         if error is not None and not isinstance(error, UsageError | KeyboardInterrupt):
             raise UsageError(f"{self._doing}: {_told(error)}") from None
 

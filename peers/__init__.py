@@ -4,4 +4,12 @@ This package handles only flat float32 vectors and bytes, and can be used withou
 bus (`peers.bus.redis.bus.RedisBus`), joins the rendezvous (`peers.session.rendezvous.Rendezvous`: `claim`, then
 `meet`), and then calls `peers.exchange.exchange.Exchange.exchange(gradient)` once per round.
 `peers.averaging` wraps these steps for a custom training loop.
+
+There are three communication patterns: all-to-all (`peers.exchange`), gossip on a graph (`peers.neighbours`), and
+rounds with a leader (`peers.rounds`). They use these terms:
+
+* outbox: the stream of a worker's messages, which every peer reads in order.
+* board: a stream that keeps only a worker's latest states, by round.
+* state: a set of named vectors. A helper is the peer that sends its state to a joining worker.
+* follow: to read a peer's streams.
 """

@@ -9,7 +9,7 @@ PeersError
 │   └── AbsentError         a peer did not start in time
 ├── MessageError            a peer: it sent an invalid message; counted, never fatal
 ├── LeaseExpiredError       this worker: its lease expired, so the others continued without it
-├── UnseenError             nobody: a server does not provide optional information
+├── NotReportedError        nobody: a server does not provide optional information
 ├── BusError                a Redis that worked, and then failed for longer than a lease
 └── StalledError            a live peer that stopped making progress
 """

@@ -11,7 +11,7 @@ class Options:
 
     Attributes:
         min_peers: this worker pauses while fewer peers than this are alive or have finished.
-        norm_gate, offences: see `peers.vectors.update_filter.UpdateFilter`; 0 disables them.
+        norm_gate, offences: `factor` and `most_offences` of `peers.vectors.update_filter.UpdateFilter`; 0 for off.
         lease_s: how long a lease lasts without renewal.
         timeout_s: how long to wait for absent workers at startup.
         begin_with: the run starts with this many workers, including this one, once no other has arrived for

@@ -13,7 +13,7 @@ Buffer = bytes | bytearray | memoryview
 
 # A wait that takes longer than this logs a line.
 LOG_AFTER_S = 5.0
-# Bounds of the lists in a lease.
+# The maximum lengths of the lists in a lease.
 MAX_WORKERS, MAX_STEPS = 1 << 16, 1 << 12
 # A non-negative integer from another worker, validated on decoding.
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -43,7 +43,7 @@ class Lease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         since: the step at which the worker started or joined its current training history.
         beat: the number of renewals. If it has grown between two polls, the worker is alive.
         seen: worker -> incarnation of the peers with which the worker started.
-        term: the highest term in which the worker has followed a leader, or led; 0 in modes without one.
+        term: the highest term in which the worker has followed a leader, or led; 0 in modes without a leader.
         heard: for each worker, the time of its latest known renewal, in seconds on its own clock. It may have been
             relayed by others; 0 if there is none.
         common: during the rendezvous, the checkpoint steps that all known workers have; 0 is a fresh start.
@@ -131,7 +131,7 @@ class Cursor:
     Attributes:
         incarnation: the incarnation of the peer that published the entries.
         round: the newest round applied.
-        sequence: the number of that round's last entry in the stream; 0 where none is known.
+        sequence: the number of that round's last entry in the stream; 0 if unknown.
     """
 
     incarnation: str
@@ -161,7 +161,7 @@ _NO_VALUES = np.empty(0, np.float32)
 
 @dataclass(slots=True, eq=False)
 class PeerMessage:
-    """A peer's complete, decoded message. The rules also use it for the own contribution, as the others decode it.
+    """A peer's complete, decoded message. Exchange rules also use it for the local contribution, as peers decode it.
 
     Whoever holds the message owns its values. The assembler takes them from a buffer pool, and the exchange returns
     them after applying them.
@@ -172,7 +172,7 @@ class PeerMessage:
         incarnation: the sender's incarnation; empty for this worker's own message.
         slice: the piece of the vector that the values cover.
         values: float32 (slice.size,) for the kinds that carry a vector, else empty.
-        fields: the map of the kinds that carry one, else empty.
+        fields: the dict of the kinds that carry a map, else empty.
         last_sequence: number of the message's last entry in its stream.
         extras: scalars sent with a vector.
         is_whole: whether the values are raw weights, although other messages carry differences.

@@ -21,14 +21,14 @@ class Wording(NamedTuple):
 
     Attributes:
         terms: replacements, by the name of an argument or a key of `PHRASES`.
-        fixes: by error code.
+        fixes: replacement advice, by error code.
     """
 
     terms: Mapping[str, str]
     fixes: Mapping[str, str]
 
 
-# The terms that are more than the name of an argument.
+# The default text of the terms that are phrases, not just argument names.
 PHRASES = {
     "run_key": "run key (`access`)",
     "own_users": "create Redis users that can write only under their own keys",

@@ -4,8 +4,11 @@ A worker writes only to its own node, under its own keys, and only reads from th
 explicit sequence number, so publishing is idempotent, a lost entry shows as a gap, and entries arrive in the sender's
 order.
 
-The backend is `peers.bus.redis.bus`. The tests have an in-memory one (tests/support/memory_bus.py), and one contract
-suite runs on both (tests/peers/bus/test_bus.py).
+A worker has three kinds of streams: an outbox that every peer reads, a direct stream for each peer, and boards, which
+keep only the latest states (see `Bus.post`). To follow a peer is to read its outbox and direct stream.
+
+The backend is `peers.bus.redis.bus`. The tests have an in-memory backend (tests/support/memory_bus.py), and one
+contract suite runs on both (tests/peers/bus/test_bus.py).
 """
 
 from __future__ import annotations
@@ -71,7 +74,7 @@ class Bus(Protocol):
 
         Args:
             least_entries: how many entries to retain when Redis is full; None for `max_entries`.
-            round_entries: the most entries in one round of a board; None for the board's own limit.
+            round_entries: the maximum number of entries in one round of a board; None for the board's own limit.
         """
 
     def publish(self, entries: Iterable[tuple[bytes, Buffer]]) -> None:
@@ -146,7 +149,7 @@ class Bus(Protocol):
         """Keep a board readable for `seconds` after this worker exits. Raises the same errors as `publish`."""
 
     def mark_finished(self, note: bytes, seconds: float) -> None:
-        """Write a finish mark that outlives this incarnation, as the boards of `keep` do. An empty note deletes it.
+        """Record that this worker has finished. This finish mark outlives the incarnation; an empty note deletes it.
 
         Raises:
             BusError: as in `publish`.
@@ -220,10 +223,10 @@ class Bus(Protocol):
         """Set the status that external observers see. It is written with the next lease renewal."""
 
     def with_notice(self) -> Collection[int]:
-        """The peers that had a notice at the last call of `leases`; a worker's next claim deletes its notice."""
+        """Return the peers that had a notice (`leave_notice`) at the last `leases` call. A new claim deletes it."""
 
     def leave_notice(self, line: str, seconds: int | None = None) -> None:
-        """Leave a line for the peers' logs that says why this worker was refused. Needs no lease, and never fails."""
+        """Write a notice for the peers' logs that says why this worker was refused. Needs no lease, and never fails."""
 
     def release(self) -> None:
         """Release the lease. Published entries remain for a while, for peers that are still reading."""

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 
-# For QUIET_S after a line, an outage is only counted, unless it lasts LONG_S.
+# For QUIET_S after a logged recovery, a new outage is only counted, unless it lasts LONG_S.
 QUIET_S, LONG_S = 10.0, 2.0
 
 
@@ -17,7 +17,7 @@ class Outage:
     """Tracks whether one kind of command is failing on one server. Thread-safe.
 
     Args:
-        what: the subject of the recovery line, such as "the Redis of worker 1".
+        what: the server's name in the recovery message, such as "the Redis of worker 1".
         log: receives each log line.
         now: a monotonic clock, in seconds.
     """

@@ -42,7 +42,7 @@ class Attack:
         self._seen: deque[np.ndarray] = deque(maxlen=REMEMBERED)
 
     def __call__(self, values: np.ndarray) -> np.ndarray:
-        """The vector to send instead of `values`, float32 of any shape."""
+        """Return the vector to send instead of `values`, float32 of any shape."""
         with np.errstate(over="ignore", invalid="ignore"):
             match self.name:
                 case "sign_flip":

@@ -102,7 +102,7 @@ class FaultPlan:
     """The faults of one worker or one Redis. A fault is due once or, if it has no step, in every step.
 
     Args:
-        faults: all of the same worker or Redis.
+        faults: faults that all target the same worker or Redis.
     """
 
     def __init__(self, faults: Iterable[Fault]):
@@ -146,7 +146,7 @@ class Faults:
             workers: the number of workers, used to validate worker numbers and to expand `random`.
 
         Raises:
-            SetupError: names the item and what was expected.
+            SetupError: an item is invalid. The message names it, and says what was expected.
         """
         found: list[Fault] = []
         for item in filter(None, (part.strip() for part in text.split(","))):
@@ -160,11 +160,11 @@ class Faults:
         return cls(tuple(found))
 
     def for_worker(self, number: int, hooks: Sequence[str] = (BEGIN, *HOOKS)) -> FaultPlan:
-        """The faults that a worker injects into itself at these hooks."""
+        """Return the faults that a worker injects into itself at these hooks."""
         return FaultPlan(f for f in self.faults if not f.is_redis and f.number == number and f.hook in hooks)
 
     def for_redis(self, number: int) -> FaultPlan:
-        """The faults of the Redis of a worker's node, by that worker's step."""
+        """Return the faults for a worker's Redis. Their steps refer to that worker's progress."""
         return FaultPlan(f for f in self.faults if f.is_redis and f.number == number)
 
     def __str__(self) -> str:

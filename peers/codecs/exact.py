@@ -7,12 +7,12 @@ import numpy as np
 from peers.codecs.base import Codec, as_bytes
 from peers.types import Buffer
 
-# Each entry wakes Redis, the reader, and Redis again, so fewer are faster. Larger entries than this gained nothing.
+# Each entry wakes Redis, the reader, and Redis again, so fewer entries are faster. Larger ones gained nothing.
 RAW_BYTES = 1024 * 1024
 
 
 class Raw(Codec):
-    """float32, little-endian: four bytes a value, exact."""
+    """float32, little-endian: four bytes per value, exact."""
 
     name = "raw"
     is_exact = True

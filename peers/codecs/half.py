@@ -39,7 +39,7 @@ def numpy_cast(source: np.ndarray, target: np.ndarray) -> None:
 
 
 class Half(Codec):
-    """Two bytes a value, rounded to nearest even; a finite value that is too large becomes the largest finite one.
+    """Two bytes per value, rounded to nearest even. Finite values that overflow saturate at the largest finite value.
 
     Args:
         name: float16 or bfloat16 (the upper half of a float32: its range with 8 bits of precision).

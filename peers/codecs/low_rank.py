@@ -33,7 +33,7 @@ RANKS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
 TOP, ZERO = 7, 8
 # The two codes of a byte, (256, 2).
 CODES = np.stack([np.arange(256) >> 4, np.arange(256) & 15], axis=1).astype(np.float32) - ZERO
-# A chunk is closed by the tensor that brings it to this many values.
+# Tensors are added to a chunk until it has at least this many values.
 PIECE_VALUES = CHUNK_BYTES
 
 

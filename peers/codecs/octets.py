@@ -27,7 +27,7 @@ def to_octets(values: np.ndarray) -> np.ndarray:
 
 
 class Octets(Codec):
-    """Exact for the results of `to_floats`: three bytes a value."""
+    """A codec that is lossless for the results of `to_floats`, at three bytes per value."""
 
     name = "octets"
     is_exact = True

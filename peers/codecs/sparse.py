@@ -26,7 +26,7 @@ STRIDE = 17
 
 
 class Sparse(Codec):
-    """Sends exactly ceil(fraction x count) values of each block: the largest in magnitude, ties to the first.
+    """Sends exactly ceil(fraction x count) values of each block: the largest in magnitude; lower indices win ties.
 
     A non-finite value counts as larger than every finite one.
 
@@ -75,7 +75,7 @@ class Sparse(Codec):
         count = self.sent(values.size)
         positions = np.flatnonzero(~is_missing)
         if positions.size != count:
-            # If too few values are numbers, some NaNs are sent.
+            # The payload holds exactly `count` values, so NaNs are sent if too few values are selected.
             positions = np.sort(np.argsort(is_missing, kind="stable")[:count])
         return self._write(values, positions)
 
@@ -118,7 +118,7 @@ def topk(fraction: float) -> Sparse:
 
 
 def largest(values: np.ndarray, count: int) -> np.ndarray:
-    """Return the ascending positions of the `count` largest magnitudes, ties to the first; int64 (count,).
+    """Return the ascending positions of the `count` largest magnitudes, int64 (count,); lower indices win ties.
 
     Partitioning a whole block is slow, so a threshold estimated from a sample first discards most values. If the
     estimate is too high, all values are partitioned, so the result is exact.

@@ -1,7 +1,7 @@
 """Checks of a Redis server: its type, the user's permissions, memory, disk and latency.
 
 Each check queries a node (`peers.doctor.node`), and returns a finding that is named after the function and includes a
-fix. UnseenError propagates to the caller.
+fix. NotReportedError propagates to the caller.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def mode(node: InspectedNode) -> Finding:
     if name == "cluster":
         fix = f"use a standalone server in {term('urls')} (cluster-enabled no)"
         return Finding("mode", FAIL, "it is a node of a Redis Cluster, which spreads its keys over several nodes", fix)
-    # Old versions say slave.
+    # Old Redis versions call a replica "slave".
     if role in ("replica", "slave"):
         fix = f"use its primary in {term('urls')}, or run redis-cli REPLICAOF NO ONE"
         return Finding("mode", FAIL, "it is a read-only replica", fix)

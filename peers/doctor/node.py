@@ -31,9 +31,9 @@ class NodeRequirements:
         url: as configured; `?socket=PATH` applies if the node is this host's.
         run: name of the run.
         workers: the workers that write to this node.
-        is_own: whether it is this host's node.
-        needed_bytes: payload that the run may keep there.
-        step_bytes: the bytes that one peer reads from it per step.
+        is_own: whether the node belongs to this host.
+        needed_bytes: the payload bytes that the run may store on the node.
+        step_bytes: the bytes that one peer reads from the node per step.
         lease_s, beat_s: the lease duration, and the heartbeat interval.
         is_dead: returns whether the process that wrote a lease is known to have exited.
         readers: how many workers of the run read this node.
@@ -86,7 +86,7 @@ class InspectedNode:
         refused: the error for each refused command; set by the checks `reading` and `writing`.
         leases: the leases of the node's own workers; set by the check `run`.
         own_bytes: the total size of the run's keys, as far as the server reports it; set by the check `left_over`, None
-            before.
+            until then.
     """
 
     def __init__(self, client: redis.Redis, visit: NodeRequirements):
@@ -102,12 +102,12 @@ class InspectedNode:
         self.own_bytes: int | None = None
 
     def check(self) -> None:
-        """Raise UnseenError if the server has stopped answering."""
+        """Raise NotReportedError if the server has stopped answering."""
         if self.gone:
             raise NotReportedError(self.gone)
 
     def use(self, question: Callable[[redis.Redis], Answer]) -> Answer:
-        """Call `question` with the client, and convert its errors to UnseenError."""
+        """Call `question` with the client, and convert its errors to NotReportedError."""
         self.check()
         try:
             return question(self._client)
@@ -118,7 +118,7 @@ class InspectedNode:
             raise NotReportedError(quote(error)) from None
 
     def ask(self, *words: str) -> Any:
-        """Run a command and return redis-py's result. Raises UnseenError."""
+        """Run a command and return redis-py's result. Raises NotReportedError."""
         return self.use(lambda client: client.execute_command(*words))  # type: ignore[no-untyped-call]
 
     def may(self, *words: str) -> bool:
@@ -133,7 +133,7 @@ class InspectedNode:
         """Send pipelined commands, and return the server's error for each refused one, by command name.
 
         Raises:
-            UnseenError: the server has stopped answering.
+            NotReportedError: the server has stopped answering.
         """
 
         def send(client: redis.Redis) -> dict[str, str]:
@@ -160,17 +160,17 @@ class InspectedNode:
         return self._answers[words]
 
     def info(self) -> dict[str, Any]:
-        """Return the result of INFO. Raises UnseenError."""
+        """Return the result of INFO. Raises NotReportedError."""
         figures: dict[str, Any] = self._ask_once("INFO")
         return figures
 
     def hello(self) -> dict[str, str]:
-        """Return the result of HELLO, which every user may run. Raises UnseenError."""
+        """Return the result of HELLO, which every user may run. Raises NotReportedError."""
         words = self._ask_once("HELLO")[:12]
         return {text(name): text(value) for name, value in zip(words[::2], words[1::2], strict=True)}
 
     def config(self, name: str) -> str:
-        """One setting of the server. Raises UnseenError."""
+        """Return one setting of the server. Raises NotReportedError."""
         return text(self._ask_once("CONFIG GET", name)[name])
 
     @functools.cached_property

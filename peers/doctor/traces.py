@@ -97,7 +97,7 @@ def left_over(node: InspectedNode) -> Finding:
 
 
 def _keys(node: InspectedNode) -> Iterator[str]:
-    """Yield the run's keys without duplicates, for at most two seconds. Raises UnseenError."""
+    """Yield the run's keys without duplicates, for at most two seconds. Raises NotReportedError."""
     cursor = 0
     deadline = time.monotonic() + SCAN_S
     seen: set[str] = set()

@@ -3,7 +3,7 @@
 Each worker measures its compute time per step and how long its link is busy. It proposes a number of parts in the
 header of every part that it sends. Decisions are made periodically, at the end of a cycle of parts so that no part is
 delayed. All workers then read the proposals of the same past round, which the staleness bound guarantees they have, and
-the largest proposal wins. The slowest link decides, and all workers agree without extra messages.
+the largest proposal wins. So the slowest link decides, and all workers agree without extra messages.
 
 A lightly used link looks faster than it is, because a traffic shaper lets bursts through. More bytes also cost CPU
 time, which a busy machine lacks. The number of parts is therefore only halved once per decision, and not while the
@@ -51,7 +51,7 @@ class AutoParts:
         # Round -> worker -> proposal.
         self._proposals: dict[int, dict[int, int]] = {}
         self._proposal = FIRST
-        # The arguments of the last `measure`, in seconds: compute, run queue, reading, publishing, and the clock.
+        # The arguments of the last `measure` call: the compute, run-queue, read and publish times, and the clock.
         self._before = (0.0, 0.0, 0.0, 0.0, 0.0)
         # Since the last decision. Per step: the compute time and the wall time. In total: the link's busy time, and the
         # part of the compute time spent in the run queue.

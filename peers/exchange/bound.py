@@ -8,8 +8,8 @@ In a network partition each side drops the other. With `min_peers`, the smaller 
 worker that finds most peers further ahead than the bound allows has been dropped without noticing. It then adopts their
 state, so that training does not fork.
 
-Invariants: a clock never decreases within one membership. If all workers obey the bound, none leads another by more
-than slack + 1 rounds.
+Invariants: a peer's clock never decreases while it stays a member. If all workers obey the bound, none leads
+another by more than slack + 1 rounds.
 
 Source: Ho et al., "More Effective Distributed ML via a Stale Synchronous Parallel Parameter Server", NIPS 2013, section
 3; the parameter server's global clock is replaced by local ones.
@@ -40,7 +40,7 @@ class Bound:
         self._lead = lead
         self._min_peers = min_peers
         self.is_replaying = False
-        # Whether this incarnation has caught up far enough for the others to wait for it.
+        # Whether this incarnation has caught up far enough that the others wait for it.
         self._is_caught_up = False
 
     def awaited(self, round: int, slack: int | None = None) -> list[int]:

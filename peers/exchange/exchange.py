@@ -89,7 +89,7 @@ class Exchange:
         self._round = 0
         # How far each peer's messages have been applied.
         self._taken: dict[int, Cursor] = {}
-        # The round of the last `complete`; and, from a loaded checkpoint, the peers' and the rule's in-flight parts.
+        # The round of the last `complete` call, and the peers' and this worker's in-flight parts from a checkpoint.
         self._completed: int | None = None
         self._restored: list[PeerMessage] = []
         self._own_in_flight: tuple[Vectors, dict[str, Any]] | None = None
@@ -97,7 +97,7 @@ class Exchange:
         self._lent = 0
         # The outbox's sequence number before each recent round, from which a joining worker may have to read.
         self._sequences: dict[int, int] = {}
-        # Without a bound: each peer's latest buffers.
+        # Without a staleness bound: each peer's latest model buffers, such as BatchNorm statistics.
         self._newest_states: dict[int, np.ndarray] = {}
         self.exchange_s = self._computed_s = 0.0
         self._left_at = time.monotonic()
@@ -275,7 +275,7 @@ class Exchange:
         return values
 
     def _decide_parts(self, auto: AutoParts, step: int) -> None:
-        """Measure the finished step, and change the number of parts in step with the other workers."""
+        """Measure the finished step, and change the number of parts together with the other workers."""
         busy_s = self._bus.read_busy_s, self._bus.publish_busy_s
         auto.measure(self._schedule, self._computed_s, queued_s(), *busy_s, time.monotonic())
         if (schedule := auto.decide(self._schedule, step)) is not self._schedule:
@@ -328,7 +328,7 @@ class Exchange:
         return np.asarray(total / np.float32(len(states)), np.float32)
 
     def ask_to_stop(self, step: int) -> None:
-        """Propose that all workers stop after the first step that none of them can have passed."""
+        """Propose a common last step: the earliest step that no worker can have passed yet."""
         at = step + 1 + (self._options.slack or 0)
         self.roster.stop(at)
         self._session.publish("stop", at, {})

@@ -2,11 +2,11 @@
 
     offer: window += gradient; send one part of it        collect: gradient + received parts, mean or sum
 
-With `own: immediate`, a worker applies its own gradient at once and in full, and the others' on arrival, as in the
-sources. With `own: delayed`, it applies its own gradient as the others decode it, and together with theirs: all workers
-apply round t - slack in round t. The replicas then stay bitwise equal for any parts, slack and codec, and runs are
-reproducible, at the cost of making the own gradient as stale as the others'. Robust aggregation needs `own: delayed`,
-because it must compare like with like.
+With `own: immediate`, a worker applies its local gradient at once and in full, and the peers' gradients on arrival, as
+in the sources below. With `own: delayed`, it applies its local gradient as the peers decode it, and together with
+theirs: all workers apply round t - slack in round t. The replicas then stay bitwise equal for any parts, slack and
+codec, and runs are reproducible, but the local gradient becomes as stale as the peers'. Robust aggregation needs
+`own: delayed`, because it must compare gradients of the same round and slice.
 
 Contributions that the update filter rejects are excluded from the sum and from the divisor of a mean.
 
@@ -52,7 +52,7 @@ class GradientRule:
         size: number of values in the vector.
         lag: the staleness bound in rounds; None for unbounded.
         is_mean: whether to divide the sum by the number of contributing workers.
-        is_published: whether to apply the own gradient as the others do (`own: delayed`); needs a bound.
+        is_published: whether to apply the local gradient as the peers do (`own: delayed`); needs a staleness bound.
         buffers: the buffer pool for outgoing parts.
         reduce: a robust aggregation instead of mean or sum; needs `is_published`.
         screen: the update filter.
@@ -185,7 +185,7 @@ class GradientRule:
             self.screen.note_own(own.slice, own.norm)
 
     def _collect_alike(self, through: int, values: np.ndarray | Remote, items: list[PeerMessage]) -> None:
-        """Apply the parts of all workers, including this one, in round and worker order."""
+        """Apply the parts of all workers, including this worker, in round and worker order."""
         mine = self._outgoing.take(through)
         if isinstance(values, np.ndarray):
             values[:] = 0

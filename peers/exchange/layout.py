@@ -3,12 +3,12 @@
 | kind  | carries | meaning |
 | ----- | ------- | ------- |
 | part  | vector  | this round's slice of the accumulated gradients, or of the parameters |
-| state | vector  | the sender's buffers after this round, for averaging |
+| state | vector  | the sender's model buffers (BatchNorm statistics) after this round, for averaging |
 | want  | map     | (to one peer) a request for its state |
 | admit | map     | the worker that got the sender's state participates after this round |
 | stop  | map     | a proposal that all workers stop after this step |
 
-The kinds of `peers.session.mailbox` are allowed as well.
+The message kinds of `peers.session.mailbox` are allowed as well.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class ExchangeLayout:
         return self.schedule.changed(min(self.parts), 0).largest if self.parts else self.schedule.largest
 
     def entries_per_round(self) -> int:
-        """The most entries that one `part` message takes."""
+        """The maximum number of entries that one `part` message takes."""
         return max(len(payloads_of(self.largest.size, codec)) for codec in self.carried.vectors["part"])
 
     def entries_per_state(self) -> int:
@@ -102,7 +102,7 @@ class ExchangeLayout:
         return max(LEAST_PAYLOAD_BYTES, *parts, *payloads_of(self.state_size, CODECS["raw"]))
 
     def outbox(self, options: Options) -> OutboxSize:
-        """The size of an outbox with these options."""
+        """Compute the size of an outbox for these options."""
         least = options.keep_rounds if options.least_rounds is None else options.least_rounds
 
         def states(rounds: int) -> int:

@@ -14,7 +14,7 @@ class Options(options.Options):
     Attributes:
         slack: the staleness bound in steps; None for unbounded.
         exchange: gradients or parameters.
-        own: for gradients, when the own gradient is applied: immediate, or delayed like the others'.
+        own: for gradients, when the local gradient is applied: immediate, or delayed like the peers' gradients.
         reduce: mean (over the members), sum (gradients only), or a robust aggregation from `peers.vectors.reduce`.
             Robust aggregation needs a bound and, for gradients, `own` delayed.
         byzantine: for the trimmed mean, how many of the workers may be byzantine.

@@ -16,19 +16,19 @@ workers' corrections sum to zero. A lossy codec does not change this: the droppe
 weights and are sent with the next difference (implicit error feedback). After the flush, which sends every part raw,
 all live workers hold the same weights: the mean.
 
-`reduce` selects the mean or a robust aggregation. Every worker filters and reduces the same messages, using its own as
-the others decode it, so all move to the same weights. With robust aggregation, or if a contribution is rejected, the
-workers' mean moves to the aggregate. The norm gate measures the published difference. An exact codec publishes the
-weights themselves, so the gate measures their distance from the part's last agreed weights, which all workers share.
-(They also share the median of the round's contributions, but that would require sorting every value.)
+`reduce` selects the mean or a robust aggregation. Every worker filters and reduces the same messages, and uses its own
+message as the others decode it, so all move to the same weights. With robust aggregation, or if a contribution is
+rejected, the workers' mean moves to the aggregate. The update filter checks the norm of the published difference. An
+exact codec publishes the weights themselves, so the filter measures their distance from the part's last agreed weights,
+which all workers share. (They also share the median of the round's contributions, but that requires a sort.)
 
 Each part carries the checksum of its reference. If references differ (because workers received different final messages
 from a dying peer), all workers notice and send that part raw next time, which realigns the references. An exact codec
 needs no reference.
 
 Without a bound (slack None) there is no common round in which to apply. Each contribution is applied on arrival,
-against the own published weights of the same round: `weights += (theirs - own published) / n`. With a codec that sends
-the weights themselves (raw, float16, bfloat16), this also preserves the mean.
+against this worker's published weights of the same round: `weights += (theirs - own published) / n`. With a codec that
+sends the weights themselves (raw, float16, bfloat16), this also preserves the mean.
 
 Sources: Douillard et al., "Streaming DiLoCo", 2025 (one fragment at a time, with overlap); Wang et al.,
 "SlowMo"/"Overlap Local-SGD", 2020 (the pull-back with delay); Koloskova et al., "CHOCO-SGD", ICML 2019 and
@@ -261,7 +261,7 @@ class ParameterRule:
         return usable, max((one.norm for one in usable), default=0.0)
 
     def _average(self, terms: list[np.ndarray], part: Slice) -> np.ndarray | None:
-        """The average of the weights of a part."""
+        """Aggregate the workers' weights of a part; None if there are no terms."""
         if not terms:
             return None
         if not self._measures_norms or self._agreed is None:
@@ -272,7 +272,7 @@ class ParameterRule:
     def _correct(
         self, round: int, part: Slice, values: np.ndarray | Remote, change: np.ndarray, move: np.ndarray | None
     ) -> None:
-        """Correct a part's weights and reference, minus the corrections made since the round was published.
+        """Correct a part's weights and reference, excluding corrections already made since the round was published.
 
         Args:
             values: all of this worker's weights, changed in place.

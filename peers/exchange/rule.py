@@ -95,7 +95,7 @@ class PublishedRounds:
             return {round: self._published.pop(round) for round in due}
 
     def state(self) -> tuple[State, dict[str, Any]]:
-        """The remembered rounds, for a checkpoint."""
+        """Return the stored rounds, for a checkpoint."""
         with self._lock:
             arrays, fields = in_flight.to_state("outgoing", self._published.values())
         return arrays, {"outgoing": fields}
@@ -127,7 +127,7 @@ class ExchangeRule(Protocol):
         """Encode an outgoing part. Called on the sender thread, in round order.
 
         Args:
-            extras: the exchange's own scalars for the header.
+            extras: the exchange's own scalars for the message header.
         """
 
     def through(self, round: int, is_synchronous: bool) -> int:
@@ -159,7 +159,7 @@ class ExchangeRule(Protocol):
         """Whether the caller must use the values that `collect` returned for the flush."""
 
     def state(self) -> tuple[State, dict[str, Any]]:
-        """Vectors and small values for a checkpoint."""
+        """Return the vectors and small non-vector values for a checkpoint."""
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None: ...
 

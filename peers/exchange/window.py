@@ -77,7 +77,7 @@ class GradientWindow:
         return taken
 
     def state(self) -> np.ndarray:
-        """The whole window, float32 (size,), for a checkpoint."""
+        """Return the whole window, float32 (size,), for a checkpoint."""
         return self._values.copy() if self._remote is None else self._remote.read(Slice(0, self._remote.size))()
 
     def load_state(self, values: np.ndarray) -> None:

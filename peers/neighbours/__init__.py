@@ -1,1 +1,1 @@
-"""States on a graph: each worker posts its state in each round, and reads those of its neighbours."""
+"""Gossip on a graph: in each round, every worker posts a state (its named vectors) and reads its neighbours' states."""

@@ -4,7 +4,7 @@
 | ------- | ------- | ------- |
 | goodbye | map     | posted instead of a state: the previous round was the sender's last |
 
-The other kinds are the vectors of the mode.
+All other message kinds are vectors that the mode defines.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class StateLayout(WholeVectors):
     common_maps: ClassVar[frozenset[str]] = frozenset({"goodbye"})
 
     def state_entries(self) -> int:
-        """The most entries that one state takes on a board."""
+        """The maximum number of entries that one state takes on a board."""
         return self._largest(lambda kind: len(payloads_of(*self.kinds[kind])))
 
     def state_bytes(self) -> int:

@@ -7,8 +7,8 @@ Only the neighbours read a state, and only the latest one matters, so a worker's
 only on its number of neighbours. The graph is a pure function of the round (`peers.vectors.graph`), so every worker
 knows whom to read, even if the graph is redrawn in each round.
 
-Invariants: the weights of a round sum to 1. The weight of a dead, late or rejected neighbour goes to the own state, and
-is counted in `absent_weight`. With slack 0, two runs with the same seed are bitwise equal.
+Invariants: the weights of a round sum to 1. The weight of a dead, late or rejected neighbour goes to this worker's
+state, and is counted in `absent_weight`. With slack 0, two runs with the same seed are bitwise equal.
 
 Sources: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?", NIPS 2017 (D-PSGD); Ho et al.,
 NIPS 2013, for the bound, which holds here between neighbours; Assran et al., "Stochastic Gradient Push", 2019, for
@@ -76,8 +76,8 @@ class Neighbours:
 
     Attributes:
         roster: the neighbours; the main thread waits on it.
-        states: their latest states.
-        mix: the weighted average of what `take` returns; see `Weighing.mix`.
+        states: the neighbours' latest states.
+        mix: computes the weighted average of what `take` returns; see `Weighing.mix`.
     """
 
     def __init__(
@@ -204,9 +204,9 @@ class Neighbours:
         """Post this worker's state for a round. The caller may modify the vectors afterwards.
 
         Args:
-            vectors: float32 by name, of the layout's kinds and sizes.
+            vectors: float32 vectors by name, with the layout's kinds and sizes.
             extras: scalars to send with them.
-            to: the recipient, if each neighbour gets its own state; -1 for all.
+            to: the recipient, if each neighbour is sent a different state; -1 for all.
         """
         said = dict(extras or {})
         if self.roster.stop_at is not None:
@@ -268,7 +268,7 @@ class Neighbours:
         Args:
             own: this worker's vector of this round, float32 (size,), with which the neighbours' are compared.
             read: extracts the float32 (size,) vector from a neighbour's state. It raises ValueError or KeyError if
-                there is none.
+                the state lacks that vector.
         """
         taken, distances = self._weighing.weigh(round, self.collect(round, absent), own, read)
         used, weights = taken.states, taken.weights

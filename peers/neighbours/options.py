@@ -15,7 +15,7 @@ class Options(options.Options):
         slack: how many rounds old a neighbour's state may be; None for no bound.
         lead: how many rounds ahead a neighbour may be; None to derive it from the slack and the graph's diameter.
         rounds_a_step: the number of averaging rounds per step.
-        is_direct: whether each neighbour gets its own state, instead of a shared one.
+        is_direct: whether each neighbour is sent a different state.
     """
 
     slack: int | None = 0

@@ -1,11 +1,11 @@
-"""Large, rarely changing vectors passed by reference: a state names a version, and a peer that lacks it fetches it.
+"""Parcels: large, rarely changing vectors. A state carries only a version number, and peers fetch what they lack.
 
     parcels.put("generator", 7, vectors)                  before posting the state that names version 7
-    parcels.order([Order(2, "generator", "a1b2", 7)])     fetches concurrently, on background threads
+    parcels.order([ParcelVersion(2, "generator", "a1b2", 7)])     fetches concurrently, on background threads
     parcels.found()                                       what has arrived since the last call
 
-Invariants: a version is written once for all readers, and read once by each. An invalid parcel is treated as missing,
-and costs its reader only the transfer.
+Invariants: a version is written once for all readers, and read once by each reader. An invalid parcel is treated as
+missing, and costs its reader only the transfer.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Parcels:
         """Queue a version for writing. The oldest version beyond `kept` is dropped.
 
         Args:
-            vectors: float32 by name, not to be changed afterwards.
+            vectors: float32 vectors by name. The caller must not modify them afterwards.
         """
         written = self._written[name]
         written.append(version)

@@ -33,8 +33,8 @@ class NeighbourReader(ServerReader):
         states: the mailbox, which receives the states and says which rounds to read.
         lease: this worker's lease, which relays the heartbeats from the neighbours' leases.
         sides: detects unreachable workers.
-        acquaintances: the peers whose leases are always polled. The others' are polled only in rounds in which they are
-            neighbours.
+        acquaintances: the peers whose leases are always polled. Other peers' leases are polled only in rounds in which
+            they are neighbours.
         arguments: as in `ServerReader`.
     """
 

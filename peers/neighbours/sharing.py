@@ -6,11 +6,11 @@
 | topk    | the weights that changed most since they were last sent | its own weights |
 | random  | weights at random positions, derived from the seed, sender and round | its own weights |
 | wavelet | the wavelet coefficients that changed most; their number is drawn per round | its own coefficients |
-| choco   | the largest differences from the neighbours' copy of the worker | that copy |
+| choco   | the largest differences from the neighbours' copy of the worker's weights | that copy |
 
 A strategy returns the vectors to post, and a public vector: this worker's counterpart of the vectors reconstructed from
 the neighbours' states. The average is taken over the public vectors, and the weights move by the difference between
-that average and the own public vector.
+that average and this worker's public vector.
 
 Invariants: if all values are sent (fraction 1, and step 1 for Choco), every strategy equals `FullSharing` up to
 rounding. Choco preserves the mean of all workers.
@@ -36,7 +36,8 @@ from peers.neighbours.states import NeighbourState
 MODEL = "model"
 # The wavelet transform of JWINS.
 WAVELET, LEVELS, BORDER = "sym2", 4, "periodization"
-# CHOCO: the checkpoint key of the own copy, and the rounds between requesting and receiving the full weights.
+# CHOCO: the checkpoint key for the neighbours' copy of this worker's weights, and the number of rounds between
+# requesting and receiving the full weights.
 OWN, ANSWER_ROUNDS = "own", 2
 
 
@@ -62,7 +63,7 @@ class FullSharing:
         codec: the codec for the values.
 
     Attributes:
-        kinds: the size and codec of each kind of vector that may be sent. A state has one of them.
+        kinds: the size and codec of each kind of vector that may be sent. A state contains one of these kinds.
     """
 
     def __init__(self, size: int, codec: Codec):
@@ -80,7 +81,7 @@ class FullSharing:
         """
 
     def state(self) -> dict[str, np.ndarray]:
-        """The vectors that a checkpoint has to keep, float32 by name."""
+        """Return the float32 vectors to save in a checkpoint, by name."""
         return {}
 
     def offer(self, round: int, values: np.ndarray) -> SharingOffer:
@@ -243,12 +244,12 @@ class NeighbourCopy(NamedTuple):
 class ChocoSharing(FullSharing):
     """CHOCO-SGD: the neighbours keep a copy of a worker's weights, and it sends the largest differences from that copy.
 
-    Every round's state is needed, in order. A worker that misses one requests the full weights, which arrive two rounds
-    later. Until then it treats that neighbour as equal to itself.
+    Every round's state is needed, in order. A worker that misses a round requests the full weights, which arrive two
+    rounds later. Until then it uses its own public vector in place of that neighbour's.
 
     Args:
         fraction: the fraction of the weights to send, in (0, 1].
-        step_size: gamma in the paper; a smaller fraction needs a smaller one.
+        step_size: gamma in the paper; a smaller fraction needs a smaller step size.
         worker: this worker's number.
     """
 

@@ -35,7 +35,7 @@ class NeighbourState(NamedTuple):
 
     Attributes:
         incarnation: the neighbour's incarnation.
-        vectors: float32 by name; read-only.
+        vectors: float32 vectors by name; read-only.
         extras: scalars sent with them.
     """
 
@@ -85,7 +85,7 @@ class States(Mailbox):
         self._silent: set[int] = set()
         self._states: dict[int, NeighbourState] = {}
         self._replaced: list[NeighbourState] = []
-        # By peer: the incarnation that has requested this worker's state, and the one that has received it.
+        # By peer: the incarnation that has requested this worker's state, and the incarnation that was sent it.
         self._requests: dict[int, str] = {}
         self._granted: dict[int, str] = {}
 
@@ -144,7 +144,7 @@ class States(Mailbox):
         return is_read and number in self._next and number not in self._early and not self.is_behind
 
     def followed(self, peers: Collection[int]) -> list[int]:
-        """Those of the peers that are neighbours in this round."""
+        """Return the subset of `peers` that are neighbours in this round."""
         with self.roster.lock:
             return [peer for peer in peers if peer in self._peers]
 
@@ -291,7 +291,7 @@ class States(Mailbox):
             return found
 
     def replaced(self) -> list[np.ndarray]:
-        """The vectors of states that newer ones have replaced since the last call."""
+        """Return the vectors of the states that were superseded since the last call, so that they can be reused."""
         with self.roster.lock:
             replaced, self._replaced = self._replaced, []
             return [vector for state in replaced for vector in state.vectors.values()]

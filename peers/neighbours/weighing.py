@@ -22,7 +22,7 @@ class AcceptedStates(NamedTuple):
     Attributes:
         states: the neighbours' states, in worker order.
         vectors: the vector reconstructed from each state, float32 (size,).
-        weights: the weights of these states and of the own one, in worker order. They sum to 1.
+        weights: the averaging weights of these neighbours and of this worker, in worker order. They sum to 1.
     """
 
     states: dict[int, NeighbourState]

@@ -1,1 +1,1 @@
-"""The pattern of rounds: a leader announces each round and gathers its answers."""
+"""Rounds with a leader: the leader announces each round and gathers the cohort's answers."""

@@ -49,9 +49,9 @@ class AdaptiveDeadline:
         return min(self._ceiling_s, max(self._floor_s, median + 3 * spread))
 
     def load_plain(self, took_s: Iterable[float]) -> None:
-        """The inverse of `to_plain`."""
+        """Restore the answer times that `to_plain` returned."""
         self._took_s = deque(map(float, took_s), maxlen=KEPT)
 
     def to_plain(self) -> list[float]:
-        """The times for a checkpoint."""
+        """Return the recorded answer times, for a checkpoint."""
         return list(self._took_s)

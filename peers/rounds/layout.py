@@ -3,9 +3,9 @@
 | kind        | carries | meaning |
 | ----------- | ------- | ------- |
 | round_start | map     | (from the leader) the task of each worker in this round, and the state with which it begins |
-| round_end   | map     | (from the leader) the state that holds after this round |
+| round_end   | map     | (from the leader) the state that results from this round |
 
-The kinds of `peers.session.mailbox` are allowed as well. A mode adds its vectors and any further maps.
+The message kinds of `peers.session.mailbox` are allowed as well. A mode adds its vectors and any further maps.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ class Leadership:
 
     Args:
         leaders: the workers that may lead, in order of priority.
-        term: the term of an earlier incarnation.
+        term: the initial term, such as the last term of an earlier incarnation.
     """
 
     def __init__(self, leaders: Sequence[int], term: int = 0):
@@ -52,7 +52,7 @@ class Leadership:
         return sender in self.leaders and self._rank(sender, term) >= self._rank(self._holder, self.term)
 
     def claim(self, worker: int) -> int:
-        """Make `worker`, which `leader` has returned, the leader, and return its term."""
+        """Make `worker` the leader, and return its term. `worker` must be the result of `leader`."""
         if self._holder != worker:
             self.term, self._holder = self.term + 1, worker
         return self.term

@@ -73,7 +73,7 @@ class Messages(Mailbox):
                 del self._since[old]
 
     def close_round(self, kind: str, round: int) -> None:
-        """Messages of this kind and round, or an earlier one, count as late from now on."""
+        """From now on, count messages of this kind as late if they belong to this round or an earlier round."""
         with self.roster.lock:
             self._closed[kind] = max(round, self._closed.get(kind, -1))
             self.take(kind, round)

@@ -2,7 +2,7 @@
 
     rounds.session.publish("round_start", t, {...})     one XADD, which every worker reads
     rounds.session.send(leader, "result", t, vector)    the direct stream for one peer
-    rounds.gather(Awaited("result", t, cohort, 9), add) until all live senders have answered, or the deadline
+    rounds.gather(AwaitedAnswers(...), add)             until all live senders have answered, or the deadline
     rounds.post("model", t, {...})                      a state on a board, which retains the latest ones
     rounds.look_up(announcement, "model", t, ...)       read only by the workers that need it
 
@@ -104,7 +104,8 @@ class LeaderRounds:
         self._layout = layout
         self._options = options
         self._log = log
-        # The filter's history is local, so a new leader starts afresh. A study has few rounds, so it gates early.
+        # The filter's history is local, so a new leader starts afresh. A study has few rounds, so it filters
+        # before there is a running median.
         self.screen = UpdateFilter(
             bus.worker, options.norm_gate, options.offences, log=log, gates_early=options.begin_with is not None
         )
@@ -159,7 +160,7 @@ class LeaderRounds:
 
         Args:
             board, round, kept: as in `peers.bus.interface.Bus.post`.
-            vectors: float32 by name, from the layout's states. The sender thread reads them later, as in
+            vectors: float32 vectors by name, as in the layout's `states`. The sender thread reads them later, as in
                 `Session.publish`.
             extras: scalars to send with them.
         """
@@ -207,8 +208,8 @@ class LeaderRounds:
         state has already been posted.
 
         Args:
-            board, round: where the sender posts the state.
-            names: the names of its vectors.
+            board, round: the board and round at which the sender posts the state.
+            names: the names of the state's vectors.
 
         Raises:
             StalledError, BusError, MessageError: the state is missing, unreadable or corrupted.
@@ -239,7 +240,7 @@ class LeaderRounds:
                 timer.tick()
 
     def has_gone_on(self, announced: PeerMessage) -> bool:
-        """Whether the sender of an announcement is gone, or has made another one since."""
+        """Whether the sender of an announcement is gone, or has made a later announcement."""
         peer = self.roster.peers[announced.sender]
         if not peer.is_here or peer.incarnation != announced.incarnation:
             return True

@@ -21,7 +21,7 @@ from peers.wire.layout import Layout
 
 @dataclass
 class _AssemblyState:
-    """One stream of one incarnation of a sender.
+    """The assembly state of one stream of a sender's incarnation.
 
     Attributes:
         is_torn: whether the beginning of its next message may be missing.

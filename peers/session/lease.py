@@ -1,8 +1,8 @@
 """This worker's lease, which reserves its number and publishes its progress.
 
-A lease names the incarnation that holds a worker's number, and the peers follow only that one. A heartbeat thread
-renews it, and retries more often while the worker's Redis is unreachable. If that lasts longer than the lease, the
-others have continued without this worker, and the incarnation ends.
+A lease names the incarnation that holds a worker's number, and the peers follow only that incarnation. A heartbeat
+thread renews the lease, and retries more often while the worker's Redis is unreachable. If the outage outlasts the
+lease, the others have continued without this worker, and the incarnation ends.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class LeaseKeeper:
 
         Args:
             hello: this worker's settings and peer info, readable for as long as the lease.
-            common: the steps from which this worker could start.
+            common: the checkpoint steps from which this worker could start.
 
         Raises:
             DuplicateError: the number is in use.
@@ -119,7 +119,7 @@ class LeaseKeeper:
         return self._failure is None and self._now() - self._renewed_at < self._lease_s
 
     def hear(self, leases: Iterable[Lease]) -> frozenset[int]:
-        """Merge the heartbeats that these leases relay, and return the workers that have any.
+        """Merge the heartbeats that these leases relay, and return the workers with a known heartbeat.
 
         The result is published with the next renewal, or immediately if it includes a new worker.
         """

@@ -7,7 +7,7 @@ One lock covers a message and its effect on the roster, so if a peer's clock has
 | hello   | map     | the sender starts after this round, asks to join, or is replaying |
 | goodbye | map     | this was the sender's last round |
 
-A pattern overrides `accept` for its own kinds. All other messages are kept until they are taken.
+A subclass overrides `accept` to handle its own message kinds. All other messages are kept until they are taken.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Mailbox:
     # --- called by the main thread ------------------------------------------------------------
 
     def counts(self) -> dict[str, int]:
-        """How many messages were not used, by reason, since the start."""
+        """Return the cumulative number of unused messages, by reason."""
         with self.roster.lock:
             return dict(self._counts)
 
@@ -103,7 +103,7 @@ class Mailbox:
         return sorted(found, key=lambda received: (received.sender, received.round))
 
     def get(self, kind: str, sender: int, round: int | None = None) -> PeerMessage | None:
-        """The newest message of a kind from a sender, or the one of a round."""
+        """Return a sender's latest message of a kind, optionally restricted to one round; None if there is none."""
         with self.roster.lock:
             for received in reversed(self._kept[kind].get(sender, ())):
                 if round is None or received.round == round:
@@ -111,6 +111,6 @@ class Mailbox:
             return None
 
     def all_of(self, kind: str) -> dict[int, list[PeerMessage]]:
-        """All kept messages of a kind, by sender, oldest first."""
+        """Return all kept messages of a kind, by sender, oldest first."""
         with self.roster.lock:
             return {sender: list(kept) for sender, kept in self._kept[kind].items() if kept}

@@ -44,7 +44,7 @@ def is_same_host(named: str, host: str) -> bool:
 
 
 def is_dead(lease: Lease) -> bool:
-    """Whether the process that wrote a lease is known to have exited. Only those on this host can be checked."""
+    """Whether the process that wrote a lease is known to have exited. Works only for processes on this host."""
     if not is_same_host(lease.host, this_host()):
         return False
     try:

@@ -36,8 +36,8 @@ class ServerReader:
     A peer is dropped when its lease expires, or when its server has not responded for a lease duration. A new
     incarnation is followed from its start, after the remaining entries of the old one have been read.
 
-    A pattern that does not read outboxes overrides `_read` and `_follow`. One that polls other leases overrides
-    `_leases`.
+    A subclass overrides `_read` and `_follow` to read something other than outboxes, and `_leases` to choose which
+    leases are polled.
 
     Args:
         bus, server: the bus, and the number of the server to read.
@@ -100,7 +100,8 @@ class ServerReader:
                 self._next_poll = time.monotonic() + self.poll_s
             self._read(timeout_s)
             self._last_answer = time.monotonic()
-            # Only after both have succeeded: each has its own connection, which fails once after an outage.
+            # End the outage only after both the poll and the read have succeeded: they use separate connections, each
+            # of which fails once after an outage.
             self._outage.succeeds()
             return True
         except BusError as error:
@@ -128,7 +129,7 @@ class ServerReader:
     # --- reading ------------------------------------------------------------------------------
 
     def _leases(self) -> Mapping[int, Lease | None]:
-        """The leases of the peers on the server. Raises BusError."""
+        """Return the leases of the peers on the server. Raises BusError."""
         return self._bus.leases(self._server)
 
     def _follow(self, peer: int, incarnation: str) -> None:

@@ -8,7 +8,7 @@ cases:
 * Replay: this worker replaced the unexpired lease of a training worker, so no peer has dropped it. Its checkpoint is
   from that training history, and every entry that the peers published since is still readable. It replays from the
   checkpoint.
-* Join: the others are already training. This worker adopts the state of the most advanced one.
+* Join: the others are already training. This worker adopts the state of the most advanced peer.
 
 Membership spreads from lease to lease. Each worker acknowledges in its lease the incarnations that it has seen. From a
 peer that has acknowledged it, a worker merges the set of known workers, and intersects the checkpoints. It starts once
@@ -16,9 +16,10 @@ its peers have acknowledged it and it knows of all workers. A start therefore ta
 diameter, and needs no connections beyond the followed peers.
 
 With `begin_with`, some workers may be absent. The lowest-numbered worker with the latest checkpoint then decides who
-starts, and at which step. The others follow it, or join if they lack that step, as do workers that arrive later. If not
-all workers follow each other, each one decides for itself. A worker with a different experiment is left out. It exits
-only when it is known to be the wrong one (`_check_misfits`); until then both sides wait for more workers.
+starts, and at which step. The others start with it, or join if they lack a checkpoint of that step, as do workers that
+arrive later. If not all workers follow each other, each decides for itself. A worker with a different experiment is
+left out. It exits only once it is clear that its side has the wrong experiment (`_check_misfits`); until then both
+sides wait for more workers.
 
 A dead run's leases take a while to expire. A lease from this host counts as dead if its process is gone. A lease from
 another host counts as training only if it has been renewed since it was first seen.
@@ -97,10 +98,10 @@ class Rendezvous:
         places: the address of each worker's node, for the log.
         workers: the number of workers; None if this worker follows all others.
         peers: the peers to meet; None for all peers of the bus.
-        watch: called at each poll. It returns the workers that have finished, without which the run must not start
-            again, or raises to end the wait.
+        watch: called at each poll. It returns the workers that have already finished; the run must not restart without
+            them. It may raise to end the wait.
         changed: in a study, the keys of `agreed` in which this worker departs from the study's settings; else None.
-        absent: returns the workers that are known not to come. With `begin_with` they are not awaited.
+        absent: returns the workers that are known not to start. With `begin_with` they are not awaited.
 
     Attributes:
         lease: this worker's lease.
@@ -143,7 +144,7 @@ class Rendezvous:
         self._beats: dict[int, tuple[str, int]] = {}
         self._last_signs: list[str] = []
         self._saw_end = False
-        # The peers with which this worker has begun, and when.
+        # The peers with which this worker started, and the start time.
         self._begun_with: dict[int, str] = {}
         self._begun_s = -math.inf
         # The workers known to be present.
@@ -203,8 +204,8 @@ class Rendezvous:
             self._check_ended(leases)
             found = {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
             if found.items() - incarnations.items():
-                # The hints may be about a worker that has just restarted. Those about a worker that only left stay
-                # valid.
+                # Discard the hints, which may describe a worker that has just restarted. They stay valid if a worker
+                # only left.
                 self._last_signs = []
             if found != incarnations or any(lease and not self._is_beating(lease) for lease in leases.values()):
                 # A peer arrived or left, or a dead run's lease is about to expire: restart the timeout.
@@ -366,7 +367,7 @@ class Rendezvous:
     def _decide(
         self, checkpoints: list[int], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
-        """Start from the latest step with the workers that have it, if this is the first of them; else None."""
+        """Start from the latest step with the workers that have it; None unless this is the lowest-numbered of them."""
         steps = {peer: max(agreeing[peer][1], default=0) for peer in aware}
         steps[self._bus.worker] = max(checkpoints, default=0)
         newest = max(steps.values())
@@ -477,7 +478,10 @@ class Rendezvous:
         return self._begin_with is not None or self._changed is not None
 
     def _check_strangers(self, alike: int, is_late: bool) -> None:
-        """Raise DisagreementError for a different run key; a tolerant worker does so only if it is outnumbered."""
+        """Raise DisagreementError if a peer has a different run key.
+
+        With `_is_tolerant`, raise only if such peers outnumber the `alike` workers, or the wait for all has timed out.
+        """
         strangers = self._bus.strangers()
         is_final = is_late and self._begin_with is None
         if self._is_tolerant and not is_final and len(strangers) <= alike:
@@ -520,7 +524,7 @@ class Rendezvous:
         return checkpoints
 
     def _check_misfits(self, leases: Mapping[int, Lease | None], alike: set[int], is_late: bool) -> bool:
-        """Whether a group with a different experiment has priority: it is larger or, on a tie, has the lower number.
+        """Whether a group with a different experiment has priority: it is larger, or ties with a lower worker number.
 
         Args:
             alike: the workers that agree with this one, itself included.
@@ -536,7 +540,8 @@ class Rendezvous:
             if (lease := leases.get(peer)) is not None and lease.incarnation == misfit.incarnation
         }
         needed = self._begin_with or len(self._everybody)
-        # One worker alone may have started through its own `begin_with`. On a graph, only one peer may be visible.
+        # Require two training workers as evidence, because a single one may have started alone with its own
+        # `begin_with`. But on a graph, only one peer may be visible.
         telling = min(2, needed, len(self._everybody) if self._sees_all else len(self._peers))
         must_yield = False
         for misfit, _ in here.values():

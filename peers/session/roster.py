@@ -1,6 +1,6 @@
 """A worker's view of its peers' liveness and progress, and the one place where the main thread waits for them.
 
-Every pattern keeps one record per peer. The reader threads update it when a peer is admitted, sends a round, says
+The roster has one record per peer. The reader threads update it when a peer is admitted, sends a round, says
 goodbye or disappears. The main thread waits until a condition holds.
 
 Invariants: every wait has a deadline, and logs what it is waiting for after a few seconds. The first failure of any
@@ -27,7 +27,7 @@ class Peer:
     """One peer, as this worker knows it.
 
     Attributes:
-        incarnation: the latest one that participates or has asked to; empty before the first.
+        incarnation: the peer's latest incarnation that participates or has asked to join; empty if none is known.
         is_here: whether its lease is valid, and it has not said goodbye.
         is_joining: whether it is still fetching another worker's state, and so is not waited for.
         since: it participates in the rounds after this one.
@@ -132,7 +132,7 @@ class Roster:
         """
         with self.lock:
             peer, clock = self.peers[number], since if clock is None else clock
-            # The first admission of a peer with which the run begins is not logged.
+            # Do not log the initial admission of the peers that start the run.
             is_news = (is_late or bool(peer.incarnation)) and not peer.takes_part
             if not peer.takes_part or peer.incarnation != incarnation:
                 self.peers[number] = Peer(incarnation, True, since=since, clock=clock)

@@ -1,4 +1,4 @@
-"""The threads that every pattern uses: one publishes in order, and one per Redis server reads.
+"""The threads that every communication pattern uses: one sender, and one reader per Redis server.
 
     session.publish("hello", 0, {...})          one XADD, which every peer reads
     session.send(leader, "result", 7, vector)   the direct stream for one peer
@@ -146,7 +146,7 @@ class Session:
         content: dict[str, Any] | np.ndarray,
         extras: dict[str, float] | None = None,
     ) -> None:
-        """Send a message to one peer. The arguments are those of `publish`."""
+        """Send a message to one peer. See `publish` for the other arguments."""
 
         def write() -> None:
             self._bus.send(peer, self._entries(kind, round, content, extras))
@@ -181,7 +181,7 @@ class Session:
 
         Args:
             screen: the update filter.
-            dropped: more messages that the pattern has not used, by reason.
+            dropped: the caller's additional counts of unused messages, by reason.
         """
         return {
             "sent_bytes": self._bus.sent_bytes,

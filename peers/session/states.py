@@ -1,7 +1,7 @@
 """State transfer between workers: named vectors and a small dict, on a board with few readers.
 
     post_state(bus, layout, "a1b2", 7, vectors, facts)             on the sender thread
-    fetch_state(bus, layout, 3, Sought("c3d4", 7, 7, "a1b2"))      on any thread, once it is there
+    fetch_state(bus, layout, 3, RoundQuery("c3d4", 7, 7, "a1b2"))  on any thread, once it is posted
 
 Invariant: a state is either read completely, with the expected vectors, or rejected.
 """
@@ -38,7 +38,7 @@ STATE_GRACE_S = 5.0
 
 
 def layout_of(fingerprint: bytes, sizes: Mapping[str, int], codec: Codec = CODECS["raw"]) -> WholeVectors:
-    """The layout of a state with vectors of these sizes."""
+    """Return the layout of a state with vectors of these sizes."""
     return WholeVectors(fingerprint, {name: (size, codec) for name, size in sizes.items()}, frozenset({FACTS}))
 
 

@@ -25,7 +25,7 @@ class Edges:
     """The edges of a graph, ordered by reader and then by neighbour.
 
     Args:
-        workers: their number.
+        workers: the number of workers.
         readers, neighbours: broadcastable int arrays with the i and j of each edge. Duplicates and self-loops are
             dropped.
 
@@ -51,15 +51,15 @@ class Edges:
 
     @cached_property
     def reversed(self) -> Edges:
-        """Each edge in the other direction."""
+        """The same edges with their direction reversed."""
         return Edges(self.workers, self.neighbours, self.readers)
 
     def both_ways(self) -> Edges:
-        """Each edge in both directions."""
+        """Return these edges together with their reverses."""
         return Edges(self.workers, [self.readers, self.neighbours], [self.neighbours, self.readers])
 
     def of(self, worker: int) -> tuple[int, ...]:
-        """The neighbours of a worker, ascending."""
+        """Return a worker's neighbours in ascending order."""
         start = self.starts[worker]
         return tuple(self.neighbours[start : start + self.degrees[worker]].tolist())
 
@@ -88,7 +88,7 @@ class Edges:
 
 
 def circulant(workers: int, distances: Iterable[int]) -> Edges:
-    """Worker i follows i + d for each distance d, around the circle of all workers."""
+    """Build a circulant graph: worker i reads worker (i + d) mod `workers` for each distance d."""
     own = np.arange(workers)[:, None]
     return Edges(workers, own, (own + np.fromiter(distances, np.int64)) % workers)
 
@@ -99,7 +99,7 @@ def powers(workers: int) -> list[int]:
 
 
 def grid(width: int, height: int, offsets: Iterable[tuple[int, int]]) -> Edges:
-    """A torus with rows of `width` workers, in which each worker follows those at these offsets (x, y).
+    """Build a torus with rows of `width` workers, in which each worker reads the workers at these offsets (x, y).
 
     On a small grid several offsets lead to the same worker, or to itself.
     """
@@ -115,12 +115,12 @@ def near(neighbourhood: str, radius: int) -> list[tuple[int, int]]:
 
 
 def star(workers: int) -> Edges:
-    """Worker 0 is connected with all others, and they with worker 0 alone."""
+    """Build a star with worker 0 at its centre."""
     return Edges(workers, 0, np.arange(workers)).both_ways()
 
 
 def regular(workers: int, degree: int, random: np.random.Generator) -> Edges:
-    """A random graph in which every worker has `degree` neighbours; it may be disconnected.
+    """Draw a random graph in which every worker has `degree` neighbours; it may be disconnected.
 
     Each worker has `degree` stubs, which are paired at random. A self-loop or duplicate edge swaps ends with another
     random edge. For a dense graph, the complement is drawn.
@@ -140,7 +140,7 @@ def regular(workers: int, degree: int, random: np.random.Generator) -> Edges:
 
 
 def _paired(workers: int, degree: int, random: np.random.Generator) -> Edges | None:
-    """One attempt of `regular`; None if an invalid edge finds no edge to swap ends with."""
+    """Make one attempt for `regular`; None if an invalid edge finds no edge to swap ends with."""
 
     def key(one: int, other: int) -> int:
         return min(one, other) * workers + max(one, other)
@@ -172,13 +172,13 @@ def _paired(workers: int, degree: int, random: np.random.Generator) -> Edges | N
 
 
 def random_ring(workers: int, random: np.random.Generator) -> Edges:
-    """A ring in random order: the only connected graph of degree 2."""
+    """Draw a ring in random order: the only connected graph of degree 2."""
     order = _order(workers, random)
     return Edges(workers, order, [np.roll(order, 1), np.roll(order, -1)])
 
 
 def small_world(workers: int, degree: int, p: float, random: np.random.Generator) -> Edges:
-    """A ring with `degree / 2` neighbours on each side and some randomly rewired edges; it may be disconnected.
+    """Draw a ring with `degree / 2` neighbours per side and some randomly rewired edges; it may be disconnected.
 
     Source: Watts and Strogatz, "Collective dynamics of 'small-world' networks", Nature 1998.
 
@@ -207,7 +207,7 @@ def small_world(workers: int, degree: int, p: float, random: np.random.Generator
 def erdos_renyi(workers: int, p: float, random: np.random.Generator) -> Edges:
     """Each pair of workers is connected with probability p; the graph may be disconnected."""
     drawn = _listed([np.flatnonzero(random.random(workers) < p) for _ in range(workers)])
-    # Each pair has two draws, and that of its lower worker counts.
+    # Each pair has two draws, and only the lower-numbered worker's draw is used.
     counts = drawn.readers < drawn.neighbours
     return Edges(workers, drawn.readers[counts], drawn.neighbours[counts]).both_ways()
 
@@ -228,7 +228,7 @@ def epidemic(workers: int, degree: int, random: np.random.Generator) -> Edges:
 
 
 def pieces(edges: Edges) -> list[tuple[int, ...]]:
-    """The connected components of an undirected graph, each in ascending order, by their first worker."""
+    """Return the connected components of an undirected graph, each sorted, ordered by their first worker."""
     groups = []
     is_reached = np.zeros(edges.workers, dtype=bool)
     while not is_reached.all():
@@ -269,6 +269,6 @@ def _order(count: int, random: np.random.Generator) -> np.ndarray:
 
 
 def _listed(neighbours: Sequence[Sequence[int] | np.ndarray]) -> Edges:
-    """The edges of a list of neighbours for each worker."""
+    """Convert an adjacency list to edges."""
     readers = np.repeat(np.arange(len(neighbours)), [len(some) for some in neighbours])
     return Edges(len(neighbours), readers, np.concatenate(neighbours))

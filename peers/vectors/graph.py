@@ -17,8 +17,8 @@
 A graph is a pure function of its arguments and the round, so every worker computes the same graph locally. Regular,
 small_world and erdos_renyi are drawn once, or redrawn in each round. A disconnected draw is rejected and repeated.
 
-Metropolis weights are 1 / (1 + the larger degree of the two workers), and uniform weights are 1 / (1 + own degree). The
-own state gets the remainder up to 1, including the weight of every absent neighbour.
+Metropolis weights are 1 / (1 + the larger degree of the two workers), and uniform weights are 1 / (1 + own degree). A
+worker's own state gets the remainder up to 1, including the weight of every absent neighbour.
 
 Invariants: a worker's weights sum to 1. The Metropolis weights of an undirected graph are symmetric, even if two
 workers miss each other, so averaging preserves the sum over all workers.
@@ -26,7 +26,7 @@ workers miss each other, so averaging preserves the sum over all workers.
 Sources: Xiao and Boyd, "Fast linear iterations for distributed averaging", 2004 (weights); Ying et al., "Exponential
 Graph is Provably Efficient for Decentralized Deep Training", NeurIPS 2021 (exponential graphs; there the static one is
 directed); de Vos et al., "Epidemic Learning", NeurIPS 2023 (epidemic, and dynamic regular graphs; there an absent
-state's weight is shared by all that came).
+state's weight is spread over all received states).
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Graph:
     """The graph of the workers; made by `build`. Thread-safe.
 
     Args:
-        workers: their number.
+        workers: the number of workers.
         draw: a pure function that returns the edges of a round.
         period: the number of rounds after which the edges repeat; None for never.
         is_directed: whether a worker may follow one that does not follow it.
@@ -131,8 +131,8 @@ class Graph:
         """Return the weights of this worker's average, including its own, in worker order. They sum to 1.
 
         Args:
-            present: the peers whose states are available; None for all neighbours. The own state gets the weights of
-                the absent neighbours.
+            present: the peers whose states are available; None for all neighbours. This worker's state gets the
+                weights of the absent neighbours.
         """
         if present is None or set(present).issuperset(self.neighbours(worker, round)):
             return self._kept_row(self._checked(worker), round % self._period if self._period else round).copy()
@@ -177,10 +177,10 @@ class Graph:
         return 1.0 - float(moduli[-2]) if self.workers > 1 else 1.0
 
     def mean_gap(self) -> float:
-        """The gap of a static graph that mixes as fast as the rounds of this one do together.
+        """Return the spectral gap of a static graph that would mix as fast as this graph's sequence of rounds.
 
-        The rounds are those of a period, or the first `ROUNDS` of a graph that never repeats. The gap is 1 where all
-        workers have the exact mean after them, as with one_peer_exponential and a power of two of workers.
+        The sequence is one period, or the first `ROUNDS` rounds of an aperiodic graph. The gap is 1 if all workers then
+        have the exact mean, as with one_peer_exponential when the number of workers is a power of two.
         """
         if not self.is_dynamic:
             return self.spectral_gap()
@@ -205,9 +205,9 @@ class Graph:
         return max(self.rounds_to_all(round) for round in range(self._period or ROUNDS))
 
     def rounds_to_all(self, round: int = 0) -> int:
-        """Rounds until the messages that all workers send in `round` have reached every worker.
+        """Return the number of rounds until the messages that all workers send in `round` have reached every worker.
 
-        Each worker passes on all that it has heard.
+        Each worker forwards every message that it has received.
         """
         own = np.arange(self.workers)
         # Bit j % 64 of heard[j // 64, i] is set if worker i has the message of worker j.
@@ -246,7 +246,7 @@ class Graph:
         found = np.where(neighbours, share if self._is_uniform else 1 / (1 + np.maximum(own, at.degrees)), 0.0)
         if is_here is not None:
             found[:, ~is_here] = 0.0
-        # Summing differences makes the own weight bitwise equal to the others' when all degrees are equal.
+        # Summing differences makes the self-weight bitwise equal to the neighbours' weights when all degrees are equal.
         rest = np.where(neighbours, share - found, 0.0).sum(axis=1)
         found[np.arange(end - first), np.arange(first, end)] = share[:, 0] + rest
         return found
@@ -293,12 +293,12 @@ def build(
 
     Args:
         kind: one of `KINDS`.
-        workers: their number, at least 1.
+        workers: the number of workers, at least 1.
         degree: the degree for regular and epidemic, or the mean degree for small_world.
         p: the probability for small_world and erdos_renyi.
         seed: the seed for the random kinds, >= 0.
         listed: the edges for the kind file, from `peers.vectors.graph_file`.
-        shape: width and height of a torus; None for the one nearest to a square.
+        shape: width and height of a torus; None for the most nearly square shape.
         is_dynamic: whether to redraw a kind in `DRAWN` in each round.
         weights: one of `WEIGHTS`. The weights of epidemic are always uniform, because Metropolis weights need an
             undirected graph.

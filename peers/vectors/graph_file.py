@@ -5,7 +5,7 @@ listed twice. A row with a single worker adds no edge.
 
 Other programs write edge lists with a weight in a third column, attributes in braces, or a header row. All of these are
 ignored. If every row has three integers, the third may be a neighbour or a weight, and the file is refused if both
-readings connect all workers.
+interpretations connect all workers.
 """
 
 from __future__ import annotations

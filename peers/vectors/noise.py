@@ -5,14 +5,14 @@
 | gaussian       | x + z                | x + z |
 | muffliato      | x + z, and then several rounds of averages | x + z |
 | anticorrelated | x + z_t - z_(t-1)    | x + z_t - z_(t-1) |
-| zip            | x + its own z_r      | x, or x + a noise of its own |
+| zip            | x + z_r per receiver | x, or x + separate noise |
 
 z ~ N(0, std^2) in each coordinate. The noise vectors of zip sum to zero when weighted by the receivers' averaging
 weights. The mean of all workers is therefore preserved, while no neighbour sees x.
 
 Sources: Cyffers, Even, Bellet, Massoulie, "Muffliato", NeurIPS 2022; Biswas et al., "Low-Cost Privacy-Preserving
-Decentralized Learning" (Zip-DL), PoPETs 2025. Departure from the latter's released code: there the noises cancel only
-where all workers have the same number of neighbours.
+Decentralized Learning" (Zip-DL), PoPETs 2025. Departure from the latter's released code: there the noise cancels only
+if all workers have the same number of neighbours.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ def balanced(whole: Slice, parts: int) -> list[Slice]:
     """Split `whole` into `parts` slices whose sizes differ by at most one element.
 
     Raises:
-        ValueError: parts below 1.
+        ValueError: `parts` is less than 1.
     """
     if parts < 1:
         raise ValueError(f"parts must be at least 1, not {parts}")
@@ -50,7 +50,7 @@ class Schedule:
         return max(self.slices, key=lambda piece: piece.size)
 
     def slice(self, round: int) -> Slice:
-        """The part that every worker publishes in a round."""
+        """Return the part that every worker publishes in a round."""
         return self.slices[(round - self.since - 1) % self.parts]
 
     def changed(self, parts: int, since: int) -> Schedule:

@@ -34,7 +34,7 @@ class ThreadPool:
     """Runs jobs on the calling thread and on up to `size - 1` threads that all callers share and that start on demand.
 
     Attributes:
-        size: how many threads work on one call at most.
+        size: the maximum number of threads that work on one call.
     """
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class ThreadPool:
         return results
 
     def map_slices(self, work: Callable[[slice], Result], size: int) -> list[Result]:
-        """`map` over the slices of a vector with `size` values."""
+        """Run `map` over the slices of a vector with `size` values."""
         starts = range(0, size, SLICE_VALUES)
         return self.map(work, [slice(start, min(start + SLICE_VALUES, size)) for start in starts])
 

@@ -60,7 +60,7 @@ def build(rule: str, byzantine: int = 1) -> Reduce:
 
 
 def mean(vectors: list[np.ndarray]) -> np.ndarray:
-    """The mean, summed in the order given, so that every worker gets the same.
+    """Return the mean, summed in the given order so that every worker gets the same result.
 
     Args:
         vectors: at least one, float32 (size,) each; not changed.
@@ -137,10 +137,10 @@ def minus(values: np.ndarray, other: np.ndarray) -> np.ndarray:
 
 
 def clipped_mean(vectors: list[np.ndarray], factor: float = 1.0, weights: Sequence[float] | None = None) -> np.ndarray:
-    """The mean, after every vector with more than `factor` times the median norm has been clipped to that norm.
+    """Clip every vector to at most `factor` times the median norm, and return the mean.
 
-    The norm of the result is at most factor x the median norm, and a vector moves it by at most that over n. A vector
-    that is not finite counts as zero.
+    The norm of the result is at most factor x the median norm, and one vector contributes at most 1/n of that. A
+    non-finite vector counts as zero.
 
     Args:
         weights: the vectors' weights, which sum to 1; None for equal weights.
@@ -167,7 +167,7 @@ def median(vectors: list[np.ndarray]) -> np.ndarray:
             return rows[half]
         with np.errstate(over="ignore", invalid="ignore"):
             between = (rows[half - 1] + rows[half]) * np.float32(0.5)
-        # Where the sum of two huge values overflows, the median is still between them.
+        # If the sum of two huge values overflows, keep the median between them.
         return np.clip(between, rows[half - 1], rows[half])
 
     return _of_sorted(vectors, middle)
@@ -188,7 +188,7 @@ def trimmed_mean(vectors: list[np.ndarray], byzantine: int = 1) -> np.ndarray:
 def centered_clip(vectors: list[np.ndarray], radius: float | None = None, rounds: int = CLIP_ROUNDS) -> np.ndarray:
     """Centred clipping: `rounds` times, move the centre to the mean of the vectors clipped to `radius` around it.
 
-    A vector moves the result by at most radius / n in each round. One that is not finite counts as the centre.
+    A vector moves the result by at most radius / n in each round. A non-finite vector counts as the centre.
 
     Args:
         radius: None for the median distance from the centre, in each round.

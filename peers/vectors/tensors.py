@@ -22,7 +22,7 @@ class Tensors:
         module: a `torch.nn.Module`, whose parameters and persistent buffers are used, or a list or dict of tensors.
 
     Attributes:
-        values: float32 (size,), as `read` and `write` have left them.
+        values: the flat float32 (size,) vector, as of the last `read` or `write`.
 
     Raises:
         SetupError: there is nothing to average, or a tensor cannot be averaged.

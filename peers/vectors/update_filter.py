@@ -36,7 +36,7 @@ WINDOW = 64
 KNOWN = 8
 FORGIVING = 20
 SPREADS = 6
-# Before `KNOWN` norms are known, an early gate is this many times wider.
+# With `gates_early`, the limit is this many times higher until `KNOWN` norms have been seen.
 EARLY = 5
 # Ratios are clamped to this value.
 LARGEST_RATIO = 1e6
@@ -48,7 +48,7 @@ class UpdateFilter:
 
     Args:
         worker: this worker's number.
-        factor: the limit of a norm, in running medians; 0 disables the gate.
+        factor: the largest accepted norm, as a multiple of the running median; 0 disables the gate.
         most_offences: the number of unforgiven violations that bans a sender; 0 for never.
         is_alike: whether all workers filter the same contributions, including their own. Otherwise each filters its
             peers' contributions on arrival.
@@ -85,7 +85,7 @@ class UpdateFilter:
         self._offences: Counter[int] = Counter()
         self._incarnations: dict[int, str] = {}
         self._refused: deque[tuple[int, str]] = deque()
-        # The same for invalid messages, kept apart if all workers must decide identically.
+        # Like `_offences`, for invalid messages. Counted separately if all workers must decide identically.
         self._malformed: Counter[int] = Counter()
         # The current parts; empty until `reschedule`.
         self._parts: frozenset[Slice] = frozenset()
@@ -134,7 +134,7 @@ class UpdateFilter:
         return accepted
 
     def limit(self, part: Slice, sender: int) -> float:
-        """The largest norm with which a contribution of the sender would pass the gate now; infinite without a gate."""
+        """Return the largest norm that the norm gate would now accept from this sender; infinite if it is disabled."""
         if not self.is_gating:
             return math.inf
         return self._limit(self._usual(part), self._allowance(), sender, self._newest.get(part, {}))
@@ -146,7 +146,7 @@ class UpdateFilter:
             self._note(part, norm)
 
     def reschedule(self, schedule: Schedule) -> None:
-        """Switch to new parts. The history of the old ones is dropped, because a joining worker would lack it."""
+        """Switch to new parts. The old parts' history is dropped, because a joining worker would lack it."""
         self._parts = frozenset(schedule.slices)
         self._windows = {part: window for part, window in self._windows.items() if part in self._parts}
 

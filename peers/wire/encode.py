@@ -84,7 +84,7 @@ def encode_state(
     """Yield the entries of a state.
 
     Args:
-        vectors: float32 by name, of the layout's kinds and sizes.
+        vectors: float32 vectors by name, with the layout's kinds and sizes.
         extras: scalars to send with them.
     """
     more: dict[str, float] | None = dict(extras)

@@ -13,7 +13,7 @@ MAX_FIELDS_BYTES = 64 * 1024
 
 
 def pack_fields(what: str, fields: dict[str, Any]) -> bytes:
-    """A small map as bytes.
+    """Serialise a small map.
 
     Args:
         what: the kind of the message, for the error.
@@ -28,7 +28,7 @@ def pack_fields(what: str, fields: dict[str, Any]) -> bytes:
 
 
 def decode_fields(payload: Buffer) -> dict[str, Any]:
-    """The inverse of `pack_fields`, with limits.
+    """Deserialise and validate a map from `pack_fields`.
 
     Raises:
         MessageError: the payload is too large, or is not a MessagePack map with text keys.

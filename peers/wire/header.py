@@ -22,7 +22,7 @@ class Header(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True, kw_
     Attributes:
         v: version of the protocol.
         k, r: kind of the message, and its round.
-        i, n: number of this chunk, and of all chunks of the message.
+        i, n: the index of this chunk, and the number of chunks in the message.
         a, b: the half-open range of elements that the message covers.
         f: the layout's fingerprint, 8 bytes.
         c: name of the codec.
@@ -49,7 +49,7 @@ decode_header = msgspec.msgpack.Decoder(Header).decode
 
 
 def encode_header(header: Header, payload: Buffer) -> bytes:
-    """A header as bytes, with the checksum of itself and its payload as its `z`."""
+    """Serialise a header, with `z` set to the checksum of the header and the payload."""
     body = _pack_header(header)[:-SUM_BYTES]
     return body + checksum(payload, checksum(body)).to_bytes(SUM_BYTES, "big")
 

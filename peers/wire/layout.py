@@ -47,8 +47,8 @@ class WholeVectors:
     Attributes:
         fingerprint: an 8-byte hash of the vector layout and the settings that must agree.
         kinds: the size and codec of each kind of vector.
-        maps: the kinds of small maps that a mode adds to those of its pattern.
-        common_maps: the kinds of small maps of the pattern.
+        maps: the kinds of small maps that a mode uses in addition to `common_maps`.
+        common_maps: the kinds of small maps that the communication pattern itself uses.
     """
 
     fingerprint: bytes
@@ -66,11 +66,11 @@ class WholeVectors:
         return kind in self.kinds and whole == Slice(0, self.kinds[kind][0])
 
     def entries(self, kind: str) -> int:
-        """Entries that one message of this kind takes."""
+        """Return the number of entries in one message of this kind."""
         return len(payloads_of(*self.kinds[kind]))
 
     def payload_bytes(self, kind: str) -> int:
-        """Payload of one message of this kind."""
+        """Return the payload size of one message of this kind."""
         return self._payloads[kind]
 
     @cached_property

@@ -222,7 +222,7 @@ class BoardReader:
         self._lock = threading.Lock()
         self._link: Connection | None = None
         self._boards: dict[bytes, BoardCursor] = {}
-        # Whether a reply is pending, and the request if it came from `expect`.
+        # Whether a reply is pending, and its request if `expect` sent it.
         self._is_asked = False
         self._expected: Mapping[str, tuple[int, RoundQuery]] | None = None
 
@@ -254,7 +254,7 @@ class BoardReader:
                 is_expected = False
 
     def expect(self, boards: Mapping[str, tuple[int, RoundQuery]], bounds: RoundLimits) -> None:
-        """See `peers.bus.interface.Bus.expect`. The arguments are those of `look`."""
+        """See `peers.bus.interface.Bus.expect`. See `look` for the arguments."""
         if self._link is None:
             # Connecting takes longer than prefetching saves, and the server may be down.
             return
@@ -292,7 +292,7 @@ class BoardReader:
         return board
 
     def _choose(self, link: Connection) -> None:
-        """Move each board that has a range of rounds to the latest complete round in it, if there is one."""
+        """Move each cursor that requests a range of rounds to the latest complete round in that range, if any."""
         for key, board in self._boards.items():
 
             def last_id(high: bytes, low: bytes, key: bytes = key) -> bytes | None:

@@ -8,7 +8,7 @@ retain messages), and no Lua. XADD and XREAD carry the vectors, and use the zero
 | --------------------------------- | -------------------------------- |
 | publish, send, post, clear, state | `peers.bus.redis.writer`         |
 | claim, renew, tell, release       | `peers.bus.redis.own_lease`      |
-| the retries of both               | `peers.bus.redis.own_node`       |
+| retries of the two rows above     | `peers.bus.redis.own_node`       |
 | follow, receive                   | `peers.bus.redis.client`         |
 | look, expect; fetch               | `peers.bus.redis.board`; `fetch` |
 """
@@ -52,7 +52,8 @@ class RedisBus:
         peers: the workers that this one follows.
         connect_timeout_s: how long to retry an unreachable Redis at startup.
         patience_s: how long to retry this worker's own node when it becomes unreachable during the run.
-        full_patience_s, may_take_over: how long to retry that node while it is full; see `peers.bus.interface.Bus`.
+        full_patience_s: how long to retry that node while it is full.
+        may_take_over: see `peers.bus.interface.Bus`.
         log: receives each log line, such as those about retries.
         access: the credentials for every Redis, and the trusted CA.
         run_key: a 32-byte secret shared by the run's workers, which encrypts entries, states and leases. None disables
@@ -149,7 +150,7 @@ class RedisBus:
             for client, url in zip(clients, by_url, strict=True)
         ]
         self._reader_of = {peer: self._readers[k] for k, group in enumerate(self.servers) for peer in group}
-        # The client and node name for each worker whose finish mark and kept boards are readable.
+        # The client and node name for each worker whose finish mark and retained boards (`keep`) are readable.
         self._node_of = {peer: (reader.client, reader.name) for peer, reader in self._reader_of.items()}
         for mate in (number for number, url in enumerate(urls) if RedisUrl.of(url).far == own.far):
             self._node_of.setdefault(mate, (client, str(RedisUrl.of(own.near))))
@@ -239,7 +240,7 @@ class RedisBus:
         notes = {}
         for worker, value in values.items():
             cipher = self._authenticator.cipher(self._keys.finished(worker)) if value else None
-            # A mark written under an earlier run key fails to decrypt, which is not a violation.
+            # A mark written under an earlier run key fails to decrypt, and is ignored without counting as a rejection.
             if note := value if cipher is None else cipher.open_field("", value):
                 notes[worker] = note
         return notes

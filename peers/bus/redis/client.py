@@ -33,7 +33,7 @@ SOCKET_TIMEOUT_S = BLOCK_S + 3.0
 # The size limit of an XREAD reply, unless a single entry is larger. With a larger reply, the first entries would be
 # evicted from the CPU cache before the last ones arrive.
 REPLY_BYTES = 512 * 1024
-# The thread pool decrypts entries from this size on.
+# Entries of at least this size are decrypted on the thread pool.
 POOLED_BYTES = 200 * 1024
 MAX_NUMBER = 2**64
 # Stops redis-py from sending CLIENT SETINFO, which degan's ACL users do not need. The option's name depends on the
@@ -186,7 +186,7 @@ def server_of(url: str, access: Access | None = None) -> tuple[str, str]:
 
     Raises:
         UnreachableError: the server does not respond.
-        UnseenError: the server reports no version.
+        NotReportedError: the server reports no version.
     """
     client = connect(RedisUrl.of(url).near, 0.0, access=access)
     try:
@@ -346,13 +346,13 @@ class OutboxReader:
         return bool(first) and (last == after or number_of(first[0][0]) <= after + 1 <= last)
 
     def newest(self, key: str) -> int:
-        """The number of a stream's newest entry; 0 if there is none. Raises BusError."""
+        """Return the number of a stream's latest entry, or 0. Raises BusError."""
         with as_bus_errors(self.client, self.name):
             last = self.client.xrevrange(key, count=1)
         return number_of(last[0][0]) if last else 0
 
     def receive(self, timeout_s: float, entry_bytes: int) -> list[StreamEntry]:
-        """New entries since the last call; see `peers.bus.interface.Bus.receive`.
+        """Return the entries that are new since the last call; see `peers.bus.interface.Bus.receive`.
 
         Args:
             entry_bytes: the largest payload to expect.
@@ -411,7 +411,7 @@ class OutboxReader:
         # The request is the same each time, except for the cursors.
         what = (streams, timeout_ms, entry_bytes)
         if self._request[0] != what:
-            # Of the two streams of a peer only its outbox has large entries.
+            # Each peer has two streams, but only its outbox has large entries.
             count = max(1, REPLY_BYTES // (entry_bytes * max(1, len(streams) // 2)))
             words = (b"XREAD", b"COUNT", b"%d" % count, b"BLOCK", b"%d" % timeout_ms, b"STREAMS", *streams)
             self._request = what, b"*%d\r\n" % (len(words) + len(streams)) + bulks(*words)

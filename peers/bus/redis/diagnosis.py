@@ -281,7 +281,7 @@ def explained(error: BaseException | str) -> str:
 
 
 def bus_error(what: str, error: BaseException) -> BusError:
-    """The error for a failed command, with the code of its cause where that is known."""
+    """Build the error for a failed command, with the code of its cause if that is known."""
     known = known_cause(error)
     return BusError(f"{what}: {explained(error)}", known.code if known else None)
 

@@ -7,7 +7,7 @@
 | <incarnation>:to:<peer>    | stream | the worker       | the peer   | exact MAXLEN; EXPIRE, renewed              |
 | <incarnation>:board[:name] | stream | the worker       | all or one | exact MAXLEN; EXPIRE, renewed              |
 | <incarnation>:state        | hash   | the worker       | all        | EXPIRE, renewed                            |
-| incarnation                | string | the worker       | itself     | the latest one and its boards; EXPIRE      |
+| incarnation                | string | the worker       | itself     | latest incarnation, board keys; EXPIRE     |
 | news                       | string | the worker       | observers  | the latest statistics; EXPIRE              |
 | notice                     | string | a refused worker | all        | EXPIRE, some seconds                       |
 | finished                   | string | the worker       | all        | EXPIRE, set by the writer                  |

@@ -8,7 +8,7 @@ where no peer expects it. A waiting worker therefore also searches these places:
 | leases of this run, on each node | a different order of `urls`, or a duplicate worker number       |
 | leases of other runs             | a different `run`; only workers that are also waiting count     |
 | other databases                  | a different database number in a URL                            |
-| the clients of the own node      | a different port or host: a reader whose lease is not found     |
+| this worker's node's client list | a different port or host: a reader whose lease is not found     |
 
 An ACL user with only a worker's permissions can search only the first of these.
 """
@@ -81,7 +81,7 @@ class MisplacedWorkers:
         found: dict[tuple[str, int], str] = {}
         for look, some in looks if may_look else looks[:1]:
             for url, client in some.items():
-                # A server that does not answer this gives no hint.
+                # If the server refuses or fails this query, skip the hint.
                 with contextlib.suppress(redis.RedisError, OSError, ValueError, KeyError, TypeError):
                     for run, worker, line in look(client, RedisUrl.of(url).place, missing):
                         found.setdefault((run, worker), line)

@@ -36,7 +36,7 @@ class NodeStatus:
         lease: None if the worker has not started yet, or has exited.
         news: its latest statistics and metrics, as `degan.storage.runs.journal` publishes them; may be empty.
         used_bytes, limit_bytes: the used memory and the memory limit of its Redis; 0 for no limit.
-        why: why the status could not be read; empty on success.
+        why: the reason why the status could not be read; empty on success.
         report: the value of `peers.bus.interface.Bus.leave_report`; may be empty.
         mark: the value of `peers.bus.interface.Bus.mark_finished`; may be empty.
     """
@@ -59,7 +59,7 @@ class RunObserver:
         access, run_key: as in `peers.bus.redis.bus.RedisBus`.
 
     Raises:
-        SetupError: a URL or the access cannot be used.
+        SetupError: a URL or `access` is invalid.
     """
 
     def __init__(self, run: str, urls: Sequence[str], access: Access | None = None, run_key: bytes | None = None):
@@ -105,7 +105,7 @@ class RunObserver:
         return f"{cause.seen}; {cause.fix}"
 
     def _opened(self, key: str, mark: bytes | None) -> bytes:
-        """Decrypt a finish mark. One written under an earlier run key counts as missing, not as a violation."""
+        """Decrypt a finish mark. A mark written under an earlier run key counts as missing, not as a rejection."""
         cipher = self._authenticator.cipher(key)
         return (cipher.open_field("", mark) if mark and cipher is not None else mark) or b""
 
@@ -120,7 +120,7 @@ class RunObserver:
     def ask_to_stop(self) -> list[int]:
         """Ask all live workers to save and stop together, and return those that were asked.
 
-        Reaching one is enough, because it informs the others. A worker's credentials can reach only that worker.
+        Reaching one is enough, because it informs the others. A worker's credentials can stop only that worker.
 
         Raises:
             BusError: no node accepted the request.

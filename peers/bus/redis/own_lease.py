@@ -30,7 +30,7 @@ class OwnLease:
         writer: the writer whose keys are renewed with the lease.
         keys: the run's Redis keys.
         incarnation: this worker's incarnation.
-        peers: the workers for which this one has streams.
+        peers: the peers to which this worker may have direct streams.
         authenticator: encrypts and verifies leases and stop requests.
 
     Attributes:
@@ -77,7 +77,7 @@ class OwnLease:
             pipeline.set(key, value, px=ttl_ms)
             return old
 
-        # The key is watched, so that only one of two workers that start at once gets the number.
+        # The key is watched, so that only one of two workers that start at once gets the worker number.
         def claim() -> Lease | None:
             # redis-py's annotation does not allow the callable's return value.
             transaction: Any = self._node.client.transaction

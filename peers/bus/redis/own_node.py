@@ -55,7 +55,7 @@ class OwnNode:
         self._address = address
         self._timeout_s = timeout_s
         self._full_timeout_s = full_timeout_s
-        # One per kind of command, because a full Redis refuses some kinds and accepts others.
+        # One tracker per kind of command, because a full Redis refuses some kinds and accepts others.
         self._outages: dict[str, Outage] = {}
         self._closing = threading.Event()
 

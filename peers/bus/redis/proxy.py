@@ -1,7 +1,7 @@
 """The route to a relay: direct, or through an HTTP proxy (CONNECT) as set by `HTTPS_PROXY` and `NO_PROXY`.
 
-The direct route is tried first, so a proxy configured for other programs does not affect a host that has both. After
-that, a process prefers the route that worked last. TLS is end-to-end inside the tunnel.
+The direct route is tried first, so a proxy configured for other programs does not affect a host with direct access.
+After that, a process prefers the route that worked last. TLS is end-to-end inside the tunnel.
 
 No message contains the value of `HTTPS_PROXY`, which may hold a password.
 """
@@ -27,7 +27,7 @@ _FORM = "write HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
 
 
 class ProxyError(OSError):
-    """The proxy did not open a tunnel. The attributes are those of `peers.bus.redis.diagnosis.Cause`."""
+    """The proxy did not open a tunnel. For the attributes, see `peers.bus.redis.diagnosis.Cause`."""
 
     def __init__(self, seen: str, fix: str, may_pass: bool = True):
         super().__init__(seen)
@@ -188,7 +188,7 @@ class Route:
 
 @functools.cache
 def route_to(host: str, port: int) -> Route:
-    """This process's route to a relay."""
+    """Return this process's cached route to a relay."""
     return Route(host, port)
 
 

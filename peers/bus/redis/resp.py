@@ -82,7 +82,7 @@ class Replies:
         self._left_bytes = 0
 
     def read(self) -> Any:
-        """The next reply.
+        """Read and return the next reply.
 
         Raises:
             ProtocolError, ConnectionError, OSError: nothing more can be read from this connection.
@@ -268,7 +268,7 @@ class Connection:
             raise TimeoutError("no answer in time") from None
 
     def _receive_now(self, view: memoryview) -> int:
-        """Read without waiting; returns how many bytes were there."""
+        """Read without blocking, and return the number of bytes read."""
         try:
             return self._socket.recv_into(view, len(view), socket.MSG_DONTWAIT)
         except BlockingIOError:

@@ -126,7 +126,7 @@ class Access:
         return {**login, "connection_class": kind, "context": self.tls(url).context()}
 
     def tls(self, url: str) -> Tls:
-        """Combine these files with the TLS options of a URL.
+        """Combine this object's CA and certificate files with the TLS options of a URL.
 
         Raises:
             SetupError: an option is unknown, or would replace or weaken these files.
@@ -173,7 +173,7 @@ class TlsConnection(redis.Connection):
 
 
 class RelayConnection(TlsConnection):
-    """A `TlsConnection` that goes through the HTTP proxy of the environment where there is no direct route."""
+    """A `TlsConnection` that goes through the proxy in `HTTPS_PROXY` if there is no direct route."""
 
     def _connect(self) -> ssl.SSLSocket:
         return route_to(self.host, self.port).open(self._connect_directly, self._secure, self.socket_timeout)

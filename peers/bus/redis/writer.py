@@ -57,7 +57,7 @@ class Writer:
         # The connection for vectors, opened at the first append.
         self._appender: Connection | None = None
         self._max_entries = self._least_entries = 1024
-        # By stream: the number of the newest entry, and of the newest that Redis has acknowledged.
+        # By stream: the number of the latest entry written, and of the latest that Redis has acknowledged.
         self._sequences: dict[str, int] = {}
         self._kept: dict[str, int] = {}
         # By board: the entry count of each retained round, and the latest round.
@@ -100,7 +100,7 @@ class Writer:
         if not note:
             self._node.with_retries(lambda: client.delete(key), "delete its finish mark")
             return
-        # The next incarnation expires the listed boards, so the kept ones are left out.
+        # The next incarnation expires the listed boards, so omit the boards that `keep` has retained.
         listed = " ".join((self._incarnation, *(self._posted.keys() - self._lifetimes.keys())))
         value = bytes(self._authenticator.encrypt_field(key, "", note))
 
@@ -161,7 +161,7 @@ class Writer:
         """Send pipelined XADDs with explicit IDs. Redis rejects an ID that the stream already has.
 
         Args:
-            is_round: whether readers need all entries together. A small round is then written as one transaction.
+            is_round: whether the entries are one round of a board. A small round is then written as one transaction.
         """
         name = key.encode()
         cipher = self._authenticator.cipher(key)
@@ -231,7 +231,7 @@ class Writer:
             self._appender = None
 
     def check_all_kept(self) -> None:
-        """Run `_check_kept` on every stream and board."""
+        """Check that Redis still has the entries of every stream and board; see `_check_kept`."""
         for key in self._kept.copy():
             self._check_kept(key)
 
