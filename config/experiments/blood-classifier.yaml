@@ -1,4 +1,4 @@
-# Four laboratories hold two kinds of blood cells each. One sum over all gives the classifier of their pooled images.
+# Four laboratories hold two kinds of blood cells each. One sum yields the classifier of their pooled images.
 # Give the folder with train/CLASS/*.jpg and test/CLASS/*.jpg: --set data.root=DIR. See docs/classifiers.md.
 name: blood-classifier
 peers: 4

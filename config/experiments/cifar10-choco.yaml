@@ -1,5 +1,5 @@
-# CHOCO-SGD: the tenth of the weights that differs most from what the neighbours know.
-# The setting of decentralizepy's papers: 128 workers with two shards each of the sorted data, 10,000 steps.
+# CHOCO-SGD: each worker sends the 10% of its weights that differ most from its neighbours' copy.
+# The setup of the decentralizepy papers: 128 workers, each with two shards of the label-sorted data, 10,000 steps.
 name: cifar10-choco
 seed: 1
 peers: 128

@@ -1,5 +1,5 @@
-# D-PSGD: plain averages with six neighbours.
-# The setting of decentralizepy's papers: 128 workers with two shards each of the sorted data, 10,000 steps.
+# D-PSGD: plain averaging with six neighbours.
+# The setup of the decentralizepy papers: 128 workers, each with two shards of the label-sorted data, 10,000 steps.
 name: cifar10-dpsgd
 seed: 1
 peers: 128

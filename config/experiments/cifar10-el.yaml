@@ -1,5 +1,5 @@
-# Epidemic Learning: each worker sends to six others, drawn again in each round.
-# The setting of decentralizepy's papers: 128 workers with two shards each of the sorted data, 10,000 steps.
+# Epidemic Learning: each worker sends to six others, redrawn in each round.
+# The setup of the decentralizepy papers: 128 workers, each with two shards of the label-sorted data, 10,000 steps.
 name: cifar10-el
 seed: 1
 peers: 128

@@ -1,4 +1,4 @@
-# FeGAN on CIFAR-10 in colour. A folder of class folders will do as well: data.name=folder, data.root=FOLDER.
+# FeGAN on CIFAR-10 in colour. A folder with one subfolder per class also works: data.name=folder, data.root=FOLDER.
 name: cifar10-fegan
 seed: 1
 peers: 8

@@ -1,5 +1,5 @@
-# JWINS: the wavelet coefficients that have changed most.
-# The setting of decentralizepy's papers: 128 workers with two shards each of the sorted data, 10,000 steps.
+# JWINS: each worker sends the wavelet coefficients that have changed most.
+# The setup of the decentralizepy papers: 128 workers, each with two shards of the label-sorted data, 10,000 steps.
 name: cifar10-jwins
 seed: 1
 peers: 128

@@ -1,5 +1,5 @@
-# Muffliato: noise once a step, and ten rounds that average it away.
-# The setting of decentralizepy's papers: 128 workers with two shards each of the sorted data, 10,000 steps.
+# Muffliato: noise is added once per step, followed by ten rounds of averaging.
+# The setup of the decentralizepy papers: 128 workers, each with two shards of the label-sorted data, 10,000 steps.
 name: cifar10-muffliato
 seed: 1
 peers: 128

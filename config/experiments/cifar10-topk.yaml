@@ -1,5 +1,5 @@
-# The tenth of the weights that has changed most since it travelled last.
-# The setting of decentralizepy's papers: 128 workers with two shards each of the sorted data, 10,000 steps.
+# Top-k: each worker sends the 10% of its weights that changed most since they were last sent.
+# The setup of the decentralizepy papers: 128 workers, each with two shards of the label-sorted data, 10,000 steps.
 name: cifar10-topk
 seed: 1
 peers: 128

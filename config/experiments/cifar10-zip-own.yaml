@@ -1,5 +1,5 @@
 # Zip-DL with noise for the worker's own weights as well.
-# The setting of decentralizepy's papers: 128 workers with two shards each of the sorted data, 10,000 steps.
+# The setup of the decentralizepy papers: 128 workers, each with two shards of the label-sorted data, 10,000 steps.
 name: cifar10-zip-own
 seed: 1
 peers: 128

@@ -1,5 +1,5 @@
-# Zip-DL: each neighbour gets noise of its own, and all of it cancels.
-# The setting of decentralizepy's papers: 128 workers with two shards each of the sorted data, 10,000 steps.
+# Zip-DL: each neighbour gets different noise, which cancels in the mean of all workers.
+# The setup of the decentralizepy papers: 128 workers, each with two shards of the label-sorted data, 10,000 steps.
 name: cifar10-zip
 seed: 1
 peers: 128

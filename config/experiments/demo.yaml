@@ -1,7 +1,7 @@
 # Three workers, each with only some of scikit-learn's digits; together they learn all ten. No download.
-# In each step a worker sends a fifth of its weights, as differences of 8 bits: a twentieth of the bytes that all weights
-# would take. The networks know the classes, and the discriminator sees its few samples moved at random, so that it
-# cannot learn them by heart.
+# In each step a worker sends a fifth of its weights, as 8-bit differences: a twentieth of the bytes of a full
+# exchange. The networks are class-conditional, and the discriminator's few samples are augmented with random shifts, so
+# that it cannot memorise them.
 name: demo
 seed: 1
 peers: 3

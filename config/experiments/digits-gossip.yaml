@@ -1,4 +1,4 @@
-# Eight workers, each with two of the ten digits or three, learn to classify all ten: every worker averages its weights
+# Eight workers, each with two or three of the ten digits, learn to classify all ten: every worker averages its weights
 # with four neighbours on a random graph. No download. Alone (--set mode.name=local) the best one gets 40% right.
 name: digits-gossip
 seed: 1

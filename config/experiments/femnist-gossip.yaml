@@ -1,4 +1,4 @@
-# LEAF's FEMNIST by gossip: 128 workers, each with writers of its own, and LEAF's network.
+# LEAF's FEMNIST by gossip: 128 workers, each with different writers, and LEAF's network.
 name: femnist-gossip
 seed: 1
 peers: 128

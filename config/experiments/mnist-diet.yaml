@@ -1,4 +1,4 @@
-# Data dieting: each cell of a grid has a quarter of MNIST, drawn by itself. Hours.
+# Data dieting: each cell of a grid has a quarter of MNIST, sampled independently. Hours.
 name: mnist-diet
 seed: 1
 peers: 16

@@ -1,5 +1,5 @@
-# FeGAN on MNIST near its paper's setting: LSGAN, batches of 50, 30 local steps; each worker holds other classes in other
-# numbers. The paper has 42 workers and a twentieth of them a round; eight on one machine take half.
+# FeGAN on MNIST near its paper's setup: LSGAN, batches of 50, 30 local steps; the workers' classes and sample counts
+# differ. The paper samples 5% of 42 workers per round; this file samples half of eight workers on one machine.
 name: mnist-fegan
 seed: 1
 peers: 8

@@ -1,4 +1,4 @@
-# FL-GAN (federated averaging of both networks), what FeGAN is held against: cohorts at random, weights by size.
+# FL-GAN (federated averaging of both networks), FeGAN's baseline: random cohorts, weighted by dataset size.
 name: mnist-flgan
 seed: 1
 peers: 8

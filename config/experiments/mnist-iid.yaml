@@ -1,4 +1,4 @@
-# MNIST shared out at random among three workers.
+# MNIST split at random among three workers.
 name: mnist-iid
 seed: 1
 peers: 3

@@ -1,4 +1,4 @@
-# Lipizzaner on MNIST with the published settings: 4 GANs that breed with their neighbours'. Hours.
+# Lipizzaner on MNIST with the published settings: 4 GANs that coevolve with their neighbours. Hours.
 name: mnist-lipizzaner-2x2
 seed: 1
 peers: 4

@@ -1,4 +1,4 @@
-# Lipizzaner on MNIST with the published settings: 9 GANs that breed with their neighbours'. Hours.
+# Lipizzaner on MNIST with the published settings: 9 GANs that coevolve with their neighbours. Hours.
 name: mnist-lipizzaner-3x3
 seed: 1
 peers: 9

@@ -1,4 +1,4 @@
-# Lipizzaner on MNIST with the published settings: 16 GANs that breed with their neighbours'. Hours.
+# Lipizzaner on MNIST with the published settings: 16 GANs that coevolve with their neighbours. Hours.
 name: mnist-lipizzaner-4x4
 seed: 1
 peers: 16

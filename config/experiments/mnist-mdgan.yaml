@@ -1,6 +1,6 @@
-# MD-GAN near its paper's setting: ten workers with a tenth of MNIST each, one generator, discriminators that change
-# hands every epoch (600 rounds). The paper trains for 50,000 updates (--set run.steps=50000) with batches of 10 and of
-# 100 (--set data.batch_size=100), and with k of 1 and of log N; its own networks and rates are not all stated.
+# MD-GAN close to its paper's setup: ten workers with a tenth of MNIST each, one generator, discriminators that are
+# swapped every epoch (600 rounds). The paper runs 50,000 updates (--set run.steps=50000) with batches of 10 and of
+# 100 (--set data.batch_size=100), and with k of 1 and of log N; it does not state all architectures and learning rates.
 name: mnist-mdgan
 seed: 1
 peers: 10

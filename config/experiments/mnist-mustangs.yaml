@@ -1,4 +1,4 @@
-# Mustangs: Lipizzaner whose cells draw another loss for each batch. Hours.
+# Mustangs: Lipizzaner whose cells sample a loss function for each batch. Hours.
 name: mnist-mustangs
 seed: 1
 peers: 9

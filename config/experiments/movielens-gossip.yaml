@@ -1,4 +1,4 @@
-# Film recommendations by gossip: 128 workers, each with users of its own.
+# Film recommendations by gossip: 128 workers, each with different users.
 name: movielens-gossip
 seed: 1
 peers: 128

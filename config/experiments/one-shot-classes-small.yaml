@@ -1,4 +1,4 @@
-# Ten workers with one digit each publish a small GAN once, and worker 0 trains a classifier on the images of all. Minutes.
+# Ten workers with one digit each publish a small GAN once; worker 0 trains a classifier on all GANs' samples. Minutes.
 name: one-shot-classes-small
 seed: 1
 peers: 10

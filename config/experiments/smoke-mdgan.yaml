@@ -1,4 +1,4 @@
-# Seconds, no download: MD-GAN with three workers on scikit-learn's digits; their discriminators change hands every
+# Seconds, no download: MD-GAN with three workers on scikit-learn's digits; they swap discriminators every
 # quarter of an epoch (7 rounds).
 name: smoke-mdgan
 seed: 1

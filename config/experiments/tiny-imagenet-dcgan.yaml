@@ -1,4 +1,4 @@
-# FeGAN's DCGAN of 64 pixels on class folders, one worker in ten a weak one with half of the local steps. The root is
+# FeGAN's 64-pixel DCGAN on class folders; one worker in ten is a straggler with half the local steps. The root is
 # Tiny ImageNet's `train` folder, of which a tenth is held out: its `val` has no class folders.
 name: tiny-imagenet-dcgan
 seed: 1

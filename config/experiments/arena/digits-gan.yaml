@@ -1,4 +1,4 @@
-# A task of the arena: a GAN of scikit-learn's digits, on four workers with uneven shares.
+# An arena task: a GAN of scikit-learn's digits, on four workers with uneven shares.
 name: arena-digits-gan
 peers: 4
 device: cpu

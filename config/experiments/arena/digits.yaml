@@ -1,4 +1,4 @@
-# A task of the arena: ten workers, each with two or three of scikit-learn's digits, and SGD as in the papers.
+# An arena task: ten workers, each with two or three of scikit-learn's digits, and SGD as in the papers.
 name: arena-digits
 peers: 10
 device: cpu

@@ -1,4 +1,4 @@
-# A task of the arena: MNIST at half its size, two digits for each worker; enough samples for a thousand workers.
+# An arena task: MNIST at half its size, two digits for each worker; enough samples for a thousand workers.
 name: arena-mnist
 peers: 16
 device: cpu

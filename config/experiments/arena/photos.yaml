@@ -1,4 +1,4 @@
-# A task of the arena: the recipe of `photos` on four workers with two classes each. `--root` names a folder of eight classes.
+# An arena task: the recipe of `photos` on four workers with two classes each. `--root` names a folder of eight classes.
 name: arena-photos
 peers: 4
 device: cpu

@@ -1,4 +1,4 @@
-# One teacher has all data; the weights of the loss are those of DeepInversion. Minutes on two cores.
+# One teacher has all data; the loss weights follow DeepInversion. Minutes on two cores.
 name: one-shot-full-paper-small
 seed: 1
 peers: 1

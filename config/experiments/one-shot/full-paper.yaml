@@ -1,4 +1,4 @@
-# One teacher has all data; the weights of the loss are those of DeepInversion. Days without a GPU.
+# One teacher has all data; the loss weights follow DeepInversion. Days without a GPU.
 name: one-shot-full-paper
 seed: 1
 peers: 1

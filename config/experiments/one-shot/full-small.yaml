@@ -1,4 +1,4 @@
-# One teacher has all data; its student is not asked which images it needs. Minutes on two cores.
+# One teacher has all data; the images do not adapt to the student. Minutes on two cores.
 name: one-shot-full-small
 seed: 1
 peers: 1

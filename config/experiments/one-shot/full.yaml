@@ -1,4 +1,4 @@
-# One teacher has all data; its student is not asked which images it needs. Days without a GPU.
+# One teacher has all data; the images do not adapt to the student. Days without a GPU.
 name: one-shot-full
 seed: 1
 peers: 1

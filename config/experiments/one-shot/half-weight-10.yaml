@@ -1,4 +1,4 @@
-# The student has the real images of five classes; those of the teacher count ten times. Days without a GPU.
+# The student has the real images of five classes; the teacher's classes have weight 10. Days without a GPU.
 name: one-shot-half-weight-10
 seed: 1
 peers: 2

@@ -1,4 +1,4 @@
-# The student has the real images of five classes; those of the teacher count twice. Minutes on two cores.
+# The student has the real images of five classes; the teacher's classes have weight 2. Minutes on two cores.
 name: one-shot-half-weight-2-small
 seed: 1
 peers: 2

@@ -1,4 +1,4 @@
-# The student has the real images of five classes; those of the teacher count twice. Days without a GPU.
+# The student has the real images of five classes; the teacher's classes have weight 2. Days without a GPU.
 name: one-shot-half-weight-2
 seed: 1
 peers: 2

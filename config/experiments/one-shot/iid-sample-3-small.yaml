@@ -1,4 +1,4 @@
-# Three of ten teachers judge each update. Minutes on two cores.
+# Three of ten teachers are used in each update. Minutes on two cores.
 name: one-shot-iid-sample-3-small
 seed: 1
 peers: 10

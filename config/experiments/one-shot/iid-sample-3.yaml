@@ -1,4 +1,4 @@
-# Three of ten teachers judge each update. Days without a GPU.
+# Three of ten teachers are used in each update. Days without a GPU.
 name: one-shot-iid-sample-3
 seed: 1
 peers: 10

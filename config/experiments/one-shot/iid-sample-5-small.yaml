@@ -1,4 +1,4 @@
-# Five of ten teachers judge each update. Minutes on two cores.
+# Five of ten teachers are used in each update. Minutes on two cores.
 name: one-shot-iid-sample-5-small
 seed: 1
 peers: 10

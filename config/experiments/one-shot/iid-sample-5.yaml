@@ -1,4 +1,4 @@
-# Five of ten teachers judge each update. Days without a GPU.
+# Five of ten teachers are used in each update. Days without a GPU.
 name: one-shot-iid-sample-5
 seed: 1
 peers: 10

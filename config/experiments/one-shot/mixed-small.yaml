@@ -1,4 +1,4 @@
-# Ten teachers have half of their data in common shares, the rest by classes. Minutes on two cores.
+# Ten teachers; half of the data is split evenly, and the rest by class. Minutes on two cores.
 name: one-shot-mixed-small
 seed: 1
 peers: 10

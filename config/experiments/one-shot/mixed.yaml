@@ -1,4 +1,4 @@
-# Ten teachers have half of their data in common shares, the rest by classes. Days without a GPU.
+# Ten teachers; half of the data is split evenly, and the rest by class. Days without a GPU.
 name: one-shot-mixed
 seed: 1
 peers: 10
