@@ -28,7 +28,7 @@ __all__ = [
     "train",
 ]
 # The defining module of each public name that is not in `degan.api`.
-_HOMES = {
+_MODULE_OF_NAME = {
     "Standardise": "degan.models.standardise",
     "rounds": "degan.worker.script.rounds",
     "data_root": "degan.worker.script.environment",
@@ -53,7 +53,7 @@ def __getattr__(name: str) -> Any:
         return getattr(errors, name)
     # The user may have changed the working directory or `sys.path` since the import.
     avoid_name_clashes()
-    return getattr(importlib.import_module(_HOMES.get(name, "degan.api")), name)
+    return getattr(importlib.import_module(_MODULE_OF_NAME.get(name, "degan.api")), name)
 
 
 def __dir__() -> list[str]:

@@ -393,8 +393,8 @@ class OnGraph(Algorithm):
             vectors: the named vectors to send to all neighbours.
         """
         with self._driver.exchanging(*vectors.values()):
-            of_each = (lambda worker: packed(each(worker))) if callable(each) else each
-            return self._exchange.exchange(of_each, packed(vectors))
+            packed_for = (lambda worker: packed(each(worker))) if callable(each) else each
+            return self._exchange.exchange(packed_for, packed(vectors))
 
     def offer(self, **vectors: np.ndarray) -> Received:
         """Like `exchange`, but for vectors that seldom change, such as the networks of a population.

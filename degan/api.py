@@ -59,9 +59,9 @@ OF_A_DATASET = (
 # Above this size, copying the frozen parameters would dominate a run's peak memory.
 LARGE_BASE_BYTES = 50 * 10**6
 # By run folder, the custom networks with which this process has trained or loaded it.
-_NETWORKS_OF: dict[Path, Mapping[str, Any]] = {}
+_NETWORKS_BY_RUN: dict[Path, Mapping[str, Any]] = {}
 # By run folder, the user's functions that prediction needs; None for a function that was not given.
-_FUNCTIONS_OF: dict[Path, Mapping[str, Any]] = {}
+_FUNCTIONS_BY_RUN: dict[Path, Mapping[str, Any]] = {}
 # By run, the custom networks as modules, built when it ends. They may be large, so they are freed with the `Run`.
 _BUILT: weakref.WeakKeyDictionary[Run, Mapping[str, Any]] = weakref.WeakKeyDictionary()
 
@@ -103,11 +103,11 @@ class Run:
         """
         from degan.prediction.run import Request, as_inputs, predict
 
-        folder, written = Path(self.folder), None if out is None else Path(out)
+        folder, out_path = Path(self.folder), None if out is None else Path(out)
         name = model_names.of_arguments(model)
-        request = Request(folder, as_inputs(inputs), written, worker, name, device, window, as_samples)
+        request = Request(folder, as_inputs(inputs), out_path, worker, name, device, window, as_samples)
         user_code.use(None if code is None else str(code))
-        parts = {} if code else {**_networks_of(folder), **_FUNCTIONS_OF.get(folder.resolve(), {})}
+        parts = {} if code else {**_networks_of(folder), **_FUNCTIONS_BY_RUN.get(folder.resolve(), {})}
         with user_code.using(parts):
             result = predict(request, keeps_answers=True)
         for line in [*result.notes, *(f"no prediction for {name}: {why}" for name, why in result.failed.items())]:
@@ -173,34 +173,34 @@ def train(
         RunError: a worker has failed.
     """
     user_code.check_not_running()
-    given = {"generator": generator, "discriminator": discriminator, "classifier": classifier}
-    given |= {"model": model, "loss": loss, "metrics": metrics, "optimiser": optimiser, "collate_fn": collate_fn}
-    given |= {"dataset": data, "at_sync": at_sync, "algorithm": algorithm}
-    parts = {name: part for name, part in given.items() if part is not None}
+    arguments = {"generator": generator, "discriminator": discriminator, "classifier": classifier}
+    arguments |= {"model": model, "loss": loss, "metrics": metrics, "optimiser": optimiser, "collate_fn": collate_fn}
+    arguments |= {"dataset": data, "at_sync": at_sync, "algorithm": algorithm}
+    parts = {name: part for name, part in arguments.items() if part is not None}
     algorithms = {} if algorithm is None else of_class(algorithm)
     values = _with_algorithm(_with_parts(_values(experiment), parts), algorithms)
     _check_task_parts(values, parts)
     settings = degan.settings.build(values, own=algorithms)
     folder = _folder(out, settings.name, resume, worker)
     user_code.give(parts, classes={} if algorithm is None else {algorithm.__name__: algorithm})
-    with _naming_arguments(), _device_released(loss, metrics):
+    with _errors_name_arguments(), _device_released(loss, metrics):
         if worker is not None:
             in_process.run_one(settings, worker, folder, resume)
-        elif processes and (code := _code_of(parts)) is not None:
+        elif processes and (code := _code_option(parts)) is not None:
             with backend_flags.passed_to_children():
                 _launch(settings, folder, code, resume)
         else:
             in_process.run_all(settings, folder, resume)
-    networks = _NETWORKS_OF[folder.resolve()] = {name: parts[name] for name in NETWORKS if name in parts}
+    networks = _NETWORKS_BY_RUN[folder.resolve()] = {name: parts[name] for name in NETWORKS if name in parts}
     # A dataset without a root parameter cannot read new data, and may be large, so it is not kept.
     make = user_code.optional("dataset")
     functions = {"loss": loss, "collate_fn": collate_fn, "dataset": make if make is not None and make.root else None}
-    _FUNCTIONS_OF[folder.resolve()] = functions
+    _FUNCTIONS_BY_RUN[folder.resolve()] = functions
     for replaced in [run for run in _BUILT if run.folder.resolve() == folder.resolve()]:
         del _BUILT[replaced]
     run = Run(folder)
     with _device_released():
-        _BUILT[run] = _built(networks, settings.seed)
+        _BUILT[run] = _build_networks(networks, settings.seed)
     return run
 
 
@@ -253,12 +253,14 @@ def join(
 
     invited = invitations.read(Path(invitation))
     folder = run_folder(None if out is None else str(out), f"{invited.study}-{invited.site}")
-    mine = [f"{name}={value}" for name, value in settings.items()]
-    own_file, data = (None if one is None else str(one) for one in (code, root))
+    overrides = [f"{name}={value}" for name, value in settings.items()]
+    code_file, data = (None if one is None else str(one) for one in (code, root))
     with called_as("degan"), backend_flags.passed_to_children():
-        ended = joining.run(str(invitation), data, str(folder), mine, own_file, Output())
-    if ended:
-        raise RunError(f"{invited.site} has left the study with the code {ended}" + last_lines(folder, invited.worker))
+        exit_code = joining.run(str(invitation), data, str(folder), overrides, code_file, Output())
+    if exit_code:
+        raise RunError(
+            f"{invited.site} has left the study with the code {exit_code}" + last_lines(folder, invited.worker)
+        )
     return Run(folder)
 
 
@@ -301,7 +303,7 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
         network = for_user(folder, worker, model_names.of_arguments(name, best))
     layer_modes.hand_out(network)
     if parts:
-        _NETWORKS_OF[folder.resolve()] = parts
+        _NETWORKS_BY_RUN[folder.resolve()] = parts
     elif not networks and not user_code.facts() and folder.is_dir() and _has_custom_networks(folder):
         log.warning(
             "%s is loaded into the networks of another run of this process; if it has others, give them to degan.load",
@@ -311,7 +313,7 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
 
 
 def _networks_of(folder: Path) -> Mapping[str, Any]:
-    return _BUILT.get(Run(folder)) or _NETWORKS_OF.get(folder.resolve(), {})
+    return _BUILT.get(Run(folder)) or _NETWORKS_BY_RUN.get(folder.resolve(), {})
 
 
 def _has_custom_networks(folder: Path) -> bool:
@@ -319,7 +321,7 @@ def _has_custom_networks(folder: Path) -> bool:
     return isinstance(settings.classifier or settings.model, AnyOwn)
 
 
-def _built(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
+def _build_networks(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
     """Build the networks as the workers did; return {} if they cannot be copied or have a large frozen base.
 
     They are built now because a factory may return different layers later: it may read a loop variable, or a class
@@ -367,14 +369,14 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
         block = _block(values.get("classifier"), ("image_size",)) | {"name": "task"}
         values = {**values, "classifier": block, "model": None}
     if "dataset" in parts:
-        values = {**values, "data": _own_data(values.get("data") or {})}
+        values = {**values, "data": _custom_data_block(values.get("data") or {})}
     return values
 
 
-def _own_data(data: Mapping[str, Any]) -> dict[str, Any]:
+def _custom_data_block(data: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `data` block for the user's dataset. Keys that describe a built-in dataset are dropped."""
-    of_other = () if data.get("name", "own") == "own" else OF_A_DATASET
-    return {**{key: value for key, value in data.items() if key not in of_other}, "name": "own"}
+    dropped = () if data.get("name", "own") == "own" else OF_A_DATASET
+    return {**{key: value for key, value in data.items() if key not in dropped}, "name": "own"}
 
 
 def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> None:
@@ -439,7 +441,7 @@ def _is_interactive() -> bool:
 
 
 @contextlib.contextmanager
-def _naming_arguments() -> Iterator[None]:
+def _errors_name_arguments() -> Iterator[None]:
     """A context that rewrites error messages to suggest arguments of `train` instead of command-line options."""
     with called_as("degan"):
         try:
@@ -456,19 +458,19 @@ def _launch(settings: degan.settings.Experiment, folder: Path, code: str, resume
     from launch.output import Output
 
     with in_process.file_of(settings) as file:
-        made = plan.make(str(file), str(folder), resume=resume, code=code or None)
-        ended = local.run(made, Output(), list(sys.orig_argv))
-    if ended:
-        ends = [event for event in events.of_launcher(folder) if event.name in ("lost", "failed")]
-        failed = list(dict.fromkeys(event.worker for event in ends if event.worker is not None))
+        launch_plan = plan.make(str(file), str(folder), resume=resume, code=code or None)
+        exit_code = local.run(launch_plan, Output(), list(sys.orig_argv))
+    if exit_code:
+        failures = [event for event in events.of_launcher(folder) if event.name in ("lost", "failed")]
+        failed = list(dict.fromkeys(event.worker for event in failures if event.worker is not None))
         # The first failure may be the cause of the last: a worker waits in vain for one that has died.
         shown = dict.fromkeys([*failed[:1], *failed[-1:]])
-        raise RunError(f"the run ended with the code {ended}; {folder / LOG} says why" + last_lines(folder, *shown))
-    for worker in range(made.workers):
+        raise RunError(f"the run ended with the code {exit_code}; {folder / LOG} says why" + last_lines(folder, *shown))
+    for worker in range(launch_plan.workers):
         in_process.check_trained(folder, worker)
 
 
-def _code_of(parts: Mapping[str, Any]) -> str | None:
+def _code_option(parts: Mapping[str, Any]) -> str | None:
     """Return the `--code` value with which another process imports these parts, as top-level names of one file.
 
     Returns:

@@ -161,8 +161,8 @@ def use(given: str | None) -> None:
     module = importlib.util.module_from_spec(spec)
     # This may take minutes, during which the other workers wait.
     log.info("starting: running %s", path.name)
-    folder, words = os.getcwd(), sys.argv
-    with _Explained(f"--code {file} fails"), importing_from(path.resolve().parent), same_numbers():
+    folder, argv = os.getcwd(), sys.argv
+    with _UserCodeGuard(f"--code {file} fails"), importing_from(path.resolve().parent), same_numbers():
         sys.modules[MODULE] = module
         _Process.is_running = True
         if given == file:
@@ -172,24 +172,24 @@ def use(given: str | None) -> None:
         try:
             spec.loader.exec_module(module)
         finally:
-            _Process.is_running, sys.argv = False, words
+            _Process.is_running, sys.argv = False, argv
     if os.getcwd() != folder:
         raise UsageError(f"--code {file}: changes the folder (os.chdir); use paths from Path(__file__).parent instead")
-    there = {name: getattr(module, own) for name, own in names.items() if hasattr(module, own)}
-    parts = {name: one for name, one in there.items() if not isinstance(one, ModuleType)}
-    read = names_in(given)
+    defined = {name: getattr(module, own) for name, own in names.items() if hasattr(module, own)}
+    parts = {name: one for name, one in defined.items() if not isinstance(one, ModuleType)}
+    declared = names_in(given)
     # These part names are also common names for variables, modules and helpers.
-    usual = [name for name in TASK if names.get(name) == name and (given == file or name in there)]
-    left_out = _left_out(file, usual, parts, read)
+    common_names = [name for name in TASK if names.get(name) == name and (given == file or name in defined)]
+    left_out = _unusable_parts(file, common_names, parts, declared)
     parts = {name: one for name, one in parts.items() if name not in left_out}
-    read -= left_out.keys()
-    for name in read - parts.keys():
-        if name in there:
+    declared -= left_out.keys()
+    for name in declared - parts.keys():
+        if name in defined:
             raise UsageError(f"--code {file}: {names[name]} is a module; import it under another name")
         if given != file:
             raise UsageError(f"--code {given}: the file has no {names[name]}")
     classes = {name: one for name, one in vars(module).items() if isinstance(one, type)}
-    give(parts, file, hashlib.sha256(content).hexdigest()[:16], parts.keys() - read, classes)
+    give(parts, file, hashlib.sha256(content).hexdigest()[:16], parts.keys() - declared, classes)
     _Process.code = _Process.code._replace(is_listed=given != file)
     for line in unused_names.warnings(given, parts.keys(), left_out):
         warn(line)
@@ -197,40 +197,42 @@ def use(given: str | None) -> None:
         for name in helper_names.also_used(file, [name for name in TASK if name in parts]):
             warn(
                 f"{path.name}: {name} trains or evaluates your classifier, although other code uses it too; to confirm "
-                f"that, pass {_listing(file, parts.keys())}, and leave out {name}={name} if it is a helper"
+                f"that, pass {_code_option(file, parts.keys())}, and leave out {name}={name} if it is a helper"
             )
 
 
-def _left_out(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[str]) -> dict[str, str]:
+def _unusable_parts(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[str]) -> dict[str, str]:
     """Return the names in `usual` that cannot serve as parts, each with its fix, or "" if no warning is needed."""
     has_task, has_network = "model" in read and is_task(parts), "generator" in parts or "classifier" in parts
-    found = {}
+    fixes = {}
     for name in usual:
-        one = parts.get(name)
-        if not (callable(one) or hasattr(one, "step")):
+        candidate = parts.get(name)
+        if not (callable(candidate) or hasattr(candidate, "step")):
             is_lone_model = name == "model" and name in parts and not has_network
-            found[name] = "make it a function, and add loss(model, batch)" if is_lone_model else ""
+            fixes[name] = "make it a function, and add loss(model, batch)" if is_lone_model else ""
         elif name == "model" and has_network or "generator" in parts:
-            found[name] = ""
+            fixes[name] = ""
         elif has_task:
             # Mistakes in a task's parts are reported later.
             if name not in read and name in bound_in(file):
-                found[name] = f"your other code uses it; to make it the {name}, pass {_listing(file, read | {name})}"
+                fixes[name] = (
+                    f"your other code uses it; to make it the {name}, pass {_code_option(file, read | {name})}"
+                )
         elif name == "model":
-            listing = _listing(file, read | (parts.keys() & set(TASK)))
+            listing = _code_option(file, read | (parts.keys() & set(TASK)))
             add = "" if callable(parts.get("loss")) else "add a function loss(model, batch); for a LightningModule, "
-            found[name] = f"to train it, {add}pass {listing}"
-        elif found.get("model") and name not in read:
-            found[name] = ""  # The warning about `model` covers this part.
+            fixes[name] = f"to train it, {add}pass {listing}"
+        elif fixes.get("model") and name not in read:
+            fixes[name] = ""  # The warning about `model` covers this part.
         elif fix := signature_problem(name, parts):
-            is_helper = name not in read and not hasattr(one, "step")
-            found[name] = "" if is_helper else fix
+            is_helper = name not in read and not hasattr(candidate, "step")
+            fixes[name] = "" if is_helper else fix
         elif name not in read:
-            found[name] = f"it counts as a helper; to make it the {name}, pass {_listing(file, read | {name})}"
-    return found
+            fixes[name] = f"it counts as a helper; to make it the {name}, pass {_code_option(file, read | {name})}"
+    return fixes
 
 
-def _listing(file: str, names: Set[str]) -> str:
+def _code_option(file: str, names: Set[str]) -> str:
     """Return the `--code` option that selects exactly these parts of a file, and its first algorithm."""
     pairs = [f"{name}={name}" for name in NAMES if name in names]
     pairs += [f"{ALGORITHM}={one.__name__}" for one in algorithms_in(file).values()][:1]
@@ -239,7 +241,7 @@ def _listing(file: str, names: Set[str]) -> str:
 
 def signature_problem(name: str, parts: Mapping[str, Any]) -> str:
     """Return the fix if a `loss`, `metrics`, `optimiser` or `collate_fn` does not suit a classifier; else empty."""
-    given = parts[name]
+    function = parts[name]
     if name == "collate_fn":
         is_used = all(callable(parts.get(one)) for one in ("classifier", "loss")) and "dataset" in parts
         return "" if is_used else "it needs your own dataset, network and loss"
@@ -247,10 +249,10 @@ def signature_problem(name: str, parts: Mapping[str, Any]) -> str:
         fix, count = "write def optimiser(parameters): return torch.optim.AdamW(parameters)", 1
     else:
         fix, count = f"write {name}(model, batch) or {name}(outputs, targets)", 2
-    if not callable(given) or isinstance(given, type) and name != "optimiser":
+    if not callable(function) or isinstance(function, type) and name != "optimiser":
         return fix
     try:
-        signature = inspect.signature(getattr(given, "forward", given))
+        signature = inspect.signature(getattr(function, "forward", function))
     except (TypeError, ValueError):
         return ""  # Built-in torch functions have no signature.
     rate = {"lr": None} if name == "optimiser" and "lr" in list(signature.parameters)[1:] else {}
@@ -400,22 +402,22 @@ def made(name: str, key: str) -> Any:
 
     from degan.utils.device_draws import drawn_on_cpu
 
-    given = part(name, key)
-    if isinstance(given, torch.nn.Module):
-        for module in given.modules():
+    source = part(name, key)
+    if isinstance(source, torch.nn.Module):
+        for module in source.modules():
             for attribute, one in vars(module).items():
                 if isinstance(one, torch.Tensor) and not one.is_leaf:
                     # Such as the weight that `weight_norm` computes in each pass; deepcopy refuses non-leaf tensors.
                     vars(module)[attribute] = one.detach()
-        return call(name, copy.deepcopy, given)
+        return call(name, copy.deepcopy, source)
     # The caller has seeded torch's generator.
     with libraries_seeded(SEED), drawn_on_cpu():
-        return call(name, given)
+        return call(name, source)
 
 
 def call(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call user code. If it fails, raise UsageError with its traceback."""
-    with _Explained(f"your {name} fails"):
+    with _UserCodeGuard(f"your {name} fails"):
         return function(*arguments)
 
 
@@ -497,19 +499,19 @@ class DatasetFactory:
             return self._without_root(self.root.name)
 
         function = self._with(root)
-        if _of_part(function) is None:
+        if _split_loader(function) is None:
             with same_numbers():
                 return [call("dataset", function)]
         parts = []
         for name in ("train", "test"):
             try:
-                found = self.part(name, root)
+                dataset = self.part(name, root)
             except UsageError as error:
                 if name not in optional or not isinstance(error.__context__, FileNotFoundError):
                     raise
                 warn(f"your dataset has no part {name}: {error.__context__}")
-                found = []
-            parts.append([] if found is None and name == "test" else found)
+                dataset = []
+            parts.append([] if dataset is None and name == "test" else dataset)
         return parts
 
     def _without_root(self, name: str) -> list[Any]:
@@ -531,10 +533,10 @@ class DatasetFactory:
 
     def part(self, name: str, root: str | None = None) -> Any:
         """Load one split from a `dataset` function that takes the split. Raises UsageError if the function fails."""
-        of_part = _of_part(self._with(root))
-        assert of_part is not None, "the dataset was given once for each part"
+        load_split = _split_loader(self._with(root))
+        assert load_split is not None, "the dataset was given once for each part"
         with same_numbers():
-            return call("dataset", of_part, name)
+            return call("dataset", load_split, name)
 
     def _check_needs(self) -> None:
         """Raise UsageError if the function has a required parameter other than the root and the split."""
@@ -546,7 +548,7 @@ class DatasetFactory:
                 raise UsageError(
                     f"your dataset needs {one.name}, and degan gives it the root and the part alone; give it a default"
                 )
-        _of_part(function)
+        _split_loader(function)
 
     def _with(self, root: str | None) -> Any:
         """Return the function with its root argument bound."""
@@ -556,7 +558,7 @@ class DatasetFactory:
         return functools.partial(self._given, **{self.root.name: Path(root) if is_path else root})
 
 
-def _of_part(function: Callable[..., Any]) -> Callable[[str], Any] | None:
+def _split_loader(function: Callable[..., Any]) -> Callable[[str], Any] | None:
     """Wrap the function so that its only argument is the split. Returns None if no parameter takes the split.
 
     The split is passed to the parameter named `part`, or else to the only required parameter. A parameter named
@@ -569,29 +571,29 @@ def _of_part(function: Callable[..., Any]) -> Callable[[str], Any] | None:
         parameters = inspect.signature(function).parameters
     except (TypeError, ValueError):
         return None  # Some extension types have no signature.
-    single = [one for one in parameters.values() if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
-    needed = [one for one in single if one.default is one.empty]
-    place = next((one for one in single if one.name == "part"), needed[0] if needed else None)
-    if others := [one.name for one in needed if one is not place]:
-        listed = " and ".join(one.name for one in needed)
+    named = [one for one in parameters.values() if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+    required = [one for one in named if one.default is one.empty]
+    split_parameter = next((one for one in named if one.name == "part"), required[0] if required else None)
+    if others := [one.name for one in required if one is not split_parameter]:
+        listed = " and ".join(one.name for one in required)
         raise UsageError(
             f'your dataset needs {listed}, and degan gives it the part alone ("train" or "test"); '
             f"give {' and '.join(others)} a default"
         )
-    if parameters and not single and inspect.isfunction(function):
+    if parameters and not named and inspect.isfunction(function):
         # A decorator without functools.wraps hides the parameters of the function that it calls.
         hidden = [one for one in inspect.getclosurevars(function).nonlocals.values() if callable(one)]
-        return function if len(hidden) == 1 and _of_part(hidden[0]) else None
-    if place is None:
+        return function if len(hidden) == 1 and _split_loader(hidden[0]) else None
+    if split_parameter is None:
         return None
-    if place.name in BOOLEAN_PARTS:
-        return lambda part: function(**{place.name: part == "train"}) if part in ("train", "test") else None
-    if place is single[0] and place.kind is not place.KEYWORD_ONLY:
+    if split_parameter.name in BOOLEAN_PARTS:
+        return lambda part: function(**{split_parameter.name: part == "train"}) if part in ("train", "test") else None
+    if split_parameter is named[0] and split_parameter.kind is not split_parameter.KEYWORD_ONLY:
         return function
-    return lambda part: function(**{place.name: part})
+    return lambda part: function(**{split_parameter.name: part})
 
 
-class _Explained:
+class _UserCodeGuard:
     """Turn an exception in user code into a UsageError: a summary line, then the traceback without degan's frames.
 
     Each step enters it several times, and a class is three times as fast as `contextlib.contextmanager`.
@@ -613,21 +615,21 @@ class _Explained:
             self._torch.set_default_dtype(self._dtype)
         # This includes `sys.exit`, which would end the worker as if it had finished.
         if error is not None and not isinstance(error, UsageError | KeyboardInterrupt):
-            raise UsageError(f"{self._doing}: {_told(error)}") from None
+            raise UsageError(f"{self._doing}: {_format_error(error)}") from None
 
 
-def _told(error: BaseException) -> str:
-    lines = " ".join(str(error).split())
-    if isinstance(error, sqlite3.ProgrammingError) and "thread" in lines:
-        lines += " Open it with check_same_thread=False; one thread at a time reads."
+def _format_error(error: BaseException) -> str:
+    message = " ".join(str(error).split())
+    if isinstance(error, sqlite3.ProgrammingError) and "thread" in message:
+        message += " Open it with check_same_thread=False; one thread at a time reads."
     if isinstance(error, SystemExit):
-        lines += '; parse the command line under `if __name__ == "__main__":`, since workers have other arguments'
-    told = traceback.TracebackException.from_exception(error)
-    frames = [frame for frame in told.stack if not _is_ours(frame.filename)]
-    told.stack = traceback.StackSummary.from_list(frames)
-    told.__cause__ = told.__context__ = None
-    text = "".join(told.format()).rstrip() if frames else ""
-    return f"{type(error).__name__}: {lines}" + (f"\n{text}" if text else "")
+        message += '; parse the command line under `if __name__ == "__main__":`, since workers have other arguments'
+    trace = traceback.TracebackException.from_exception(error)
+    frames = [frame for frame in trace.stack if not _is_ours(frame.filename)]
+    trace.stack = traceback.StackSummary.from_list(frames)
+    trace.__cause__ = trace.__context__ = None
+    text = "".join(trace.format()).rstrip() if frames else ""
+    return f"{type(error).__name__}: {message}" + (f"\n{text}" if text else "")
 
 
 def _is_ours(file: str) -> bool:

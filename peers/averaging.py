@@ -113,9 +113,9 @@ class Averaging:
         self.round = 0
         self.peers: tuple[int, ...] = ()
         self._saved = _rounds_of(resume)
-        who = build(graph, len(urls), degree=degree)
-        near = who.acquaintances(worker)
-        later = [peer for peer in who.ever(worker) if peer not in near]
+        topology = build(graph, len(urls), degree=degree)
+        near = topology.acquaintances(worker)
+        later = [peer for peer in topology.ever(worker) if peer not in near]
         if min_peers > len(near) + len(later):
             raise SetupError(
                 f"`min_peers` is {min_peers}, but worker {worker} has only {len(near) + len(later)} neighbours; lower "
@@ -125,7 +125,7 @@ class Averaging:
             "values": list(self.values.shape) if self._tensors is None else str(self._tensors),
             "codec": codec,
             "slack": slack,
-            "graph": f"{graph} of {len(urls)} workers, checksum {who.digest}",
+            "graph": f"{graph} of {len(urls)} workers, checksum {topology.digest}",
         }
         layout = StateLayout(b"averages", {KIND: (self.values.size, codec_of(codec))})
         options = Options(
@@ -150,7 +150,7 @@ class Averaging:
                 access=access,
             )
             opened.callback(self._bus.close)
-            meeting = Rendezvous(
+            rendezvous = Rendezvous(
                 self._bus,
                 agreed,
                 options,
@@ -160,12 +160,12 @@ class Averaging:
                 workers=len(urls),
                 peers=near,
             )
-            opened.callback(meeting.close)
-            self._lease = meeting.lease
-            self._neighbours = Neighbours(self._bus, layout, who, options, meeting.lease, log)
+            opened.callback(rendezvous.close)
+            self._lease = rendezvous.lease
+            self._neighbours = Neighbours(self._bus, layout, topology, options, rendezvous.lease, log)
             opened.callback(self._neighbours.close)
-            meeting.claim(self._saved)
-            start = meeting.meet(self._saved, {})
+            rendezvous.claim(self._saved)
+            start = rendezvous.meet(self._saved, {})
             # A worker that joins a running group has no step of its own, and adopts the group's.
             self.round = self._neighbours.start(start, start.step, {KIND: self.values.size}, self._load)
             if start.kind == "together" and self._saved and self.round < self._saved[-1]:

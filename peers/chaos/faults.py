@@ -115,7 +115,7 @@ class FaultPlan:
         Only save faults, Redis faults and `LASTING` faults can fire after their step.
         """
         may_be_late = hook == SAVING
-        found = [
+        due = [
             fault
             for fault in self._open
             if fault.hook == hook
@@ -126,9 +126,9 @@ class FaultPlan:
                 and (may_be_late or fault.is_redis or fault.action in LASTING)
             )
         ]
-        again = [fault for fault in found if fault.step is None and fault.action not in LASTING]
-        self._open = [fault for fault in self._open if fault not in found or fault in again]
-        return found
+        recurring = [fault for fault in due if fault.step is None and fault.action not in LASTING]
+        self._open = [fault for fault in self._open if fault not in due or fault in recurring]
+        return due
 
 
 @dataclass(frozen=True)
@@ -148,16 +148,16 @@ class Faults:
         Raises:
             SetupError: an item is invalid. The message names it, and says what was expected.
         """
-        found: list[Fault] = []
+        faults: list[Fault] = []
         for item in filter(None, (part.strip() for part in text.split(","))):
             if item.startswith("random"):
-                found += _drawn(item, workers)
+                faults += _drawn(item, workers)
                 continue
             fault = _parsed(item)
             if workers is not None and fault.number >= workers:
                 raise _wrong(item, f"a number from 0 to {workers - 1}")
-            found.append(fault)
-        return cls(tuple(found))
+            faults.append(fault)
+        return cls(tuple(faults))
 
     def for_worker(self, number: int, hooks: Sequence[str] = (BEGIN, *HOOKS)) -> FaultPlan:
         """Return the faults that a worker injects into itself at these hooks."""

@@ -204,19 +204,19 @@ def strongest(matrix: np.ndarray, rank: int) -> tuple[np.ndarray, np.ndarray]:
     left = orthonormal(matrix @ right)
     right = matrix.T @ left
     # Rotate to singular vectors, so that each pair has its own magnitude.
-    _, turn = np.linalg.eigh(right.T @ right)
-    return left @ turn, right @ turn
+    _, rotation = np.linalg.eigh(right.T @ right)
+    return left @ rotation, right @ rotation
 
 
 def orthonormal(columns: np.ndarray) -> np.ndarray:
     """Return an orthonormal basis of the columns' span, float32 (rows, rank), zero-padded if it is rank-deficient."""
     exact = columns.astype(np.float64)
-    sizes, turn = np.linalg.eigh(exact.T @ exact)
-    lengths = np.sqrt(np.maximum(sizes, 0))
-    is_there = lengths > 1e-6 * lengths[-1]
-    turn *= np.where(is_there, 1 / np.where(is_there, lengths, 1), 0)
-    found: np.ndarray = columns @ turn.astype(np.float32)
-    return found
+    eigenvalues, rotation = np.linalg.eigh(exact.T @ exact)
+    lengths = np.sqrt(np.maximum(eigenvalues, 0))
+    is_nonzero = lengths > 1e-6 * lengths[-1]
+    rotation *= np.where(is_nonzero, 1 / np.where(is_nonzero, lengths, 1), 0)
+    basis: np.ndarray = columns @ rotation.astype(np.float32)
+    return basis
 
 
 @functools.cache

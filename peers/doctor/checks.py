@@ -149,7 +149,7 @@ def access(node: InspectedNode) -> Finding:
 def reading(node: InspectedNode) -> Finding:
     """Check the permissions that a worker needs on another host's node."""
     node.refused = _refused_reads(node)
-    return _rights(node)
+    return _permissions_finding(node)
 
 
 def writing(node: InspectedNode) -> Finding:
@@ -177,7 +177,7 @@ def writing(node: InspectedNode) -> Finding:
         # EXEC failed only because another command was refused.
         del refused["EXEC"]
     node.refused = refused | refused_reads
-    return _rights(node)
+    return _permissions_finding(node)
 
 
 def _refused_reads(node: InspectedNode) -> dict[str, str]:
@@ -194,24 +194,24 @@ def _refused_reads(node: InspectedNode) -> dict[str, str]:
     )
 
 
-def _rights(node: InspectedNode) -> Finding:
+def _permissions_finding(node: InspectedNode) -> Finding:
     """Build the finding from the refused commands."""
     prefix = f"degan:{node.visit.run}:{node.visit.writer}:"
-    may_not = []
+    denied = []
     for name, why in node.refused.items():
         if "no permission" in why.lower() or "NOPERM" in why:
-            may_not.append(name)
+            denied.append(name)
             continue
         known = known_cause(why)
         seen = printable(f"{name} fails: {why}" + (f": {known.seen}" if known else ""))
         return Finding("writing", FAIL, seen, known.fix if known else "check the server's log")
-    if not may_not:
+    if not denied:
         return Finding("writing", OK, f"has all permissions that a worker needs under {prefix}")
-    wanted = may_not
+    wanted = denied
     rights = "%RW"
-    seen = f"may not {', '.join(may_not)} under {prefix}"
+    seen = f"may not {', '.join(denied)} under {prefix}"
     if not node.visit.is_own:
-        wanted = [name for name in may_not if name in READING]
+        wanted = [name for name in denied if name in READING]
         rights = "%R"
         seen = f"may not even read ({', '.join(wanted)}) under {prefix}"
     if not wanted:

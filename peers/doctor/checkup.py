@@ -93,7 +93,7 @@ def look(visit: NodeRequirements) -> list[Finding]:
     findings = [Finding("reachable", OK, f"{url} answers")]
     try:
         if visit.is_own and url.near != url.far:
-            findings.append(_near(url.near, visit.access))
+            findings.append(_check_socket(url.near, visit.access))
         node = InspectedNode(client, visit)
         for check in CHECKS:
             findings += _findings_of(check, node)
@@ -102,7 +102,7 @@ def look(visit: NodeRequirements) -> list[Finding]:
         disconnect(client)
 
 
-def _near(url: str, access: Access) -> Finding:
+def _check_socket(url: str, access: Access) -> Finding:
     """Check the Unix socket through which this host's worker reaches its node."""
     address = str(RedisUrl.of(url))
     try:

@@ -88,16 +88,16 @@ class AutoParts:
         # Queueing before the first step is not part of the compute time.
         self._queued_s += queued_s if self._steps > 1 else 0.0
         # The median ignores the occasional evaluation between two steps.
-        share = self._busy_s / len(self._took_s) / max(SHARE * statistics.median(self._computed_s), 1e-9)
+        link_load = self._busy_s / len(self._took_s) / max(SHARE * statistics.median(self._computed_s), 1e-9)
         fewer = max(1, schedule.parts // 2)
         is_crowded = self._queued_s > CROWDED * sum(self._computed_s)
-        if share > 1:
-            self._proposal = _smallest(schedule.parts * share)
+        if link_load > 1:
+            self._proposal = _round_up_parts(schedule.parts * link_load)
         elif self._is_slower():
-            self._proposal = _smallest(2 * schedule.parts)
+            self._proposal = _round_up_parts(2 * schedule.parts)
         elif is_crowded:
             self._proposal = schedule.parts
-        elif share * ROOM * schedule.parts <= fewer and self._resting.get(fewer, (0, 0))[0] <= self._steps:
+        elif link_load * ROOM * schedule.parts <= fewer and self._resting.get(fewer, (0, 0))[0] <= self._steps:
             self._proposal = fewer
         else:
             self._proposal = schedule.parts
@@ -116,7 +116,7 @@ class AutoParts:
     def note(self, worker: int, round: int, proposal: float) -> None:
         """Record a worker's proposal from a round's header, rounded up to one of `CHOICES`."""
         with self._lock:
-            self._proposals.setdefault(round, {})[worker] = _smallest(proposal)
+            self._proposals.setdefault(round, {})[worker] = _round_up_parts(proposal)
 
     def decide(self, schedule: Schedule, step: int) -> Schedule:
         """Return the schedule that applies after `step`; the same object if nothing changes."""
@@ -125,13 +125,15 @@ class AutoParts:
         with self._lock:
             if self._slack is None:
                 newest = {
-                    worker: proposal for _, said in sorted(self._proposals.items()) for worker, proposal in said.items()
+                    worker: proposal
+                    for _, by_worker in sorted(self._proposals.items())
+                    for worker, proposal in by_worker.items()
                 }
                 self._proposals = {0: newest}
             else:
                 at = step - self._slack
                 newest = self._proposals.get(at, {})
-                self._proposals = {round: said for round, said in self._proposals.items() if round > at}
+                self._proposals = {round: by_worker for round, by_worker in self._proposals.items() if round > at}
         parts = max(newest.values(), default=schedule.parts)
         if parts > schedule.parts:
             rest = 2 * self._resting.get(schedule.parts, (0, REST_STEPS // 2))[1]
@@ -156,8 +158,8 @@ class AutoParts:
         with self._lock:
             proposals = [
                 [round, worker, proposal]
-                for round, said in self._proposals.items()
-                for worker, proposal in said.items()
+                for round, by_worker in self._proposals.items()
+                for worker, proposal in by_worker.items()
             ]
         return {"parts": schedule.parts, "since": schedule.since, "proposals": proposals}
 
@@ -174,7 +176,7 @@ class AutoParts:
         return schedule.changed(plain["parts"], int(plain["since"]))
 
 
-def _smallest(needed: float) -> int:
+def _round_up_parts(needed: float) -> int:
     return next((choice for choice in CHOICES if choice >= needed), CHOICES[-1])
 
 

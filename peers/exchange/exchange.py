@@ -153,18 +153,18 @@ class Exchange:
         self._log(f"the others are training; asking worker {helper} for its state")
         layout = layout_of(self._layout.fingerprint, with_rule(sizes, self._rule.shared_sizes()))
         self._session.send(helper, "want", 0, {})
-        vectors, facts = await_state(
+        vectors, metadata = await_state(
             self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check, self._options.step_s
         )
         try:
-            found = HelperProgress.from_plain(facts, helper, incarnation, self._bus.worker)
-            self._round, self._taken = found.round, found.cursors
-            if found.stop_at is not None:
-                self.roster.stop(found.stop_at)
-            self._load_parts(found.parts)
+            progress = HelperProgress.from_plain(metadata, helper, incarnation, self._bus.worker)
+            self._round, self._taken = progress.round, progress.cursors
+            if progress.stop_at is not None:
+                self.roster.stop(progress.stop_at)
+            self._load_parts(progress.parts)
             own, shared = without_rule(vectors)
-            self._rule.load_shared(shared, found.rule, helper, found.round, found.applied)
-            load(own, found.values)
+            self._rule.load_shared(shared, progress.rule, helper, progress.round, progress.applied)
+            load(own, progress.values)
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
             raise MessageError("malformed", f"the state of worker {helper} is invalid: {error}") from None
         self._log(f"took the state of worker {helper} at round {self._round}")
@@ -184,13 +184,13 @@ class Exchange:
             cursors = {p: cursor for p, cursor in self._taken.items() if p in members and p != peer}
             applied = self._rule.applied(self._round)
             vectors = with_rule(own, shared)
-            standing = HelperProgress(
+            progress = HelperProgress(
                 self._round, applied, values, small, self.roster.stop_at, cursors, self._parts_plain()
             )
             # All workers wait for the peer from the next round on, because they read `admit` before that round.
             self._session.publish("admit", self._round, {"worker": peer, "incarnation": incarnation})
             self.roster.admit(peer, self._round, incarnation, is_late=True)
-            self._session.submit(partial(self._give, incarnation, vectors, standing))
+            self._session.submit(partial(self._give, incarnation, vectors, progress))
 
     def _give(self, joiner: str, vectors: Vectors, standing: HelperProgress) -> None:
         """Post the state, with this outbox's cursor at the first unapplied round. Runs on the sender thread."""
@@ -408,9 +408,9 @@ class Exchange:
         parts and each peer's lag are current values.
         """
         staleness, self._staleness = self._staleness, []
-        found = self._session.stats(self._rule.screen)
+        session_stats = self._session.stats(self._rule.screen)
         members = self.roster.members()
-        return found | {
+        return session_stats | {
             "staleness_mean": sum(staleness) / len(staleness) if staleness else 0.0,
             "staleness_max": max(staleness, default=0),
             "behind": {str(peer): max(0, self._round - self.roster.peers[peer].clock) for peer in members},

@@ -195,9 +195,9 @@ class ParameterRule:
         self, round: int, values: np.ndarray | Remote, mine: PeerMessage | None, items: list[PeerMessage]
     ) -> None:
         self._away.pop(round, None)
-        found = {item.sender: item for item in items}
+        by_worker = {item.sender: item for item in items}
         if mine is not None:
-            found[self._worker] = mine
+            by_worker[self._worker] = mine
         elif self._origin is not None and round <= self._origin[1]:
             # This worker's weights were the helper's in that round, so use the helper's published part.
             mine = next((item for item in items if item.sender == self._origin[0]), None)
@@ -205,17 +205,22 @@ class ParameterRule:
             self.counts["late"] += len(items)
             return
         part = mine.slice
-        fitting = {}
-        for worker, one in sorted(found.items()):
+        aligned = {}
+        for worker, one in sorted(by_worker.items()):
             if one.slice != part:
                 self.counts["misaligned"] += 1
                 continue
-            is_other = not one.is_whole and one.extras.get("b") != mine.extras.get("b")
-            if self._reference is not None and is_other and not mine.is_whole and round > self._made_whole.get(part, 0):
+            has_other_reference = not one.is_whole and one.extras.get("b") != mine.extras.get("b")
+            if (
+                self._reference is not None
+                and has_other_reference
+                and not mine.is_whole
+                and round > self._made_whole.get(part, 0)
+            ):
                 self.counts["diverged"] += 1
                 self._broken.add(part)
-            fitting[worker] = one
-        usable, longest = self._usable(part, fitting)
+            aligned[worker] = one
+        usable, longest = self._usable(part, aligned)
         terms = [(one.values, one.is_whole) for one in usable]
         # If this worker's weights are no longer finite, adopt the average of the others.
         is_lost = not any(one is mine for one in usable) and not is_finite(mine.values)
@@ -292,16 +297,16 @@ class ParameterRule:
             if other is None or not _overlap(other, part):
                 continue
             if later not in self._shifts:
-                nothing = np.zeros(other.size, np.float32)
-                self._shifts[later] = (nothing, nothing.copy())
+                zeros = np.zeros(other.size, np.float32)
+                self._shifts[later] = (zeros, zeros.copy())
             start, stop = max(part.start, other.start), min(part.stop, other.stop)
-            mine, its = (
+            in_part, in_other = (
                 slice(start - part.start, stop - part.start),
                 slice(start - other.start, stop - other.start),
             )
-            self._shifts[later][0][its] += change[mine]
+            self._shifts[later][0][in_other] += change[in_part]
             if move is not None:
-                self._shifts[later][1][its] += move[mine]
+                self._shifts[later][1][in_other] += move[in_part]
 
     def _apply_singly(self, values: np.ndarray | Remote, items: list[PeerMessage], sharers: int) -> None:
         for item in items:

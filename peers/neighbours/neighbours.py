@@ -208,13 +208,13 @@ class Neighbours:
             extras: scalars to send with them.
             to: the recipient, if each neighbour is sent a different state; -1 for all.
         """
-        said = dict(extras or {})
+        scalars = dict(extras or {})
         if self.roster.stop_at is not None:
-            said["stop"] = float(self.roster.stop_at)
+            scalars["stop"] = float(self.roster.stop_at)
         board = "" if to < 0 else str(to)
 
         def write(vectors: Mapping[str, np.ndarray]) -> None:
-            self._bus.post(round, encode_state(self._layout, round, vectors, said), self.kept_rounds, board)
+            self._bus.post(round, encode_state(self._layout, round, vectors, scalars), self.kept_rounds, board)
 
         # With slack 0 this thread waits for the neighbours next anyway, so it can write the state itself.
         if self._options.slack == 0 and self._session.run(lambda: write(vectors)):
@@ -251,10 +251,10 @@ class Neighbours:
             self._seek(round)
         self._round = round
         self.roster.until(lambda: not self.states.missing() and not self.roster.lacking(round), self._describe)
-        found = {peer: state for peer, state in self.states.take_states().items() if peer not in absent}
+        states = {peer: state for peer, state in self.states.take_states().items() if peer not in absent}
         # Prefetch the next round's states while the caller averages and trains.
         self._seek(round + 1)
-        return found
+        return states
 
     def take(
         self,
@@ -293,10 +293,10 @@ class Neighbours:
         """
         staleness = max(0, self._round - state.round)
         self._staleness.append(staleness)
-        given = self._given.setdefault(peer, NeighbourTotals())
-        given.states += 1
-        given.received_bytes += sum(map(self._layout.payload_bytes, state.vectors)) + more_bytes
-        given.staleness += staleness
+        totals = self._given.setdefault(peer, NeighbourTotals())
+        totals.states += 1
+        totals.received_bytes += sum(map(self._layout.payload_bytes, state.vectors)) + more_bytes
+        totals.staleness += staleness
 
     def _seek(self, round: int) -> None:
         now, later = (self._graph.neighbours(self._me, number) for number in (round, round + 1))
@@ -336,15 +336,15 @@ class Neighbours:
         the first round of the latest step. It is None unless every neighbour contributed a state of that round.
         """
         staleness, self._staleness = self._staleness, []
-        found = self._session.stats(self._screen)
-        return found | {
+        session_stats = self._session.stats(self._screen)
+        return session_stats | {
             "staleness_mean": sum(staleness) / len(staleness) if staleness else 0.0,
             "staleness_max": max(staleness, default=0),
             "absences": self._absences,
             "absent_weight": self._absent_weight,
             "heard_of": sum(map(bool, self._lease.heard)),
             "distance": self._distance,
-            "neighbours": {str(peer): asdict(given) for peer, given in sorted(self._given.items())},
+            "neighbours": {str(peer): asdict(totals) for peer, totals in sorted(self._given.items())},
         }
 
 

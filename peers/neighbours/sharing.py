@@ -215,9 +215,9 @@ class RandomSharing(FullSharing):
         return SharingOffer({MODEL: values[self._places(self._worker, round)]}, {}, values)
 
     def read(self, peer: int, state: NeighbourState) -> np.ndarray:
-        found = self._public.copy()
-        found[self._places(peer, state.round)] = state.vectors[MODEL]
-        return found
+        public = self._public.copy()
+        public[self._places(peer, state.round)] = state.vectors[MODEL]
+        return public
 
     def move(self, values: np.ndarray, public: np.ndarray, mixed: np.ndarray, own: float) -> np.ndarray:
         return mixed

@@ -94,21 +94,21 @@ class States(Mailbox):
     def sought(self, peers: Collection[int], timeout_s: float) -> dict[int, RoundQuery]:
         """Return the rounds to read from these peers' boards; wait up to `timeout_s` if there are none."""
         with self.roster.lock:
-            found = self._sought(peers)
-            if not found and timeout_s:
+            queries = self._sought(peers)
+            if not queries and timeout_s:
                 self._sought_more.wait(timeout_s)
-                found = self._sought(peers)
-            return found
+                queries = self._sought(peers)
+            return queries
 
     def _sought(self, peers: Collection[int]) -> dict[int, RoundQuery]:
-        found = {}
+        queries = {}
         for number in peers:
             if number not in self._unread and not self._may_prefetch(number):
                 continue
             round = self._round if number in self._unread else self._round + 1
             if (rounds := self._usable_rounds(number, round)) is not None:
-                found[number] = RoundQuery(self.roster.peers[number].incarnation, *rounds, self.board)
-        return found
+                queries[number] = RoundQuery(self.roster.peers[number].incarnation, *rounds, self.board)
+        return queries
 
     def _usable_rounds(self, number: int, round: int) -> tuple[int, int | None] | None:
         """Return the lowest and highest round of a neighbour that is usable in `round`, or None.
@@ -266,29 +266,29 @@ class States(Mailbox):
         """Return the neighbours that block this round: they have not posted a usable state, but still can."""
         if self._slack is None:
             return []
-        found = {
+        blocking = {
             number
             for number in self._peers
             if self._may_post(number, self._round) and not self._is_usable(self.roster.peers[number], self._round)
         }
-        if not self._unread.issuperset(found):
+        if not self._unread.issuperset(blocking):
             # A state that was read earlier is now too old.
-            self._unread.update(found)
+            self._unread.update(blocking)
             self._sought_more.notify_all()
-        return sorted(found | self._unmet)
+        return sorted(blocking | self._unmet)
 
     def take_states(self) -> dict[int, NeighbourState]:
         """Return the usable states of this round, in worker order. Clears `is_behind` if no neighbour is ahead."""
         with self.roster.lock:
             peers = self.roster.peers
-            found = {
+            usable = {
                 number: self._states[number]
                 for number in sorted(self._peers)
                 if number in self._states and self._is_usable(peers[number], self._round)
             }
             if self.is_behind and all(peers[number].clock <= self._round for number in self._peers):
                 self.is_behind = False
-            return found
+            return usable
 
     def replaced(self) -> list[np.ndarray]:
         """Return the vectors of the states that were superseded since the last call, so that they can be reused."""
@@ -299,6 +299,10 @@ class States(Mailbox):
     def requests(self) -> dict[int, str]:
         """Return the peers that have requested this worker's state since the last call, with their incarnations."""
         with self.roster.lock:
-            new = {peer: found for peer, found in self._requests.items() if self._granted.get(peer) != found}
+            new = {
+                peer: incarnation
+                for peer, incarnation in self._requests.items()
+                if self._granted.get(peer) != incarnation
+            }
             self._granted |= new
             return new

@@ -345,7 +345,11 @@ class LeaderRounds:
             if not self.leadership.note(received.sender, term_of(received)):
                 continue
             newest = self._newest
-            if newest is None or not self.is_in_force(newest.sender, newest) or _place(newest) < _place(received):
+            if (
+                newest is None
+                or not self.is_in_force(newest.sender, newest)
+                or _announcement_order(newest) < _announcement_order(received)
+            ):
                 self._newest = received
 
     def is_in_force(self, sender: int, received: PeerMessage) -> bool:
@@ -357,7 +361,7 @@ class LeaderRounds:
         return self.session.stats(self.screen) | {"staleness_mean": 0.0, "staleness_max": 0}
 
 
-def _place(announcement: PeerMessage) -> tuple[int, bool]:
+def _announcement_order(announcement: PeerMessage) -> tuple[int, bool]:
     """The sort key for one leader's announcements: by round, with the end after the start."""
     return announcement.round, announcement.kind == "round_end"
 

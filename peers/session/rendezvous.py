@@ -202,15 +202,15 @@ class Rendezvous:
             self._finished = self._watch()
             leases = self._leases()
             self._check_ended(leases)
-            found = {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
-            if found.items() - incarnations.items():
+            current = {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
+            if current.items() - incarnations.items():
                 # Discard the hints, which may describe a worker that has just restarted. They stay valid if a worker
                 # only left.
                 self._last_signs = []
-            if found != incarnations or any(lease and not self._is_beating(lease) for lease in leases.values()):
+            if current != incarnations or any(lease and not self._is_beating(lease) for lease in leases.values()):
                 # A peer arrived or left, or a dead run's lease is about to expire: restart the timeout.
                 deadline = time.monotonic() + self._timeout_s
-                incarnations = found
+                incarnations = current
             for peer, lease in leases.items():
                 known = agreeing.get(peer) or self._misfits.get(peer) or ("",)
                 if lease is not None and known[0] != lease.incarnation:
@@ -220,11 +220,11 @@ class Rendezvous:
                     common = self._check(peer, lease)
                     if common is not None:
                         agreeing[peer] = (lease.incarnation, common)
-            there = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
+            present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
             is_late = time.monotonic() >= deadline or self._are_all_others_absent(leases)
-            self._check_strangers(1 + len(there), is_late)
-            start = self._join(checkpoints, followed, there)
-            if start is None and not self._check_misfits(leases, {self._bus.worker, *there}, is_late):
+            self._check_strangers(1 + len(present), is_late)
+            start = self._join(checkpoints, followed, present)
+            if start is None and not self._check_misfits(leases, {self._bus.worker, *present}, is_late):
                 start = self._begin(checkpoints, leases, agreeing, is_late)
             if start is not None:
                 return start
@@ -312,17 +312,17 @@ class Rendezvous:
             DisagreementError: there is no step from which all workers could begin.
         """
         me, mine = self._bus.worker, self._bus.incarnation
-        there = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
-        aware = {peer: lease for peer, lease in there.items() if lease.seen.get(me) == mine}
-        seen = {peer: lease.incarnation for peer, lease in there.items()}
+        present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
+        aware = {peer: lease for peer, lease in present.items() if lease.seen.get(me) == mine}
+        seen = {peer: lease.incarnation for peer, lease in present.items()}
         common = set(checkpoints or [0]).intersection(*(lease.common for lease in aware.values()))
         self.lease.show(
-            phase="ready" if len(there) == len(self._peers) else "waiting", seen=seen, common=sorted(common)
+            phase="ready" if len(present) == len(self._peers) else "waiting", seen=seen, common=sorted(common)
         )
         self._heard = self.lease.hear(aware.values())
         is_complete = len(aware) == len(self._peers) and not self._unheard()
         if self._begin_with is not None:
-            is_enough = is_late and len(aware) == len(there) and len(self._heard) >= self._begin_with
+            is_enough = is_late and len(aware) == len(present) and len(self._heard) >= self._begin_with
             is_complete = is_complete or is_enough and self._heard.issuperset(self._finished)
             if self._sees_all:
                 return self._follow_first(leases, aware, agreeing) or (
@@ -331,15 +331,15 @@ class Rendezvous:
         if not is_complete:
             return None
         if not common and self._begin_with is None:
-            raise self._nothing_in_common(checkpoints, {peer: agreeing[peer][1] for peer in there})
+            raise self._nothing_in_common(checkpoints, {peer: agreeing[peer][1] for peer in present})
         if common:
             return self._together(max(common), seen)
         own = max(checkpoints, default=0)
-        steps = {peer: max(agreeing[peer][1], default=0) for peer in there}
+        steps = {peer: max(agreeing[peer][1], default=0) for peer in present}
         if own < max(steps.values(), default=0):
             # A peer starts from a later step, so this worker will join it.
             return None
-        return self._together(own, {peer: seen[peer] for peer in there if steps[peer] == own})
+        return self._together(own, {peer: seen[peer] for peer in present if steps[peer] == own})
 
     def _together(self, step: int, seen: dict[int, str]) -> Start:
         self.lease.show(phase="training", step=step, since=step, seen=seen)
@@ -371,10 +371,10 @@ class Rendezvous:
         steps = {peer: max(agreeing[peer][1], default=0) for peer in aware}
         steps[self._bus.worker] = max(checkpoints, default=0)
         newest = max(steps.values())
-        able = [worker for worker, step in steps.items() if step == newest]
-        if self._bus.worker != min(able):
+        candidates = [worker for worker, step in steps.items() if step == newest]
+        if self._bus.worker != min(candidates):
             return None
-        return self._together(newest, {peer: aware[peer].incarnation for peer in able if peer in aware})
+        return self._together(newest, {peer: aware[peer].incarnation for peer in candidates if peer in aware})
 
     def _nothing_in_common(self, checkpoints: list[int], theirs: dict[int, list[int]]) -> DisagreementError:
         time.sleep(SEEN_S)
@@ -511,15 +511,17 @@ class Rendezvous:
         different = sorted(key for key in mine.keys() | theirs.keys() if mine.get(key) != theirs.get(key))
         if different:
             named = "; ".join(f"{key} is {mine.get(key)!r} here and {theirs.get(key)!r} there" for key in different[:3])
-            said = (
+            message = (
                 f"worker {self._bus.worker} and worker {peer} ({lease.host.split('/', 1)[0]}, process "
                 f"{lease.pid}) have different experiments: {named}"
             )
             if not self._is_tolerant or set(different) & set(self._changed or ()):
                 time.sleep(SEEN_S)
-                raise DisagreementError(said)
-            self._log(f"{said}; starting without worker {peer}, unless the majority agrees with it")
-            self._misfits[peer] = MismatchedPeer(lease.incarnation, {key: theirs.get(key) for key in different}, said)
+                raise DisagreementError(message)
+            self._log(f"{message}; starting without worker {peer}, unless the majority agrees with it")
+            self._misfits[peer] = MismatchedPeer(
+                lease.incarnation, {key: theirs.get(key) for key in different}, message
+            )
             return None
         return checkpoints
 
@@ -542,13 +544,13 @@ class Rendezvous:
         needed = self._begin_with or len(self._everybody)
         # Require two training workers as evidence, because a single one may have started alone with its own
         # `begin_with`. But on a graph, only one peer may be visible.
-        telling = min(2, needed, len(self._everybody) if self._sees_all else len(self._peers))
+        min_training = min(2, needed, len(self._everybody) if self._sees_all else len(self._peers))
         must_yield = False
         for misfit, _ in here.values():
             group = [lease for other, lease in here.values() if other.values == misfit.values]
             training = [lease for lease in group if lease.phase == "training" and self._is_beating(lease)]
             is_over = is_late and self._begin_with is None
-            if is_over or len(training) >= telling or 2 * len(group) > len(self._everybody):
+            if is_over or len(training) >= min_training or 2 * len(group) > len(self._everybody):
                 time.sleep(SEEN_S)
                 raise DisagreementError(misfit.said)
             must_yield |= len(group) >= needed and (len(group), -group[0].worker) > (len(alike), -min(alike))

@@ -171,7 +171,7 @@ class Graph:
         """
         weights = self.matrix(round)
         if self.is_directed:
-            return 1.0 - _distance(weights)
+            return 1.0 - _contraction(weights)
         # With uniform weights the matrix is not symmetric; this similar matrix is.
         moduli = np.sort(np.abs(np.linalg.eigvalsh(np.sqrt(weights * weights.T))))
         return 1.0 - float(moduli[-2]) if self.workers > 1 else 1.0
@@ -190,7 +190,7 @@ class Graph:
         while passed < (self._period or ROUNDS) and np.linalg.norm(product - product.mean(axis=0)) > 1e-9:
             product = self.matrix(passed) @ product
             passed += 1
-        return 1.0 - float(_distance(product) ** (1 / max(1, passed)))
+        return 1.0 - float(_contraction(product) ** (1 / max(1, passed)))
 
     @cached_property
     def diameter(self) -> int:
@@ -433,6 +433,6 @@ def _check_degree(kind: str, workers: int, degree: int | None) -> None:
         raise GraphError(f"graph: with degree 1 the {workers} workers form pairs that are not connected; use 2 or more")
 
 
-def _distance(weights: np.ndarray) -> float:
+def _contraction(weights: np.ndarray) -> float:
     """Return the largest fraction of the workers' distance from their mean that these weights leave."""
     return float(np.linalg.norm(weights - weights.mean(axis=0), 2))

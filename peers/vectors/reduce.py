@@ -68,23 +68,23 @@ def mean(vectors: list[np.ndarray]) -> np.ndarray:
     Returns:
         float32 (size,), a new array.
     """
-    found = np.empty_like(vectors[0])
+    result = np.empty_like(vectors[0])
 
     def work(here: slice) -> None:
-        _add_up(vectors, here, found)
-        found[here] /= np.float32(len(vectors))
+        _add_up(vectors, here, result)
+        result[here] /= np.float32(len(vectors))
 
     with np.errstate(over="ignore", invalid="ignore"):
-        POOL.map_slices(work, found.size)
-    return found
+        POOL.map_slices(work, result.size)
+    return result
 
 
 def plain_sum(vectors: list[np.ndarray]) -> np.ndarray:
     """Return the sum in the given order; see `mean` for the arguments."""
-    found = np.empty_like(vectors[0])
+    total = np.empty_like(vectors[0])
     with np.errstate(over="ignore", invalid="ignore"):
-        POOL.map_slices(lambda here: _add_up(vectors, here, found), found.size)
-    return found
+        POOL.map_slices(lambda here: _add_up(vectors, here, total), total.size)
+    return total
 
 
 def _add_up(vectors: list[np.ndarray], here: slice, total: np.ndarray) -> None:
@@ -130,10 +130,10 @@ def add_to(values: np.ndarray, change: np.ndarray) -> None:
 
 def minus(values: np.ndarray, other: np.ndarray) -> np.ndarray:
     """Return `values - other`, float32 (size,), without warnings for non-finite results."""
-    found = np.empty_like(values)
+    difference = np.empty_like(values)
     with np.errstate(over="ignore", invalid="ignore"):
-        POOL.map_slices(lambda here: np.subtract(values[here], other[here], out=found[here]), found.size)
-    return found
+        POOL.map_slices(lambda here: np.subtract(values[here], other[here], out=difference[here]), difference.size)
+    return difference
 
 
 def clipped_mean(vectors: list[np.ndarray], factor: float = 1.0, weights: Sequence[float] | None = None) -> np.ndarray:
@@ -146,7 +146,7 @@ def clipped_mean(vectors: list[np.ndarray], factor: float = 1.0, weights: Sequen
         weights: the vectors' weights, which sum to 1; None for equal weights.
     """
     norms = [norm(vector) for vector in vectors]
-    clipped = _cut(vectors, norms, factor * _middle(norms))
+    clipped = _cut(vectors, norms, factor * _lower_median(norms))
     if weights is None or len(set(weights)) == 1:
         return mean(clipped)
     total = np.empty_like(vectors[0])
@@ -170,7 +170,7 @@ def median(vectors: list[np.ndarray]) -> np.ndarray:
         # If the sum of two huge values overflows, keep the median between them.
         return np.clip(between, rows[half - 1], rows[half])
 
-    return _of_sorted(vectors, middle)
+    return _reduce_sorted(vectors, middle)
 
 
 def trimmed_mean(vectors: list[np.ndarray], byzantine: int = 1) -> np.ndarray:
@@ -182,7 +182,7 @@ def trimmed_mean(vectors: list[np.ndarray], byzantine: int = 1) -> np.ndarray:
     cut = min(byzantine, (len(vectors) - 1) // 2)
     if cut <= 0:
         return mean(vectors)
-    return _of_sorted(vectors, lambda rows: mean(list(rows[cut : len(vectors) - cut])))
+    return _reduce_sorted(vectors, lambda rows: mean(list(rows[cut : len(vectors) - cut])))
 
 
 def centered_clip(vectors: list[np.ndarray], radius: float | None = None, rounds: int = CLIP_ROUNDS) -> np.ndarray:
@@ -197,7 +197,7 @@ def centered_clip(vectors: list[np.ndarray], radius: float | None = None, rounds
     for _ in range(rounds):
         differences = [minus(vector, centre) for vector in vectors]
         distances = [norm(difference) for difference in differences]
-        most = _middle(distances) if radius is None else radius
+        most = _lower_median(distances) if radius is None else radius
         if all(distance <= most for distance in distances):
             return mean(vectors)
         centre = centre + mean(_cut(differences, distances, most))
@@ -249,31 +249,31 @@ def _sum_of_squares(of_slice: Callable[[slice], np.ndarray], size: int) -> float
 
 def _cut(vectors: list[np.ndarray], norms: list[float], most: float) -> list[np.ndarray]:
     """Clip every vector to the norm `most`. A vector with a smaller norm is returned without a copy."""
-    found = []
+    clipped = []
     for vector, its_norm in zip(vectors, norms, strict=True):
         if not math.isfinite(its_norm):
             vector = np.zeros_like(vector)
         elif its_norm > most:
             vector = vector * np.float32(most / its_norm)
-        found.append(vector)
-    return found
+        clipped.append(vector)
+    return clipped
 
 
-def _middle(norms: list[float]) -> float:
+def _lower_median(norms: list[float]) -> float:
     """Return the lower median, which is at most an honest norm if at most half are bad. NaN counts as infinite."""
     return sorted(its_norm if math.isfinite(its_norm) else math.inf for its_norm in norms)[(len(norms) - 1) // 2]
 
 
-def _of_sorted(vectors: list[np.ndarray], reduce: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
+def _reduce_sorted(vectors: list[np.ndarray], reduce: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
     """Apply a coordinate-wise rule. `reduce` maps sorted float32 (vectors, block) values to float32 (block,)."""
-    found = np.empty_like(vectors[0])
+    result = np.empty_like(vectors[0])
 
     def work(here: slice) -> None:
         for block, rows in _sorted_blocks([vector[here] for vector in vectors]):
-            found[here][block] = reduce(rows)
+            result[here][block] = reduce(rows)
 
-    POOL.map_slices(work, found.size)
-    return found
+    POOL.map_slices(work, result.size)
+    return result
 
 
 def _sorted_blocks(vectors: list[np.ndarray]) -> Iterator[tuple[slice, np.ndarray]]:

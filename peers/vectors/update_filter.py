@@ -122,7 +122,7 @@ class UpdateFilter:
         usual = self._usual(part)
         allowance = self._allowance()
         accepted = {sender for sender, norm in norms.items() if norm <= self._limit(usual, allowance, sender, known)}
-        middle = _middle([norm for sender, norm in known.items() if sender in accepted or sender not in norms])
+        middle = _lower_median([norm for sender, norm in known.items() if sender in accepted or sender not in norms])
         for sender, norm in norms.items():
             if sender in accepted:
                 self._note(part, norm)
@@ -165,13 +165,13 @@ class UpdateFilter:
         return max(self._factor, ratios[len(ratios) // 2] ** SPREADS) if len(ratios) >= KNOWN else self._factor
 
     def _limit(self, usual: float, allowance: float, sender: int, known: dict[int, float]) -> float:
-        witness = _middle([norm for other, norm in known.items() if other != sender])
-        if self._gates_early and not usual and witness and len(known) > 2:
-            return EARLY * allowance * witness
+        others_median = _lower_median([norm for other, norm in known.items() if other != sender])
+        if self._gates_early and not usual and others_median and len(known) > 2:
+            return EARLY * allowance * others_median
         # A worker with only its own norm has no others to compare with.
-        if not usual or self._is_alike and not witness:
+        if not usual or self._is_alike and not others_median:
             return math.inf
-        return allowance * max(usual, witness)
+        return allowance * max(usual, others_median)
 
     def _note(self, part: Slice, norm: float) -> None:
         # Round to float32, as `state` does, so that a worker that loads the state decides identically.
@@ -269,16 +269,16 @@ class UpdateFilter:
             }
         # States from earlier releases have no ratios.
         self._ratios = deque((float(ratio) for ratio in arrays.get("norm_ratios", ()) if ratio), maxlen=WINDOW)
-        found = {
+        by_sender = {
             int(sender): (str(incarnation), round(count * FORGIVING))
             for sender, incarnation, count in offences
             if int(sender) != self._worker
         }
-        self._offences = Counter({sender: count for sender, (_, count) in found.items()})
-        self._incarnations |= {sender: incarnation for sender, (incarnation, _) in found.items() if incarnation}
+        self._offences = Counter({sender: count for sender, (_, count) in by_sender.items()})
+        self._incarnations |= {sender: incarnation for sender, (incarnation, _) in by_sender.items() if incarnation}
 
 
-def _middle(norms: list[float]) -> float:
+def _lower_median(norms: list[float]) -> float:
     """Return the lower median of the positive norms, or 0. It is at most an honest norm if fewer than half are bad."""
     others = sorted(norm for norm in norms if norm > 0)
     return others[(len(others) - 1) // 2] if others else 0.0

@@ -72,10 +72,10 @@ def encode_fields(layout: Layout, kind: str, round: int, fields: dict[str, Any])
 
 def read_back(entries: list[tuple[bytes, Buffer]], codec: Codec, size: int) -> np.ndarray:
     """Decode this worker's own entries into float32 (size,), for rules in which all workers apply the same values."""
-    found = np.empty(size, dtype=np.float32)
+    decoded = np.empty(size, dtype=np.float32)
     for piece, (_, payload) in zip(codec.pieces(Slice(0, size)), entries, strict=True):
-        codec.at(piece).decode(payload, found[piece.start : piece.stop])
-    return found
+        codec.at(piece).decode(payload, decoded[piece.start : piece.stop])
+    return decoded
 
 
 def encode_state(

@@ -118,7 +118,7 @@ class Authenticator:
         cipher = self.cipher(key)
         if cipher is None:
             return fields
-        found = {}
+        decrypted = {}
         for name, value in fields.items():
             inner = cipher.open_field(name, value)
             if inner is None:
@@ -128,5 +128,5 @@ class Authenticator:
                     f"the field {name} of worker {peer}'s state fails the MAC check; it was corrupted or written "
                     "without the run key",
                 )
-            found[name] = inner
-        return found
+            decrypted[name] = inner
+        return decrypted

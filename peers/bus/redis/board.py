@@ -247,9 +247,9 @@ class BoardReader:
                 left_s = max(0.0, deadline - time.monotonic())
                 if not self._is_asked:
                     self._ask(link, bounds, left_s)
-                found, has_news = self._read(link, bounds)
-                if found or not left_s and not (has_news and reads_on) and not is_expected:
-                    return found
+                rounds, has_news = self._read(link, bounds)
+                if rounds or not left_s and not (has_news and reads_on) and not is_expected:
+                    return rounds
                 # The prefetch request may have timed out before the round was posted.
                 is_expected = False
 
@@ -318,7 +318,7 @@ class BoardReader:
 
     def _read(self, link: Connection, bounds: RoundLimits) -> tuple[dict[int, PostedRound], bool]:
         """Read one reply. Return each peer's latest completed round, and whether any entry arrived."""
-        found: dict[int, PostedRound] = {}
+        rounds: dict[int, PostedRound] = {}
         answer = answer_of(link)
         self._is_asked = False
         for key, items in answer or ():
@@ -330,11 +330,11 @@ class BoardReader:
                 header, payload, count = read_fields(fields)
                 self.received_bytes += len(header) + len(payload)
                 posted = board.take(bytes(item_id), header, payload, count, bounds)
-                if posted is not None and (posted.entries is not None or board.peer not in found):
-                    found[board.peer] = posted
+                if posted is not None and (posted.entries is not None or board.peer not in rounds):
+                    rounds[board.peer] = posted
                     if not _is_range(board.sought) or posted.entries is None:
                         break
-        return found, bool(answer)
+        return rounds, bool(answer)
 
     def close(self) -> None:
         """Close the connection. The next `look` reconnects."""

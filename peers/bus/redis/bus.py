@@ -299,11 +299,11 @@ class RedisBus:
         reader = self._reader_of[peer]
         with as_bus_errors(reader.client, reader.name):
             values = reader.client.hmget(key, list(names))
-        there = {name: value for name, value in zip(names, values, strict=True) if value is not None}
-        found = self._authenticator.open_fields(peer, key, there)
+        present = {name: value for name, value in zip(names, values, strict=True) if value is not None}
+        fields = self._authenticator.open_fields(peer, key, present)
         with self._counting:
-            self._fetched_bytes += sum(map(len, found.values()))
-        return found
+            self._fetched_bytes += sum(map(len, fields.values()))
+        return fields
 
     def close(self) -> None:
         self._node.close()

@@ -64,10 +64,10 @@ class Cipher:
         """Decrypt an entry's header and payload; None if they were not encrypted for this stream and number."""
         place = _NUMBER.pack(number)
         try:
-            (found,) = _NUMBER.unpack(count)
+            (counter,) = _NUMBER.unpack(count)
             return (
-                self._cipher.decrypt(_NONCE.pack(found, _HEADER), header, place),
-                self._cipher.decrypt(_NONCE.pack(found, _PAYLOAD), payload, place),
+                self._cipher.decrypt(_NONCE.pack(counter, _HEADER), header, place),
+                self._cipher.decrypt(_NONCE.pack(counter, _PAYLOAD), payload, place),
             )
         except (InvalidTag, struct.error, ValueError, TypeError):
             return None

@@ -38,7 +38,7 @@ POOLED_BYTES = 200 * 1024
 MAX_NUMBER = 2**64
 # Stops redis-py from sending CLIENT SETINFO, which degan's ACL users do not need. The option's name depends on the
 # version of redis-py.
-_NAMELESS = (
+_NO_CLIENT_INFO = (
     {"driver_info": None} if hasattr(redis.connection, "DriverInfo") else {"lib_name": None, "lib_version": None}
 )
 
@@ -147,7 +147,7 @@ def make_client(url: str, access: Access) -> redis.Redis:
             retry=Retry(NoBackoff(), 0),
             retry_on_timeout=False,
             health_check_interval=0,
-            **_NAMELESS,
+            **_NO_CLIENT_INFO,
             **access.options(url),
         )
     except (ValueError, TypeError):
@@ -191,8 +191,8 @@ def server_of(url: str, access: Access | None = None) -> tuple[str, str]:
     client = connect(RedisUrl.of(url).near, 0.0, access=access)
     try:
         words = [_word(word) for word in client.execute_command("HELLO")[:4]]  # type: ignore[no-untyped-call]
-        found = dict(zip(words[::2], words[1::2], strict=True))
-        return found["server"], found["version"]
+        hello = dict(zip(words[::2], words[1::2], strict=True))
+        return hello["server"], hello["version"]
     except (redis.RedisError, KeyError) as error:
         raise NotReportedError(f"Redis at {RedisUrl.of(url)} does not report its version: {error}") from None
     finally:
@@ -211,11 +211,11 @@ def open_link(client: redis.Redis, buffer_bytes: int, busy: BusyTimer | None = N
     """
     # Bypass the pool's `make_connection`: it counts up to 100 connections, and this one is never returned.
     pool = client.connection_pool
-    made = pool.connection_class(**pool.connection_kwargs)
-    made.connect()
+    connection = pool.connection_class(**pool.connection_kwargs)
+    connection.connect()
     # Take ownership of the socket, which redis-py would otherwise close along with its connection.
-    socket: Any = vars(made)["_sock"]
-    vars(made)["_sock"] = None
+    socket: Any = vars(connection)["_sock"]
+    vars(connection)["_sock"] = None
     link: Any = TlsLink(socket) if isinstance(socket, ssl.SSLSocket) else socket
     return Connection(link, buffer_bytes, busy)
 

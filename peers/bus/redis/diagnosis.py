@@ -51,7 +51,7 @@ OUR_ISSUERS = "CN=degan "
 
 PROBE_TIMEOUT_S = 1.0
 # Two line endings, so that an HTTP server replies too.
-_ASKED = b"PING\r\n\r\n"
+_PROBE = b"PING\r\n\r\n"
 _TLS_RECORDS = (b"\x15\x03", b"\x16\x03")
 _GREETINGS = ((b"HTTP/", "an HTTP server"), (b"SSH-", "an SSH server"), (b"220", "a mail or FTP server"))
 
@@ -307,7 +307,7 @@ def cause_of(error: BaseException, url: str, access: Access) -> Cause:
             if access.ca is None:
                 fix = f"for a provider's Redis, use its host name and add its CA: ?ssl_ca_certs=FILE; else {fix}"
             return Cause(f"its certificate is refused: {why} ({one.verify_message})", fix, code="other_ca")
-    words = " ".join(map(_in_words, errors))
+    words = " ".join(map(_describe, errors))
     for pattern, cause in CONNECTION_ERRORS.items():
         if re.search(pattern, words):
             return cause.worded()
@@ -316,7 +316,7 @@ def cause_of(error: BaseException, url: str, access: Access) -> Cause:
     if url.startswith("unix:"):
         return Cause(quote(error), "check that this socket belongs to a Redis", may_pass=True)
     fix = f"check that Redis listens on that port, or correct {term('urls')}"
-    return _cause_at(RedisUrl.of(url)) or Cause(quote(errors[-1]), fix, may_pass=True)
+    return _diagnose_port(RedisUrl.of(url)) or Cause(quote(errors[-1]), fix, may_pass=True)
 
 
 def _inspection(url: RedisUrl, access: Access) -> Cause | None:
@@ -347,7 +347,7 @@ def _inspection(url: RedisUrl, access: Access) -> Cause | None:
     )
 
 
-def _in_words(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     """Return the error's type, errno name and text."""
     number = getattr(error, "errno", None) or 0
     return f"{type(error).__name__} {errno.errorcode.get(number, '')} {error}"
@@ -355,35 +355,35 @@ def _in_words(error: BaseException) -> str:
 
 def _chain(error: BaseException) -> list[BaseException]:
     """Return the error and its chain of causes."""
-    found: list[BaseException] = []
-    at: BaseException | None = error
-    while at is not None and at not in found:
-        found.append(at)
-        at = at.__cause__ or at.__context__
-    return found
+    chain: list[BaseException] = []
+    current: BaseException | None = error
+    while current is not None and current not in chain:
+        chain.append(current)
+        current = current.__cause__ or current.__context__
+    return chain
 
 
-def _cause_at(url: RedisUrl) -> Cause | None:
+def _diagnose_port(url: RedisUrl) -> Cause | None:
     """Diagnose by probing the port. Returns None if a Redis responds, or if the probe is inconclusive."""
-    where = url.place.host, url.place.port
-    words = _probe_port(where)
-    if words is None:
+    address = url.place.host, url.place.port
+    reply = _probe_port(address)
+    if reply is None:
         seen = "the TLS handshake timed out" if url.is_tls else "the server accepted the connection but does not answer"
         return Cause(seen, "check that Redis listens on that port and is not frozen", may_pass=True)
     for greeting, name in _GREETINGS:
-        if words.startswith(greeting):
-            return Cause(f"{name} answers there ({printable(words, 60)})", filled("correct the port in {urls}"))
-    if words.startswith(_TLS_RECORDS) or not words and _speaks_tls(where):
+        if reply.startswith(greeting):
+            return Cause(f"{name} answers there ({printable(reply, 60)})", filled("correct the port in {urls}"))
+    if reply.startswith(_TLS_RECORDS) or not reply and _speaks_tls(address):
         if url.is_tls:
             return None
         return Cause("it expects TLS", filled("write rediss:// in {urls}, and name the files in {access}"))
-    if url.is_tls and words.startswith((b"+PONG", b"-NOAUTH")):
+    if url.is_tls and reply.startswith((b"+PONG", b"-NOAUTH")):
         return _NO_TLS.worded()
-    if words.startswith(b"-") and (known := known_cause(printable(words[1:]))) is not None:
-        return known._replace(seen=f"{known.seen} ({printable(words[1:], 80)})")
-    if words and not words.startswith((b"+", b"-")):
+    if reply.startswith(b"-") and (known := known_cause(printable(reply[1:]))) is not None:
+        return known._replace(seen=f"{known.seen} ({printable(reply[1:], 80)})")
+    if reply and not reply.startswith((b"+", b"-")):
         return Cause(
-            f"the server that answers is not Redis ({printable(words, 60)})", filled("correct the port in {urls}")
+            f"the server that answers is not Redis ({printable(reply, 60)})", filled("correct the port in {urls}")
         )
     return None
 
@@ -393,7 +393,7 @@ def _probe_port(where: tuple[str, int]) -> bytes | None:
     try:
         with socket.create_connection(where, PROBE_TIMEOUT_S) as plain:
             with contextlib.suppress(OSError):
-                plain.sendall(_ASKED)
+                plain.sendall(_PROBE)
             return plain.recv(1024)
     except TimeoutError:
         return None

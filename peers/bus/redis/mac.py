@@ -46,10 +46,10 @@ class Macs:
         return bytes(inner)
 
     def _of(self, value: Buffer) -> bytes:
-        made = self._begun.copy()
-        made.update(_sized(b""))
-        made.update(value)
-        return made.digest()[:MAC_BYTES]
+        mac = self._begun.copy()
+        mac.update(_sized(b""))
+        mac.update(value)
+        return mac.digest()[:MAC_BYTES]
 
 
 def difference(has_key: bool, value: Buffer) -> str:

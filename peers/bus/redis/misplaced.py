@@ -77,15 +77,15 @@ class MisplacedWorkers:
             missing: workers that have no lease on their expected node.
         """
         own = dict(itertools.islice(nodes.items(), 1))
-        looks = [(self._leases, nodes), (self._runs, nodes), (self._databases, nodes), (self._clients, own)]
-        found: dict[tuple[str, int], str] = {}
-        for look, some in looks if may_look else looks[:1]:
+        searches = [(self._leases, nodes), (self._runs, nodes), (self._databases, nodes), (self._clients, own)]
+        hints: dict[tuple[str, int], str] = {}
+        for search, some in searches if may_look else searches[:1]:
             for url, client in some.items():
                 # If the server refuses or fails this query, skip the hint.
                 with contextlib.suppress(redis.RedisError, OSError, ValueError, KeyError, TypeError):
-                    for run, worker, line in look(client, RedisUrl.of(url).place, missing):
-                        found.setdefault((run, worker), line)
-        return list(found.values())[:MOST_LINES]
+                    for run, worker, line in search(client, RedisUrl.of(url).place, missing):
+                        hints.setdefault((run, worker), line)
+        return list(hints.values())[:MOST_LINES]
 
     def _leases(self, client: redis.Redis, node: DatabaseAddress, missing: Collection[int]) -> Any:
         name = str(node)

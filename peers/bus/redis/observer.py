@@ -73,11 +73,11 @@ class RunObserver:
 
     def look(self) -> list[NodeStatus]:
         """Return the status of all workers, in worker order."""
-        found: dict[int, NodeStatus] = {}
+        statuses: dict[int, NodeStatus] = {}
         with ThreadPoolExecutor(min(MOST_AT_ONCE, len(self._clients))) as pool:
-            for sights in pool.map(self._look_at, self._clients):
-                found.update(sights)
-        return [found[worker] for worker in sorted(found)]
+            for of_node in pool.map(self._look_at, self._clients):
+                statuses.update(of_node)
+        return [statuses[worker] for worker in sorted(statuses)]
 
     def _look_at(self, url: str) -> dict[int, NodeStatus]:
         client = self._clients[url]
@@ -90,13 +90,18 @@ class RunObserver:
         except redis.RedisError as error:
             return dict.fromkeys(workers, NodeStatus(why=f"{RedisUrl.of(url)}: {self._explained(error, url)}"))
         memory = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
-        found = {}
+        statuses = {}
         for worker, lease, news, report, mark in zip(workers, *values, strict=True):
             opened = self._authenticator.open_lease(worker, lease)
             why = self._authenticator.strangers.get(worker, "")
-            told, left = self._read(worker, keys.news(worker), news), self._read(worker, keys.report(worker), report)
-            found[worker] = NodeStatus(opened, told, *memory, why, left, self._opened(keys.finished(worker), mark))
-        return found
+            latest_news, final_report = (
+                self._read(worker, keys.news(worker), news),
+                self._read(worker, keys.report(worker), report),
+            )
+            statuses[worker] = NodeStatus(
+                opened, latest_news, *memory, why, final_report, self._opened(keys.finished(worker), mark)
+            )
+        return statuses
 
     def _explained(self, error: redis.RedisError, url: str) -> str:
         if not self._access.is_for_relay:
@@ -125,19 +130,19 @@ class RunObserver:
         Raises:
             BusError: no node accepted the request.
         """
-        there = {worker: sight.lease for worker, sight in enumerate(self.look()) if sight.lease is not None}
+        leases = {worker: status.lease for worker, status in enumerate(self.look()) if status.lease is not None}
         asked = list[int]()
         refused = ""
         for url, workers in self._workers.items():
-            for worker in there.keys() & set(workers):
+            for worker in leases.keys() & set(workers):
                 key = self._keys.stop(worker)
-                request = self._authenticator.mac_value(key, there[worker].incarnation.encode())
+                request = self._authenticator.mac_value(key, leases[worker].incarnation.encode())
                 try:
                     self._clients[url].set(key, request, ex=REQUEST_S)
                     asked.append(worker)
                 except redis.RedisError as error:
                     refused = f"{RedisUrl.of(url)}: {explained(error)}"
-        if there and not asked:
+        if leases and not asked:
             raise BusError(refused)
         return sorted(asked)
 

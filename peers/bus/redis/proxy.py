@@ -93,10 +93,10 @@ class Proxy:
 
     def _check(self, header: bytes, target: str) -> None:
         """Raise ProxyError unless the response to CONNECT is a success."""
-        found = re.match(rb"HTTP/\d(?:\.\d)? (\d{3})", header)
-        if found is None:
+        status_line = re.match(rb"HTTP/\d(?:\.\d)? (\d{3})", header)
+        if status_line is None:
             raise ProxyError(f"the proxy {self} does not answer in HTTP", "check HTTPS_PROXY")
-        status = int(found[1])
+        status = int(status_line[1])
         if status == 407:
             raise ProxyError(*self._why_no_login(header), may_pass=False)
         if status >= 500:
@@ -165,7 +165,7 @@ class Route:
             try:
                 link = secure(plain)
             except OSError as error:
-                if _is_of_tls(error):
+                if _is_tls_error(error):
                     raise
                 raise ProxyError(
                     f"the proxy {proxy} opened a tunnel, but the TLS handshake through it failed",
@@ -182,7 +182,7 @@ class Route:
                     return link
             except OSError as error:
                 errors[way] = error
-        is_direct = self._was_direct or tunnelled not in errors or _is_of_tls(errors[direct])
+        is_direct = self._was_direct or tunnelled not in errors or _is_tls_error(errors[direct])
         raise errors[direct if is_direct else tunnelled]
 
 
@@ -192,7 +192,7 @@ def route_to(host: str, port: int) -> Route:
     return Route(host, port)
 
 
-def _is_of_tls(error: OSError) -> bool:
+def _is_tls_error(error: OSError) -> bool:
     """Whether the error shows that a TLS server responded."""
     return isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
 

@@ -53,21 +53,21 @@ class Tls(NamedTuple):
     @staticmethod
     def of(url: RedisUrl) -> Tls:
         """Parse the TLS options of a URL. Raises SetupError for an unknown option or value."""
-        found: dict[str, Any] = {}
+        settings: dict[str, Any] = {}
         for name, value in url.tls_options.items():
             if name in _FILES:
-                found[_FILES[name]] = os.path.expanduser(value)
+                settings[_FILES[name]] = os.path.expanduser(value)
             elif name in _SWITCHES:
                 attribute, values = _SWITCHES[name]
                 if value.lower() not in values:
                     raise SetupError(f"the URL of {url}: {name} must be one of {', '.join(values)}")
-                found[attribute] = values[value.lower()]
+                settings[attribute] = values[value.lower()]
             elif name != "ssl" or value.lower() not in _YES:
                 known = ", ".join(["ssl=true", *_SWITCHES, *_FILES])
                 raise SetupError(f"the URL of {url}: the option {name} is not supported; supported options: {known}")
-        if "key" in found and "certificate" not in found:
+        if "key" in settings and "certificate" not in settings:
             raise SetupError(f"the URL of {url}: ssl_keyfile needs ssl_certfile, the certificate of that key")
-        return Tls(**found)
+        return Tls(**settings)
 
     def context(self) -> ssl.SSLContext:
         """Build the SSL context. Raises SetupError if a file cannot be used."""
@@ -132,19 +132,19 @@ class Access:
             SetupError: an option is unknown, or would replace or weaken these files.
         """
         node = RedisUrl.of(url)
-        found = Tls.of(node)
+        settings = Tls.of(node)
         if self.ca is not None:
-            if found.ca or found.ca_folder or not (found.verifies and found.checks_host):
+            if settings.ca or settings.ca_folder or not (settings.verifies and settings.checks_host):
                 raise SetupError(f"the URL of {node}: this run trusts only {self.ca}; remove the URL's ssl_ options")
-            found = found._replace(ca=self.ca)
+            settings = settings._replace(ca=self.ca)
         if self.certificate is not None:
-            if found.certificate:
+            if settings.certificate:
                 raise SetupError(
                     f"the URL of {node}: this worker already has the certificate {self.certificate}; remove "
                     "ssl_certfile"
                 )
-            found = found._replace(certificate=self.certificate, key=self.key)
-        return found
+            settings = settings._replace(certificate=self.certificate, key=self.key)
+        return settings
 
 
 class TlsConnection(redis.Connection):

@@ -132,7 +132,7 @@ class Writer:
                 self._node.with_retries(lambda: self._node.client.set(name, value, ex=KEEP_S), "publish")
             if newest is None or round > newest:
                 counts = self._counts.setdefault(key, {})
-                self._append(key, _of_round(round, entries, kept, counts), is_new=newest is None, is_round=True)
+                self._append(key, _round_entries(round, entries, kept, counts), is_new=newest is None, is_round=True)
                 self._posted[key] = self._kept[key] = round
 
     def clear(self, board: str = "") -> None:
@@ -283,7 +283,7 @@ class Writer:
             self._node.with_retries(lambda: self._node.client.hdel(key, *names), "delete a shared state")
 
 
-def _of_round(
+def _round_entries(
     round: int, entries: Iterable[tuple[bytes, Buffer]], kept: int, counts: dict[int, int]
 ) -> Iterator[Stamped]:
     """Yield the entries of a board's round, each with the MAXLEN that retains the last `kept` rounds.
