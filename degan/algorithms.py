@@ -147,7 +147,7 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
         With symmetric weights it is `mean` minus our own vector. A fault can change the sum; see `repair_steps`.
         """
         if self._flow is None:
-            raise ValueError("only the result of OnGraph.exchange with vectors by name has flows")
+            raise ValueError("flow needs the result of OnGraph.exchange, called with vectors as keyword arguments")
         return self._flow(self, name)
 
     @property

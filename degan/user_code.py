@@ -323,7 +323,7 @@ def check_used(settings: Experiment) -> None:
     code = _Process.code
     if settings.is_script:
         raise UsageError(
-            "the experiment is that of a script, whose networks and data exist only while it trains; train it with "
+            "this experiment belongs to a script, whose networks and data exist only while it trains; train it with "
             "--script FILE, and use degan export or degan.load(RUN, model) for its weights"
         )
     if settings.mode.is_own:
@@ -369,7 +369,7 @@ def part(name: str, key: str) -> Any:
     if name not in _Process.code.parts:
         where = f"{_Process.code.name} has none" if _Process.code.name else "give its file with --code FILE"
         needs = "task needs your functions model and loss" if name == "model" else f"own needs your function {name}"
-        where = f"{_Process.code.name} has no such pair" if name == "model" and _Process.code.name else where
+        where = f"{_Process.code.name} does not define both" if name == "model" and _Process.code.name else where
         raise UsageError(f"{key}: {needs}; {where}")
     return _Process.code.parts[name]
 
@@ -526,7 +526,7 @@ class DatasetFactory:
             parts = [self.part(part) for part in ("train", "test")]
         except UsageError as error:
             raise UsageError(
-                f"your dataset needs its {name}; {fix}. With train and test in its place, {error}"
+                f"your dataset needs its {name}; {fix}. When called with 'train' and 'test' instead, {error}"
             ) from None
         warn(f'your dataset gets "train" and "test" as its {name}; call it part, or {fix}')
         return parts
@@ -577,7 +577,7 @@ def _split_loader(function: Callable[..., Any]) -> Callable[[str], Any] | None:
     if others := [one.name for one in required if one is not split_parameter]:
         listed = " and ".join(one.name for one in required)
         raise UsageError(
-            f'your dataset needs {listed}, and degan gives it the part alone ("train" or "test"); '
+            f'your dataset needs {listed}, but degan passes only the part ("train" or "test"); '
             f"give {' and '.join(others)} a default"
         )
     if parameters and not named and inspect.isfunction(function):

@@ -58,7 +58,7 @@ def mode(node: InspectedNode) -> Finding:
     if role in ("replica", "slave"):
         fix = f"use its primary in {term('urls')}, or run redis-cli REPLICAOF NO ONE"
         return Finding("mode", FAIL, "it is a read-only replica", fix)
-    return Finding("mode", OK, printable(f"{name}, {role or 'of no role'}"))
+    return Finding("mode", OK, printable(f"{name}, {role or 'unknown role'}"))
 
 
 def packets(node: InspectedNode) -> Finding:
@@ -310,7 +310,7 @@ def persistence(node: InspectedNode) -> Finding:
         lost = losses.get(config.get("appendfsync", ""), "a second")
         return Finding("persistence", OK, f"AOF: a crash loses {lost}")
     if not config and "aof_enabled" not in info:
-        return Finding("persistence", WARN, "cannot be seen (INFO has nothing on it)")
+        return Finding("persistence", WARN, "cannot be checked (INFO does not report it)")
     after = "its worker then begins a new incarnation, the others continue"
     if config.get("save") == "":
         return Finding("persistence", OK, f"none: a crash loses all that it holds; {after}")

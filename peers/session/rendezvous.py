@@ -470,7 +470,7 @@ class Rendezvous:
         phases = {lease.phase for lease in leases.values() if lease is not None}
         self._saw_end = self._saw_end or "leaving" in phases
         if self._begin_with is not None and self._saw_end and phases <= {"waiting", "ready"}:
-            raise LeaseExpiredError(f"worker {self._bus.worker} came while the others were ending")
+            raise LeaseExpiredError(f"worker {self._bus.worker} started while the other workers were finishing the run")
 
     @property
     def _is_tolerant(self) -> bool:
