@@ -1,7 +1,7 @@
 """Checks of a Redis server: its type, the user's permissions, memory, disk and latency.
 
 Each check queries a node (`peers.doctor.node`), and returns a finding that is named after the function and includes a
-fix. UnseenError propagates to the caller.
+fix. NotReportedError propagates to the caller.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ def mode(node: InspectedNode) -> Finding:
     if name == "cluster":
         fix = f"use a standalone server in {term('urls')} (cluster-enabled no)"
         return Finding("mode", FAIL, "it is a node of a Redis Cluster, which spreads its keys over several nodes", fix)
-    # Old versions say slave.
+    # Old Redis versions call a replica "slave".
     if role in ("replica", "slave"):
         fix = f"use its primary in {term('urls')}, or run redis-cli REPLICAOF NO ONE"
         return Finding("mode", FAIL, "it is a read-only replica", fix)
-    return Finding("mode", OK, printable(f"{name}, {role or 'of no role'}"))
+    return Finding("mode", OK, printable(f"{name}, {role or 'unknown role'}"))
 
 
 def packets(node: InspectedNode) -> Finding:
@@ -149,7 +149,7 @@ def access(node: InspectedNode) -> Finding:
 def reading(node: InspectedNode) -> Finding:
     """Check the permissions that a worker needs on another host's node."""
     node.refused = _refused_reads(node)
-    return _rights(node)
+    return _permissions_finding(node)
 
 
 def writing(node: InspectedNode) -> Finding:
@@ -177,7 +177,7 @@ def writing(node: InspectedNode) -> Finding:
         # EXEC failed only because another command was refused.
         del refused["EXEC"]
     node.refused = refused | refused_reads
-    return _rights(node)
+    return _permissions_finding(node)
 
 
 def _refused_reads(node: InspectedNode) -> dict[str, str]:
@@ -194,24 +194,24 @@ def _refused_reads(node: InspectedNode) -> dict[str, str]:
     )
 
 
-def _rights(node: InspectedNode) -> Finding:
+def _permissions_finding(node: InspectedNode) -> Finding:
     """Build the finding from the refused commands."""
     prefix = f"degan:{node.visit.run}:{node.visit.writer}:"
-    may_not = []
+    denied = []
     for name, why in node.refused.items():
         if "no permission" in why.lower() or "NOPERM" in why:
-            may_not.append(name)
+            denied.append(name)
             continue
         known = known_cause(why)
         seen = printable(f"{name} fails: {why}" + (f": {known.seen}" if known else ""))
         return Finding("writing", FAIL, seen, known.fix if known else "check the server's log")
-    if not may_not:
+    if not denied:
         return Finding("writing", OK, f"has all permissions that a worker needs under {prefix}")
-    wanted = may_not
+    wanted = denied
     rights = "%RW"
-    seen = f"may not {', '.join(may_not)} under {prefix}"
+    seen = f"may not {', '.join(denied)} under {prefix}"
     if not node.visit.is_own:
-        wanted = [name for name in may_not if name in READING]
+        wanted = [name for name in denied if name in READING]
         rights = "%R"
         seen = f"may not even read ({', '.join(wanted)}) under {prefix}"
     if not wanted:
@@ -310,7 +310,7 @@ def persistence(node: InspectedNode) -> Finding:
         lost = losses.get(config.get("appendfsync", ""), "a second")
         return Finding("persistence", OK, f"AOF: a crash loses {lost}")
     if not config and "aof_enabled" not in info:
-        return Finding("persistence", WARN, "cannot be seen (INFO has nothing on it)")
+        return Finding("persistence", WARN, "cannot be checked (INFO does not report it)")
     after = "its worker then begins a new incarnation, the others continue"
     if config.get("save") == "":
         return Finding("persistence", OK, f"none: a crash loses all that it holds; {after}")

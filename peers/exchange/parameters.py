@@ -16,19 +16,19 @@ workers' corrections sum to zero. A lossy codec does not change this: the droppe
 weights and are sent with the next difference (implicit error feedback). After the flush, which sends every part raw,
 all live workers hold the same weights: the mean.
 
-`reduce` selects the mean or a robust aggregation. Every worker filters and reduces the same messages, using its own as
-the others decode it, so all move to the same weights. With robust aggregation, or if a contribution is rejected, the
-workers' mean moves to the aggregate. The norm gate measures the published difference. An exact codec publishes the
-weights themselves, so the gate measures their distance from the part's last agreed weights, which all workers share.
-(They also share the median of the round's contributions, but that would require sorting every value.)
+`reduce` selects the mean or a robust aggregation. Every worker filters and reduces the same messages, and uses its own
+message as the others decode it, so all move to the same weights. With robust aggregation, or if a contribution is
+rejected, the workers' mean moves to the aggregate. The update filter checks the norm of the published difference. An
+exact codec publishes the weights themselves, so the filter measures their distance from the part's last agreed weights,
+which all workers share. (They also share the median of the round's contributions, but that requires a sort.)
 
 Each part carries the checksum of its reference. If references differ (because workers received different final messages
 from a dying peer), all workers notice and send that part raw next time, which realigns the references. An exact codec
 needs no reference.
 
 Without a bound (slack None) there is no common round in which to apply. Each contribution is applied on arrival,
-against the own published weights of the same round: `weights += (theirs - own published) / n`. With a codec that sends
-the weights themselves (raw, float16, bfloat16), this also preserves the mean.
+against this worker's published weights of the same round: `weights += (theirs - own published) / n`. With a codec that
+sends the weights themselves (raw, float16, bfloat16), this also preserves the mean.
 
 Sources: Douillard et al., "Streaming DiLoCo", 2025 (one fragment at a time, with overlap); Wang et al.,
 "SlowMo"/"Overlap Local-SGD", 2020 (the pull-back with delay); Koloskova et al., "CHOCO-SGD", ICML 2019 and
@@ -195,9 +195,9 @@ class ParameterRule:
         self, round: int, values: np.ndarray | Remote, mine: PeerMessage | None, items: list[PeerMessage]
     ) -> None:
         self._away.pop(round, None)
-        found = {item.sender: item for item in items}
+        by_worker = {item.sender: item for item in items}
         if mine is not None:
-            found[self._worker] = mine
+            by_worker[self._worker] = mine
         elif self._origin is not None and round <= self._origin[1]:
             # This worker's weights were the helper's in that round, so use the helper's published part.
             mine = next((item for item in items if item.sender == self._origin[0]), None)
@@ -205,17 +205,22 @@ class ParameterRule:
             self.counts["late"] += len(items)
             return
         part = mine.slice
-        fitting = {}
-        for worker, one in sorted(found.items()):
+        aligned = {}
+        for worker, one in sorted(by_worker.items()):
             if one.slice != part:
                 self.counts["misaligned"] += 1
                 continue
-            is_other = not one.is_whole and one.extras.get("b") != mine.extras.get("b")
-            if self._reference is not None and is_other and not mine.is_whole and round > self._made_whole.get(part, 0):
+            has_other_reference = not one.is_whole and one.extras.get("b") != mine.extras.get("b")
+            if (
+                self._reference is not None
+                and has_other_reference
+                and not mine.is_whole
+                and round > self._made_whole.get(part, 0)
+            ):
                 self.counts["diverged"] += 1
                 self._broken.add(part)
-            fitting[worker] = one
-        usable, longest = self._usable(part, fitting)
+            aligned[worker] = one
+        usable, longest = self._usable(part, aligned)
         terms = [(one.values, one.is_whole) for one in usable]
         # If this worker's weights are no longer finite, adopt the average of the others.
         is_lost = not any(one is mine for one in usable) and not is_finite(mine.values)
@@ -261,7 +266,7 @@ class ParameterRule:
         return usable, max((one.norm for one in usable), default=0.0)
 
     def _average(self, terms: list[np.ndarray], part: Slice) -> np.ndarray | None:
-        """The average of the weights of a part."""
+        """Aggregate the workers' weights of a part; None if there are no terms."""
         if not terms:
             return None
         if not self._measures_norms or self._agreed is None:
@@ -272,7 +277,7 @@ class ParameterRule:
     def _correct(
         self, round: int, part: Slice, values: np.ndarray | Remote, change: np.ndarray, move: np.ndarray | None
     ) -> None:
-        """Correct a part's weights and reference, minus the corrections made since the round was published.
+        """Correct a part's weights and reference, excluding corrections already made since the round was published.
 
         Args:
             values: all of this worker's weights, changed in place.
@@ -292,16 +297,16 @@ class ParameterRule:
             if other is None or not _overlap(other, part):
                 continue
             if later not in self._shifts:
-                nothing = np.zeros(other.size, np.float32)
-                self._shifts[later] = (nothing, nothing.copy())
+                zeros = np.zeros(other.size, np.float32)
+                self._shifts[later] = (zeros, zeros.copy())
             start, stop = max(part.start, other.start), min(part.stop, other.stop)
-            mine, its = (
+            in_part, in_other = (
                 slice(start - part.start, stop - part.start),
                 slice(start - other.start, stop - other.start),
             )
-            self._shifts[later][0][its] += change[mine]
+            self._shifts[later][0][in_other] += change[in_part]
             if move is not None:
-                self._shifts[later][1][its] += move[mine]
+                self._shifts[later][1][in_other] += move[in_part]
 
     def _apply_singly(self, values: np.ndarray | Remote, items: list[PeerMessage], sharers: int) -> None:
         for item in items:

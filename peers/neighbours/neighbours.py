@@ -7,8 +7,8 @@ Only the neighbours read a state, and only the latest one matters, so a worker's
 only on its number of neighbours. The graph is a pure function of the round (`peers.vectors.graph`), so every worker
 knows whom to read, even if the graph is redrawn in each round.
 
-Invariants: the weights of a round sum to 1. The weight of a dead, late or rejected neighbour goes to the own state, and
-is counted in `absent_weight`. With slack 0, two runs with the same seed are bitwise equal.
+Invariants: the weights of a round sum to 1. The weight of a dead, late or rejected neighbour goes to this worker's
+state, and is counted in `absent_weight`. With slack 0, two runs with the same seed are bitwise equal.
 
 Sources: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?", NIPS 2017 (D-PSGD); Ho et al.,
 NIPS 2013, for the bound, which holds here between neighbours; Assran et al., "Stochastic Gradient Push", 2019, for
@@ -76,8 +76,8 @@ class Neighbours:
 
     Attributes:
         roster: the neighbours; the main thread waits on it.
-        states: their latest states.
-        mix: the weighted average of what `take` returns; see `Weighing.mix`.
+        states: the neighbours' latest states.
+        mix: computes the weighted average of what `take` returns; see `Weighing.mix`.
     """
 
     def __init__(
@@ -204,17 +204,17 @@ class Neighbours:
         """Post this worker's state for a round. The caller may modify the vectors afterwards.
 
         Args:
-            vectors: float32 by name, of the layout's kinds and sizes.
+            vectors: float32 vectors by name, with the layout's kinds and sizes.
             extras: scalars to send with them.
-            to: the recipient, if each neighbour gets its own state; -1 for all.
+            to: the recipient, if each neighbour is sent a different state; -1 for all.
         """
-        said = dict(extras or {})
+        scalars = dict(extras or {})
         if self.roster.stop_at is not None:
-            said["stop"] = float(self.roster.stop_at)
+            scalars["stop"] = float(self.roster.stop_at)
         board = "" if to < 0 else str(to)
 
         def write(vectors: Mapping[str, np.ndarray]) -> None:
-            self._bus.post(round, encode_state(self._layout, round, vectors, said), self.kept_rounds, board)
+            self._bus.post(round, encode_state(self._layout, round, vectors, scalars), self.kept_rounds, board)
 
         # With slack 0 this thread waits for the neighbours next anyway, so it can write the state itself.
         if self._options.slack == 0 and self._session.run(lambda: write(vectors)):
@@ -251,10 +251,10 @@ class Neighbours:
             self._seek(round)
         self._round = round
         self.roster.until(lambda: not self.states.missing() and not self.roster.lacking(round), self._describe)
-        found = {peer: state for peer, state in self.states.take_states().items() if peer not in absent}
+        states = {peer: state for peer, state in self.states.take_states().items() if peer not in absent}
         # Prefetch the next round's states while the caller averages and trains.
         self._seek(round + 1)
-        return found
+        return states
 
     def take(
         self,
@@ -268,7 +268,7 @@ class Neighbours:
         Args:
             own: this worker's vector of this round, float32 (size,), with which the neighbours' are compared.
             read: extracts the float32 (size,) vector from a neighbour's state. It raises ValueError or KeyError if
-                there is none.
+                the state lacks that vector.
         """
         taken, distances = self._weighing.weigh(round, self.collect(round, absent), own, read)
         used, weights = taken.states, taken.weights
@@ -293,10 +293,10 @@ class Neighbours:
         """
         staleness = max(0, self._round - state.round)
         self._staleness.append(staleness)
-        given = self._given.setdefault(peer, NeighbourTotals())
-        given.states += 1
-        given.received_bytes += sum(map(self._layout.payload_bytes, state.vectors)) + more_bytes
-        given.staleness += staleness
+        totals = self._given.setdefault(peer, NeighbourTotals())
+        totals.states += 1
+        totals.received_bytes += sum(map(self._layout.payload_bytes, state.vectors)) + more_bytes
+        totals.staleness += staleness
 
     def _seek(self, round: int) -> None:
         now, later = (self._graph.neighbours(self._me, number) for number in (round, round + 1))
@@ -336,15 +336,15 @@ class Neighbours:
         the first round of the latest step. It is None unless every neighbour contributed a state of that round.
         """
         staleness, self._staleness = self._staleness, []
-        found = self._session.stats(self._screen)
-        return found | {
+        session_stats = self._session.stats(self._screen)
+        return session_stats | {
             "staleness_mean": sum(staleness) / len(staleness) if staleness else 0.0,
             "staleness_max": max(staleness, default=0),
             "absences": self._absences,
             "absent_weight": self._absent_weight,
             "heard_of": sum(map(bool, self._lease.heard)),
             "distance": self._distance,
-            "neighbours": {str(peer): asdict(given) for peer, given in sorted(self._given.items())},
+            "neighbours": {str(peer): asdict(totals) for peer, totals in sorted(self._given.items())},
         }
 
 

@@ -8,7 +8,7 @@ cases:
 * Replay: this worker replaced the unexpired lease of a training worker, so no peer has dropped it. Its checkpoint is
   from that training history, and every entry that the peers published since is still readable. It replays from the
   checkpoint.
-* Join: the others are already training. This worker adopts the state of the most advanced one.
+* Join: the others are already training. This worker adopts the state of the most advanced peer.
 
 Membership spreads from lease to lease. Each worker acknowledges in its lease the incarnations that it has seen. From a
 peer that has acknowledged it, a worker merges the set of known workers, and intersects the checkpoints. It starts once
@@ -16,9 +16,10 @@ its peers have acknowledged it and it knows of all workers. A start therefore ta
 diameter, and needs no connections beyond the followed peers.
 
 With `begin_with`, some workers may be absent. The lowest-numbered worker with the latest checkpoint then decides who
-starts, and at which step. The others follow it, or join if they lack that step, as do workers that arrive later. If not
-all workers follow each other, each one decides for itself. A worker with a different experiment is left out. It exits
-only when it is known to be the wrong one (`_check_misfits`); until then both sides wait for more workers.
+starts, and at which step. The others start with it, or join if they lack a checkpoint of that step, as do workers that
+arrive later. If not all workers follow each other, each decides for itself. A worker with a different experiment is
+left out. It exits only once it is clear that its side has the wrong experiment (`_check_misfits`); until then both
+sides wait for more workers.
 
 A dead run's leases take a while to expire. A lease from this host counts as dead if its process is gone. A lease from
 another host counts as training only if it has been renewed since it was first seen.
@@ -97,10 +98,10 @@ class Rendezvous:
         places: the address of each worker's node, for the log.
         workers: the number of workers; None if this worker follows all others.
         peers: the peers to meet; None for all peers of the bus.
-        watch: called at each poll. It returns the workers that have finished, without which the run must not start
-            again, or raises to end the wait.
+        watch: called at each poll. It returns the workers that have already finished; the run must not restart without
+            them. It may raise to end the wait.
         changed: in a study, the keys of `agreed` in which this worker departs from the study's settings; else None.
-        absent: returns the workers that are known not to come. With `begin_with` they are not awaited.
+        absent: returns the workers that are known not to start. With `begin_with` they are not awaited.
 
     Attributes:
         lease: this worker's lease.
@@ -143,7 +144,7 @@ class Rendezvous:
         self._beats: dict[int, tuple[str, int]] = {}
         self._last_signs: list[str] = []
         self._saw_end = False
-        # The peers with which this worker has begun, and when.
+        # The peers with which this worker started, and the start time.
         self._begun_with: dict[int, str] = {}
         self._begun_s = -math.inf
         # The workers known to be present.
@@ -201,15 +202,15 @@ class Rendezvous:
             self._finished = self._watch()
             leases = self._leases()
             self._check_ended(leases)
-            found = {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
-            if found.items() - incarnations.items():
-                # The hints may be about a worker that has just restarted. Those about a worker that only left stay
-                # valid.
+            current = {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
+            if current.items() - incarnations.items():
+                # Discard the hints, which may describe a worker that has just restarted. They stay valid if a worker
+                # only left.
                 self._last_signs = []
-            if found != incarnations or any(lease and not self._is_beating(lease) for lease in leases.values()):
+            if current != incarnations or any(lease and not self._is_beating(lease) for lease in leases.values()):
                 # A peer arrived or left, or a dead run's lease is about to expire: restart the timeout.
                 deadline = time.monotonic() + self._timeout_s
-                incarnations = found
+                incarnations = current
             for peer, lease in leases.items():
                 known = agreeing.get(peer) or self._misfits.get(peer) or ("",)
                 if lease is not None and known[0] != lease.incarnation:
@@ -219,11 +220,11 @@ class Rendezvous:
                     common = self._check(peer, lease)
                     if common is not None:
                         agreeing[peer] = (lease.incarnation, common)
-            there = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
+            present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
             is_late = time.monotonic() >= deadline or self._are_all_others_absent(leases)
-            self._check_strangers(1 + len(there), is_late)
-            start = self._join(checkpoints, followed, there)
-            if start is None and not self._check_misfits(leases, {self._bus.worker, *there}, is_late):
+            self._check_strangers(1 + len(present), is_late)
+            start = self._join(checkpoints, followed, present)
+            if start is None and not self._check_misfits(leases, {self._bus.worker, *present}, is_late):
                 start = self._begin(checkpoints, leases, agreeing, is_late)
             if start is not None:
                 return start
@@ -311,17 +312,17 @@ class Rendezvous:
             DisagreementError: there is no step from which all workers could begin.
         """
         me, mine = self._bus.worker, self._bus.incarnation
-        there = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
-        aware = {peer: lease for peer, lease in there.items() if lease.seen.get(me) == mine}
-        seen = {peer: lease.incarnation for peer, lease in there.items()}
+        present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
+        aware = {peer: lease for peer, lease in present.items() if lease.seen.get(me) == mine}
+        seen = {peer: lease.incarnation for peer, lease in present.items()}
         common = set(checkpoints or [0]).intersection(*(lease.common for lease in aware.values()))
         self.lease.show(
-            phase="ready" if len(there) == len(self._peers) else "waiting", seen=seen, common=sorted(common)
+            phase="ready" if len(present) == len(self._peers) else "waiting", seen=seen, common=sorted(common)
         )
         self._heard = self.lease.hear(aware.values())
         is_complete = len(aware) == len(self._peers) and not self._unheard()
         if self._begin_with is not None:
-            is_enough = is_late and len(aware) == len(there) and len(self._heard) >= self._begin_with
+            is_enough = is_late and len(aware) == len(present) and len(self._heard) >= self._begin_with
             is_complete = is_complete or is_enough and self._heard.issuperset(self._finished)
             if self._sees_all:
                 return self._follow_first(leases, aware, agreeing) or (
@@ -330,15 +331,15 @@ class Rendezvous:
         if not is_complete:
             return None
         if not common and self._begin_with is None:
-            raise self._nothing_in_common(checkpoints, {peer: agreeing[peer][1] for peer in there})
+            raise self._nothing_in_common(checkpoints, {peer: agreeing[peer][1] for peer in present})
         if common:
             return self._together(max(common), seen)
         own = max(checkpoints, default=0)
-        steps = {peer: max(agreeing[peer][1], default=0) for peer in there}
+        steps = {peer: max(agreeing[peer][1], default=0) for peer in present}
         if own < max(steps.values(), default=0):
             # A peer starts from a later step, so this worker will join it.
             return None
-        return self._together(own, {peer: seen[peer] for peer in there if steps[peer] == own})
+        return self._together(own, {peer: seen[peer] for peer in present if steps[peer] == own})
 
     def _together(self, step: int, seen: dict[int, str]) -> Start:
         self.lease.show(phase="training", step=step, since=step, seen=seen)
@@ -366,14 +367,14 @@ class Rendezvous:
     def _decide(
         self, checkpoints: list[int], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
-        """Start from the latest step with the workers that have it, if this is the first of them; else None."""
+        """Start from the latest step with the workers that have it; None unless this is the lowest-numbered of them."""
         steps = {peer: max(agreeing[peer][1], default=0) for peer in aware}
         steps[self._bus.worker] = max(checkpoints, default=0)
         newest = max(steps.values())
-        able = [worker for worker, step in steps.items() if step == newest]
-        if self._bus.worker != min(able):
+        candidates = [worker for worker, step in steps.items() if step == newest]
+        if self._bus.worker != min(candidates):
             return None
-        return self._together(newest, {peer: aware[peer].incarnation for peer in able if peer in aware})
+        return self._together(newest, {peer: aware[peer].incarnation for peer in candidates if peer in aware})
 
     def _nothing_in_common(self, checkpoints: list[int], theirs: dict[int, list[int]]) -> DisagreementError:
         time.sleep(SEEN_S)
@@ -469,7 +470,7 @@ class Rendezvous:
         phases = {lease.phase for lease in leases.values() if lease is not None}
         self._saw_end = self._saw_end or "leaving" in phases
         if self._begin_with is not None and self._saw_end and phases <= {"waiting", "ready"}:
-            raise LeaseExpiredError(f"worker {self._bus.worker} came while the others were ending")
+            raise LeaseExpiredError(f"worker {self._bus.worker} started while the other workers were finishing the run")
 
     @property
     def _is_tolerant(self) -> bool:
@@ -477,7 +478,10 @@ class Rendezvous:
         return self._begin_with is not None or self._changed is not None
 
     def _check_strangers(self, alike: int, is_late: bool) -> None:
-        """Raise DisagreementError for a different run key; a tolerant worker does so only if it is outnumbered."""
+        """Raise DisagreementError if a peer has a different run key.
+
+        With `_is_tolerant`, raise only if such peers outnumber the `alike` workers, or the wait for all has timed out.
+        """
         strangers = self._bus.strangers()
         is_final = is_late and self._begin_with is None
         if self._is_tolerant and not is_final and len(strangers) <= alike:
@@ -507,20 +511,22 @@ class Rendezvous:
         different = sorted(key for key in mine.keys() | theirs.keys() if mine.get(key) != theirs.get(key))
         if different:
             named = "; ".join(f"{key} is {mine.get(key)!r} here and {theirs.get(key)!r} there" for key in different[:3])
-            said = (
+            message = (
                 f"worker {self._bus.worker} and worker {peer} ({lease.host.split('/', 1)[0]}, process "
                 f"{lease.pid}) have different experiments: {named}"
             )
             if not self._is_tolerant or set(different) & set(self._changed or ()):
                 time.sleep(SEEN_S)
-                raise DisagreementError(said)
-            self._log(f"{said}; starting without worker {peer}, unless the majority agrees with it")
-            self._misfits[peer] = MismatchedPeer(lease.incarnation, {key: theirs.get(key) for key in different}, said)
+                raise DisagreementError(message)
+            self._log(f"{message}; starting without worker {peer}, unless the majority agrees with it")
+            self._misfits[peer] = MismatchedPeer(
+                lease.incarnation, {key: theirs.get(key) for key in different}, message
+            )
             return None
         return checkpoints
 
     def _check_misfits(self, leases: Mapping[int, Lease | None], alike: set[int], is_late: bool) -> bool:
-        """Whether a group with a different experiment has priority: it is larger or, on a tie, has the lower number.
+        """Whether a group with a different experiment has priority: it is larger, or ties with a lower worker number.
 
         Args:
             alike: the workers that agree with this one, itself included.
@@ -536,14 +542,15 @@ class Rendezvous:
             if (lease := leases.get(peer)) is not None and lease.incarnation == misfit.incarnation
         }
         needed = self._begin_with or len(self._everybody)
-        # One worker alone may have started through its own `begin_with`. On a graph, only one peer may be visible.
-        telling = min(2, needed, len(self._everybody) if self._sees_all else len(self._peers))
+        # Require two training workers as evidence, because a single one may have started alone with its own
+        # `begin_with`. But on a graph, only one peer may be visible.
+        min_training = min(2, needed, len(self._everybody) if self._sees_all else len(self._peers))
         must_yield = False
         for misfit, _ in here.values():
             group = [lease for other, lease in here.values() if other.values == misfit.values]
             training = [lease for lease in group if lease.phase == "training" and self._is_beating(lease)]
             is_over = is_late and self._begin_with is None
-            if is_over or len(training) >= telling or 2 * len(group) > len(self._everybody):
+            if is_over or len(training) >= min_training or 2 * len(group) > len(self._everybody):
                 time.sleep(SEEN_S)
                 raise DisagreementError(misfit.said)
             must_yield |= len(group) >= needed and (len(group), -group[0].worker) > (len(alike), -min(alike))

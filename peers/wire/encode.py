@@ -72,10 +72,10 @@ def encode_fields(layout: Layout, kind: str, round: int, fields: dict[str, Any])
 
 def read_back(entries: list[tuple[bytes, Buffer]], codec: Codec, size: int) -> np.ndarray:
     """Decode this worker's own entries into float32 (size,), for rules in which all workers apply the same values."""
-    found = np.empty(size, dtype=np.float32)
+    decoded = np.empty(size, dtype=np.float32)
     for piece, (_, payload) in zip(codec.pieces(Slice(0, size)), entries, strict=True):
-        codec.at(piece).decode(payload, found[piece.start : piece.stop])
-    return found
+        codec.at(piece).decode(payload, decoded[piece.start : piece.stop])
+    return decoded
 
 
 def encode_state(
@@ -84,7 +84,7 @@ def encode_state(
     """Yield the entries of a state.
 
     Args:
-        vectors: float32 by name, of the layout's kinds and sizes.
+        vectors: float32 vectors by name, with the layout's kinds and sizes.
         extras: scalars to send with them.
     """
     more: dict[str, float] | None = dict(extras)

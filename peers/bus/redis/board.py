@@ -222,7 +222,7 @@ class BoardReader:
         self._lock = threading.Lock()
         self._link: Connection | None = None
         self._boards: dict[bytes, BoardCursor] = {}
-        # Whether a reply is pending, and the request if it came from `expect`.
+        # Whether a reply is pending, and its request if `expect` sent it.
         self._is_asked = False
         self._expected: Mapping[str, tuple[int, RoundQuery]] | None = None
 
@@ -247,14 +247,14 @@ class BoardReader:
                 left_s = max(0.0, deadline - time.monotonic())
                 if not self._is_asked:
                     self._ask(link, bounds, left_s)
-                found, has_news = self._read(link, bounds)
-                if found or not left_s and not (has_news and reads_on) and not is_expected:
-                    return found
+                rounds, has_news = self._read(link, bounds)
+                if rounds or not left_s and not (has_news and reads_on) and not is_expected:
+                    return rounds
                 # The prefetch request may have timed out before the round was posted.
                 is_expected = False
 
     def expect(self, boards: Mapping[str, tuple[int, RoundQuery]], bounds: RoundLimits) -> None:
-        """See `peers.bus.interface.Bus.expect`. The arguments are those of `look`."""
+        """See `peers.bus.interface.Bus.expect`. See `look` for the arguments."""
         if self._link is None:
             # Connecting takes longer than prefetching saves, and the server may be down.
             return
@@ -292,7 +292,7 @@ class BoardReader:
         return board
 
     def _choose(self, link: Connection) -> None:
-        """Move each board that has a range of rounds to the latest complete round in it, if there is one."""
+        """Move each cursor that requests a range of rounds to the latest complete round in that range, if any."""
         for key, board in self._boards.items():
 
             def last_id(high: bytes, low: bytes, key: bytes = key) -> bytes | None:
@@ -318,7 +318,7 @@ class BoardReader:
 
     def _read(self, link: Connection, bounds: RoundLimits) -> tuple[dict[int, PostedRound], bool]:
         """Read one reply. Return each peer's latest completed round, and whether any entry arrived."""
-        found: dict[int, PostedRound] = {}
+        rounds: dict[int, PostedRound] = {}
         answer = answer_of(link)
         self._is_asked = False
         for key, items in answer or ():
@@ -330,11 +330,11 @@ class BoardReader:
                 header, payload, count = read_fields(fields)
                 self.received_bytes += len(header) + len(payload)
                 posted = board.take(bytes(item_id), header, payload, count, bounds)
-                if posted is not None and (posted.entries is not None or board.peer not in found):
-                    found[board.peer] = posted
+                if posted is not None and (posted.entries is not None or board.peer not in rounds):
+                    rounds[board.peer] = posted
                     if not _is_range(board.sought) or posted.entries is None:
                         break
-        return found, bool(answer)
+        return rounds, bool(answer)
 
     def close(self) -> None:
         """Close the connection. The next `look` reconnects."""

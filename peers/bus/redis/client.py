@@ -33,12 +33,12 @@ SOCKET_TIMEOUT_S = BLOCK_S + 3.0
 # The size limit of an XREAD reply, unless a single entry is larger. With a larger reply, the first entries would be
 # evicted from the CPU cache before the last ones arrive.
 REPLY_BYTES = 512 * 1024
-# The thread pool decrypts entries from this size on.
+# Entries of at least this size are decrypted on the thread pool.
 POOLED_BYTES = 200 * 1024
 MAX_NUMBER = 2**64
 # Stops redis-py from sending CLIENT SETINFO, which degan's ACL users do not need. The option's name depends on the
 # version of redis-py.
-_NAMELESS = (
+_NO_CLIENT_INFO = (
     {"driver_info": None} if hasattr(redis.connection, "DriverInfo") else {"lib_name": None, "lib_version": None}
 )
 
@@ -147,7 +147,7 @@ def make_client(url: str, access: Access) -> redis.Redis:
             retry=Retry(NoBackoff(), 0),
             retry_on_timeout=False,
             health_check_interval=0,
-            **_NAMELESS,
+            **_NO_CLIENT_INFO,
             **access.options(url),
         )
     except (ValueError, TypeError):
@@ -186,13 +186,13 @@ def server_of(url: str, access: Access | None = None) -> tuple[str, str]:
 
     Raises:
         UnreachableError: the server does not respond.
-        UnseenError: the server reports no version.
+        NotReportedError: the server reports no version.
     """
     client = connect(RedisUrl.of(url).near, 0.0, access=access)
     try:
         words = [_word(word) for word in client.execute_command("HELLO")[:4]]  # type: ignore[no-untyped-call]
-        found = dict(zip(words[::2], words[1::2], strict=True))
-        return found["server"], found["version"]
+        hello = dict(zip(words[::2], words[1::2], strict=True))
+        return hello["server"], hello["version"]
     except (redis.RedisError, KeyError) as error:
         raise NotReportedError(f"Redis at {RedisUrl.of(url)} does not report its version: {error}") from None
     finally:
@@ -211,11 +211,11 @@ def open_link(client: redis.Redis, buffer_bytes: int, busy: BusyTimer | None = N
     """
     # Bypass the pool's `make_connection`: it counts up to 100 connections, and this one is never returned.
     pool = client.connection_pool
-    made = pool.connection_class(**pool.connection_kwargs)
-    made.connect()
+    connection = pool.connection_class(**pool.connection_kwargs)
+    connection.connect()
     # Take ownership of the socket, which redis-py would otherwise close along with its connection.
-    socket: Any = vars(made)["_sock"]
-    vars(made)["_sock"] = None
+    socket: Any = vars(connection)["_sock"]
+    vars(connection)["_sock"] = None
     link: Any = TlsLink(socket) if isinstance(socket, ssl.SSLSocket) else socket
     return Connection(link, buffer_bytes, busy)
 
@@ -346,13 +346,13 @@ class OutboxReader:
         return bool(first) and (last == after or number_of(first[0][0]) <= after + 1 <= last)
 
     def newest(self, key: str) -> int:
-        """The number of a stream's newest entry; 0 if there is none. Raises BusError."""
+        """Return the number of a stream's latest entry, or 0. Raises BusError."""
         with as_bus_errors(self.client, self.name):
             last = self.client.xrevrange(key, count=1)
         return number_of(last[0][0]) if last else 0
 
     def receive(self, timeout_s: float, entry_bytes: int) -> list[StreamEntry]:
-        """New entries since the last call; see `peers.bus.interface.Bus.receive`.
+        """Return the entries that are new since the last call; see `peers.bus.interface.Bus.receive`.
 
         Args:
             entry_bytes: the largest payload to expect.
@@ -411,7 +411,7 @@ class OutboxReader:
         # The request is the same each time, except for the cursors.
         what = (streams, timeout_ms, entry_bytes)
         if self._request[0] != what:
-            # Of the two streams of a peer only its outbox has large entries.
+            # Each peer has two streams, but only its outbox has large entries.
             count = max(1, REPLY_BYTES // (entry_bytes * max(1, len(streams) // 2)))
             words = (b"XREAD", b"COUNT", b"%d" % count, b"BLOCK", b"%d" % timeout_ms, b"STREAMS", *streams)
             self._request = what, b"*%d\r\n" % (len(words) + len(streams)) + bulks(*words)

@@ -36,7 +36,7 @@ class NodeStatus:
         lease: None if the worker has not started yet, or has exited.
         news: its latest statistics and metrics, as `degan.storage.runs.journal` publishes them; may be empty.
         used_bytes, limit_bytes: the used memory and the memory limit of its Redis; 0 for no limit.
-        why: why the status could not be read; empty on success.
+        why: the reason why the status could not be read; empty on success.
         report: the value of `peers.bus.interface.Bus.leave_report`; may be empty.
         mark: the value of `peers.bus.interface.Bus.mark_finished`; may be empty.
     """
@@ -59,7 +59,7 @@ class RunObserver:
         access, run_key: as in `peers.bus.redis.bus.RedisBus`.
 
     Raises:
-        SetupError: a URL or the access cannot be used.
+        SetupError: a URL or `access` is invalid.
     """
 
     def __init__(self, run: str, urls: Sequence[str], access: Access | None = None, run_key: bytes | None = None):
@@ -73,11 +73,11 @@ class RunObserver:
 
     def look(self) -> list[NodeStatus]:
         """Return the status of all workers, in worker order."""
-        found: dict[int, NodeStatus] = {}
+        statuses: dict[int, NodeStatus] = {}
         with ThreadPoolExecutor(min(MOST_AT_ONCE, len(self._clients))) as pool:
-            for sights in pool.map(self._look_at, self._clients):
-                found.update(sights)
-        return [found[worker] for worker in sorted(found)]
+            for of_node in pool.map(self._look_at, self._clients):
+                statuses.update(of_node)
+        return [statuses[worker] for worker in sorted(statuses)]
 
     def _look_at(self, url: str) -> dict[int, NodeStatus]:
         client = self._clients[url]
@@ -90,13 +90,18 @@ class RunObserver:
         except redis.RedisError as error:
             return dict.fromkeys(workers, NodeStatus(why=f"{RedisUrl.of(url)}: {self._explained(error, url)}"))
         memory = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
-        found = {}
+        statuses = {}
         for worker, lease, news, report, mark in zip(workers, *values, strict=True):
             opened = self._authenticator.open_lease(worker, lease)
             why = self._authenticator.strangers.get(worker, "")
-            told, left = self._read(worker, keys.news(worker), news), self._read(worker, keys.report(worker), report)
-            found[worker] = NodeStatus(opened, told, *memory, why, left, self._opened(keys.finished(worker), mark))
-        return found
+            latest_news, final_report = (
+                self._read(worker, keys.news(worker), news),
+                self._read(worker, keys.report(worker), report),
+            )
+            statuses[worker] = NodeStatus(
+                opened, latest_news, *memory, why, final_report, self._opened(keys.finished(worker), mark)
+            )
+        return statuses
 
     def _explained(self, error: redis.RedisError, url: str) -> str:
         if not self._access.is_for_relay:
@@ -105,7 +110,7 @@ class RunObserver:
         return f"{cause.seen}; {cause.fix}"
 
     def _opened(self, key: str, mark: bytes | None) -> bytes:
-        """Decrypt a finish mark. One written under an earlier run key counts as missing, not as a violation."""
+        """Decrypt a finish mark. A mark written under an earlier run key counts as missing, not as a rejection."""
         cipher = self._authenticator.cipher(key)
         return (cipher.open_field("", mark) if mark and cipher is not None else mark) or b""
 
@@ -120,24 +125,24 @@ class RunObserver:
     def ask_to_stop(self) -> list[int]:
         """Ask all live workers to save and stop together, and return those that were asked.
 
-        Reaching one is enough, because it informs the others. A worker's credentials can reach only that worker.
+        Reaching one is enough, because it informs the others. A worker's credentials can stop only that worker.
 
         Raises:
             BusError: no node accepted the request.
         """
-        there = {worker: sight.lease for worker, sight in enumerate(self.look()) if sight.lease is not None}
+        leases = {worker: status.lease for worker, status in enumerate(self.look()) if status.lease is not None}
         asked = list[int]()
         refused = ""
         for url, workers in self._workers.items():
-            for worker in there.keys() & set(workers):
+            for worker in leases.keys() & set(workers):
                 key = self._keys.stop(worker)
-                request = self._authenticator.mac_value(key, there[worker].incarnation.encode())
+                request = self._authenticator.mac_value(key, leases[worker].incarnation.encode())
                 try:
                     self._clients[url].set(key, request, ex=REQUEST_S)
                     asked.append(worker)
                 except redis.RedisError as error:
                     refused = f"{RedisUrl.of(url)}: {explained(error)}"
-        if there and not asked:
+        if leases and not asked:
             raise BusError(refused)
         return sorted(asked)
 

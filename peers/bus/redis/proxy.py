@@ -1,7 +1,7 @@
 """The route to a relay: direct, or through an HTTP proxy (CONNECT) as set by `HTTPS_PROXY` and `NO_PROXY`.
 
-The direct route is tried first, so a proxy configured for other programs does not affect a host that has both. After
-that, a process prefers the route that worked last. TLS is end-to-end inside the tunnel.
+The direct route is tried first, so a proxy configured for other programs does not affect a host with direct access.
+After that, a process prefers the route that worked last. TLS is end-to-end inside the tunnel.
 
 No message contains the value of `HTTPS_PROXY`, which may hold a password.
 """
@@ -27,7 +27,7 @@ _FORM = "write HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
 
 
 class ProxyError(OSError):
-    """The proxy did not open a tunnel. The attributes are those of `peers.bus.redis.diagnosis.Cause`."""
+    """The proxy did not open a tunnel. For the attributes, see `peers.bus.redis.diagnosis.Cause`."""
 
     def __init__(self, seen: str, fix: str, may_pass: bool = True):
         super().__init__(seen)
@@ -93,10 +93,10 @@ class Proxy:
 
     def _check(self, header: bytes, target: str) -> None:
         """Raise ProxyError unless the response to CONNECT is a success."""
-        found = re.match(rb"HTTP/\d(?:\.\d)? (\d{3})", header)
-        if found is None:
+        status_line = re.match(rb"HTTP/\d(?:\.\d)? (\d{3})", header)
+        if status_line is None:
             raise ProxyError(f"the proxy {self} does not answer in HTTP", "check HTTPS_PROXY")
-        status = int(found[1])
+        status = int(status_line[1])
         if status == 407:
             raise ProxyError(*self._why_no_login(header), may_pass=False)
         if status >= 500:
@@ -165,7 +165,7 @@ class Route:
             try:
                 link = secure(plain)
             except OSError as error:
-                if _is_of_tls(error):
+                if _is_tls_error(error):
                     raise
                 raise ProxyError(
                     f"the proxy {proxy} opened a tunnel, but the TLS handshake through it failed",
@@ -182,17 +182,17 @@ class Route:
                     return link
             except OSError as error:
                 errors[way] = error
-        is_direct = self._was_direct or tunnelled not in errors or _is_of_tls(errors[direct])
+        is_direct = self._was_direct or tunnelled not in errors or _is_tls_error(errors[direct])
         raise errors[direct if is_direct else tunnelled]
 
 
 @functools.cache
 def route_to(host: str, port: int) -> Route:
-    """This process's route to a relay."""
+    """Return this process's cached route to a relay."""
     return Route(host, port)
 
 
-def _is_of_tls(error: OSError) -> bool:
+def _is_tls_error(error: OSError) -> bool:
     """Whether the error shows that a TLS server responded."""
     return isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
 
