@@ -1,7 +1,7 @@
 """The defaults and checks of `run.test_sites`, `run.evaluate_only`, `run.cross_test` and `data.fold`.
 
-Test sites have the last worker numbers, and `Experiment.workers` does not count them. So the training is that of the
-same experiment without them, in every mode.
+Test sites have the last worker numbers, and `Experiment.workers` does not count them. So in every mode, training is the
+same as it would be without them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from degan.settings.schema.experiment import Experiment
 
 
 def filled(experiment: Experiment) -> Experiment:
-    """The experiment with named test sites last, and with what the settings imply. Raises SettingsError."""
+    """Move named test sites to the end of `peers`, and fill in the implied settings. Raises SettingsError."""
     run, data = experiment.run, experiment.data
     _check_seats(experiment)
     if run.evaluate_only:
@@ -69,7 +69,10 @@ def check(experiment: Experiment) -> None:
 
 
 def check_model_given(experiment: Experiment) -> None:
-    """Not a part of `check`, because the settings that go to the sites name no file. Raises SettingsError."""
+    """Require `init_from` with `run.evaluate_only`. Raises SettingsError.
+
+    This is separate from `check`, because the settings sent to the sites contain no file paths.
+    """
     if experiment.run.evaluate_only and experiment.init_from is None:
         raise SettingsError("run.evaluate_only: needs the model to evaluate; set init_from to its file or run folder")
 

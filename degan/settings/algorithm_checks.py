@@ -1,11 +1,11 @@
-"""Static checks of an algorithm's source. Only certain mistakes are reported: a false alarm is worse than none.
+"""Static checks of an algorithm's source. Only definite mistakes are reported, to avoid false alarms.
 
-| mistake | certain where |
+| mistake | definite if |
 | --- | --- |
 | `self.exchagne(...)` | no class of the algorithm, no line of its files and no setting has the name |
-| `class Mine:` | its methods use the contract, and no other class derives from it |
-| `def share(self)`, `self.weights = ...` | a setting has the name, which hides a method, and is in no checkpoint |
-| `def anwser(self, asked)`, `local_step = 100` | nothing reads the name, and one of the base is nearly the same |
+| `class Mine:` | its methods use the interface of `degan.algorithms`, and no other class derives from it |
+| `def share(self)`, `self.weights = ...` | a setting has that name; it would hide the method, or not be checkpointed |
+| `def anwser(self, asked)`, `local_step = 100` | nothing reads the name, and the base class has a very similar one |
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ALIKE = 0.81
 
 
 def check(one: ClassSource, settings: set[str], inherited: set[str]) -> None:
-    """Refuse an algorithm with such a mistake.
+    """Refuse an algorithm with one of the mistakes in the module docstring.
 
     Args:
         settings: the names of all its settings.

@@ -1,7 +1,7 @@
 """The settings that the source of an algorithm's class declares, with their types and defaults.
 
 beta: Fraction = 0.9          a setting; without a default it must be given
-local_steps = 100             another default of a setting of the base
+local_steps = 100             overrides the default of an inherited setting
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def _type(one: ClassSource, line: ast.stmt, name: str, annotation: ast.expr) -> 
 
 
 def _type_of(node: ast.expr) -> Any:
-    """The type that an annotation means. Raises TypeError, ValueError, SyntaxError."""
+    """Resolve an annotation to a type. Raises TypeError, ValueError, SyntaxError."""
     match node:
         case ast.Constant(value=None):
             return None

@@ -1,8 +1,8 @@
 """The settings of an algorithm, parsed from the source of its class without running it or loading torch.
 
     class DiLoCo(OnRounds):
-        outer_lr: Rate = 0.7          a setting of its own: mode: {name: di_lo_co, outer_lr: 0.7}
-        local_steps = 100             another default of a setting that every OnRounds has
+        outer_lr: Rate = 0.7          a new setting: mode: {name: di_lo_co, outer_lr: 0.7}
+        local_steps = 100             overrides the default of a setting inherited from OnRounds
 
 | derives from | has the settings of |
 | --- | --- |
@@ -10,7 +10,7 @@
 | `OnAll` | `partial_exchange` |
 | `OnGraph` | `gossip` |
 | `OnRounds` | `federated` |
-| `OnEnd` | `one_shot`, without those of its students |
+| `OnEnd` | `one_shot`, without the student settings |
 | a class of `degan/modes` | that mode |
 | another algorithm | that algorithm |
 
@@ -19,7 +19,8 @@ An algorithm of `degan/library` is named after its file, and a custom one after 
 
 Invariants:
 
-* The settings of an algorithm are a struct that derives from that of its base, so the same code checks both.
+* The settings of an algorithm are a struct that derives from the struct of its base class, so the same code checks
+  both.
 * The settings of a custom algorithm can be read again without its file, because `derives_from` names the base.
 """
 
@@ -64,7 +65,7 @@ BY_TAG = {str(struct.__struct_config__.tag): struct for struct in OF_MODES.value
 BASES = {str(struct.__struct_config__.tag): struct for struct in (*OF_MODES.values(), *OF_CONTRACT.values())}
 DERIVES_FROM = "derives_from"
 
-# The settings of a custom algorithms, by their names in the settings.
+# The settings structs of custom algorithms, keyed by `mode.name`.
 Own = Mapping[str, type[ModeSettings]]
 
 
@@ -74,12 +75,12 @@ def tag_of(name: str) -> str:
 
 
 def plain(name: str) -> str:
-    """A name without capitals and underscores: the same for all its spellings."""
+    """Lower-case a name and remove its underscores, so that all its spellings compare equal."""
     return name.replace("_", "").lower()
 
 
 def in_file(file: str | Path) -> dict[str, type[ModeSettings]]:
-    """The settings of the algorithms at the top level of a user's file, by their names in the settings.
+    """The settings of the algorithms at the top level of a user's file, keyed by `mode.name`.
 
     Raises:
         UsageError: the file is not valid Python, or an algorithm has an invalid setting; the message names the line.
@@ -101,7 +102,7 @@ def in_file(file: str | Path) -> dict[str, type[ModeSettings]]:
 
 
 def of_class(loaded: type) -> Own:
-    """As `in_file`, for a loaded class, which may be defined in a function or a notebook cell."""
+    """Like `in_file`, but for a loaded class, which may be defined in a function or a notebook cell."""
     if not isinstance(loaded, type):
         raise UsageError(f"algorithm: expected a class of your own, not an object of {type(loaded).__name__}")
     folder, _, tag = loaded.__module__.rpartition(".")
@@ -120,7 +121,7 @@ def of_class(loaded: type) -> Own:
 
 
 def _checked(one: ClassSource, name: str, others: Iterable[str]) -> type[ModeSettings] | None:
-    """The settings of a class that passes the static checks; None if it is not an algorithm."""
+    """Run the static checks on a class and return its settings struct; None if it is not an algorithm."""
     struct = _settings(one, name, tag_of(name), is_own=True)
     if struct is not None:
         _check_name(one, name, others)
@@ -154,12 +155,12 @@ def of_library(tag: str) -> type[ModeSettings]:
 
 
 def stored(mode: Any) -> Own:
-    """The settings of a custom algorithm, from a stored `mode` block; without the source any value is accepted."""
+    """The settings of a custom algorithm, from a stored `mode` block. Without the source, any value is accepted."""
     base = BASES.get(str(mode.get(DERIVES_FROM))) if isinstance(mode, dict) else None
     if base is None:
         return {}
     tag = str(mode.get("name"))
-    # The base has its own settings, and other attributes that no setting may replace.
+    # Skip the base's attributes: they are inherited settings, or must not be replaced by a setting.
     fields = [(key, Any) for key in mode if str(key).isidentifier() and not hasattr(base, key) and key != "name"]
     return {tag: _struct(tag, tag, fields, base, is_own=True)}
 
@@ -191,7 +192,7 @@ def experiment(name: Any, own: Own) -> type[Experiment]:
 
 
 def settings_of(name: Any, own: Own) -> type[ModeSettings] | None:
-    """The settings of the mode or the algorithm of this name; None where there is none."""
+    """The settings of the mode or the algorithm of this name; None if the name is unknown."""
     name = str(name)
     return BY_TAG.get(name) or own.get(name) or (of_library(name) if name in in_library() else None)
 
@@ -218,7 +219,7 @@ def default_block(struct: Any, name: str) -> dict[str, Any]:
 
 
 def _settings(one: ClassSource, name: str, tag: str, is_own: bool = False) -> type[ModeSettings] | None:
-    """The settings of a class: those of its base, and its own; None if it is not an algorithm."""
+    """Build a class's settings struct from its inherited and declared settings; None if it is not an algorithm."""
     if one.file == CONTRACT:
         return OF_CONTRACT.get(name)
     if one.file.parent == MODES and name in OF_MODES:

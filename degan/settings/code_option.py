@@ -7,7 +7,7 @@
 | `model` with its loss, and none of these | `classifier.name: task` |
 | `dataset` | `data.name: own` |
 | a class of `degan.algorithms` | `mode.name`, the name of the class |
-| `loss`, `metrics`, `optimiser`, `collate_fn`, `at_sync` | as they are |
+| `loss`, `metrics`, `optimiser`, `collate_fn`, `at_sync` | unchanged |
 
 A function may have another name: `--code my.py:generator=G,discriminator=D,algorithm=Mine`. Only the listed names are
 then used. The names are read without running the file; `degan.user_code` runs it. `degan.settings.helper_names`
@@ -55,7 +55,7 @@ def is_script(given: str | None) -> bool:
 
 
 def words(given: str | None) -> list[str]:
-    """The option with this value, as the user types it; none for None."""
+    """The command-line arguments for this `--code` or `--script` value; empty for None."""
     if given is None:
         return []
     return ["--script", given.removesuffix(SCRIPT)] if is_script(given) else ["--code", given]
@@ -90,7 +90,7 @@ def parted(given: str) -> tuple[str, dict[str, str]]:
 
 
 def overrides(given: str | None) -> list[str]:
-    """The settings that a file of code changes, as given to `--set`; none without a file.
+    """The `--set` overrides that a `--code` file implies; empty without a file.
 
     Raises:
         UsageError: the file cannot be read, is not valid Python, or defines no part.
@@ -116,12 +116,12 @@ def overrides(given: str | None) -> list[str]:
 
 
 def is_task(names: Collection[str]) -> bool:
-    """Whether `model` is the network of these parts. Beside another network it is just a variable of the file."""
+    """Whether `model` is the network to train. If the file has a GAN or a classifier, it is an ordinary variable."""
     return "model" in names and not any(name in names for name in (*GAN, "classifier"))
 
 
 def algorithms_in(given: str) -> algorithms.Own:
-    """The settings of the algorithms in a file of code, by name; with a list of parts, only the listed one.
+    """The settings of the algorithms in a `--code` file, by name; with a PART=NAME list, only the listed one.
 
     Raises:
         UsageError: as `degan.settings.algorithms.in_file`.
@@ -154,7 +154,7 @@ def chosen(given: str, own: algorithms.Own, mode: Any) -> list[str]:
 
 
 def for_workers(given: str | None, experiment: Experiment) -> str | None:
-    """The `--code` of a run's workers. Their settings name the mode, so an algorithm that is not used is left out."""
+    """The `--code` value for a run's workers. It omits the file's algorithms if the settings select none of them."""
     if given is None or is_script(given) or experiment.mode.is_own or not algorithms_in(given):
         return given
     file, names = parted(given)
@@ -174,12 +174,12 @@ class PackedCode(NamedTuple):
     given: str = ""
 
     def words(self, folder: str = "") -> list[str]:
-        """The option of a worker that finds the file in `folder`, or where it is started."""
+        """The arguments for a worker that has the file in `folder`, or by default in its working directory."""
         return words(f"{folder}/{self.given}" if folder else self.given) if self.files else []
 
 
 def parcel(given: str | None, experiment: Experiment) -> PackedCode:
-    """Pack the file of a `--code`. Raises UsageError: it, or a file that it imports, cannot be read."""
+    """Pack a `--code` file. Raises UsageError: it, or a file that it imports, cannot be read."""
     given = for_workers(given, experiment)
     if given is None:
         return PackedCode({})
@@ -209,7 +209,7 @@ def packages_beside(file: str) -> list[str]:
 
 
 def _imported(tree: ast.Module) -> set[str]:
-    """The modules that a file imports, by the first part of their names."""
+    """The top-level names of the modules that a file imports."""
     names = [alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names]
     names += [node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.module]
     return {name.partition(".")[0] for name in names}
@@ -231,13 +231,13 @@ def names_in(given: str) -> set[str]:
 
 
 def bound_in(file: str) -> set[str]:
-    """The names above that a file binds, as parts or as helpers. Raises as `names_in`."""
+    """The entries of `NAMES` that a file binds, as parts or as helpers. Raises like `names_in`."""
     path = Path(file).resolve()
     return set(_bound(syntax_trees.parsed(file), path.parent, [path])) & set(NAMES)
 
 
 def _bound(node: ast.AST, home: Path, files: list[Path]) -> Iterator[str]:
-    """The names that a module binds at its top, in blocks such as `if` and `try` too; `import NAME` binds no part.
+    """The names that a module binds at top level, including in `if` and `try` blocks, except by `import NAME`.
 
     Args:
         home: the folder of the user's file, where `from NAME import *` finds other modules.
@@ -250,7 +250,7 @@ def _bound(node: ast.AST, home: Path, files: list[Path]) -> Iterator[str]:
             case ast.Import() | ast.Lambda() | ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
                 pass
             case ast.If(test=ast.Compare(left=ast.Name(id="__name__"))):
-                pass  # This runs in a script, and not where the file is imported.
+                pass  # This block does not run when the file is imported.
             case ast.ImportFrom(module=str(module), names=[ast.alias(name="*")], level=level):
                 other = (files[-1].parents[level - 1] if level else home).joinpath(*module.split("."))
                 for file in (other.with_name(other.name + ENDING), other / f"__init__{ENDING}"):

@@ -13,14 +13,14 @@ VARIABLE = "DEGAN_CONFIG"
 
 
 def chosen_file(given: str | None, environment: Mapping[str, str]) -> str:
-    """The experiment file: the given one, else that of `$DEGAN_CONFIG`, else `experiment.yaml` in this folder.
+    """The experiment file: `given`, else `$DEGAN_CONFIG`, else `experiment.yaml` in the working directory.
 
     Args:
         given: the file on the command line, or None.
         environment: the process's environment.
 
     Raises:
-        UsageError: there is none of the three, or the variable is empty.
+        UsageError: none of the three exists, or the variable is empty.
     """
     if given is not None:
         return given
@@ -42,6 +42,6 @@ def chosen_file(given: str | None, environment: Mapping[str, str]) -> str:
 
 
 def file_for(given: str | None, environment: Mapping[str, str], code: str | None) -> str | None:
-    """As `chosen_file`; None for a script, which needs no file, unless one is named."""
+    """Like `chosen_file`, but None for a script unless a file is specified: a script needs no experiment file."""
     is_named = given is not None or VARIABLE in environment
     return chosen_file(given, environment) if is_named or not code_option.is_script(code) else None

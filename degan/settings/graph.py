@@ -22,7 +22,7 @@ from peers.vectors.graph_file import edges_of
 
 log = logging.getLogger(__name__)
 
-# All edges of a thousand workers, as an adjacency list, have 4 MB.
+# The adjacency list of a complete graph of 1,000 workers takes 4 MB.
 MOST_BYTES = 16 * 1024**2
 
 
@@ -32,10 +32,10 @@ def kind_of(block: msgspec.Struct) -> str:
 
 
 def graph_of(settings: Experiment) -> Graph:
-    """The graph of an experiment.
+    """Build the communication graph of an experiment.
 
     Raises:
-        UsageError: there is no such graph, or its degrees do not fit the noise.
+        UsageError: the graph cannot be built, or a worker has too few neighbours for `zip` noise.
     """
     mode = settings.mode_as(Gossip)
     block = mode.graph

@@ -1,8 +1,9 @@
-"""Whether `model`, `loss`, `metrics`, `optimiser` and `collate_fn` in a file of `--code` are parts or helpers.
+"""Whether `model`, `loss`, `metrics`, `optimiser` and `collate_fn` in a `--code` file are parts or helpers.
 
-These are usual names of variables and helper functions too, and version 0.1.0 gave them no meaning. The file is read,
-not run. It has a task if it has no other network, and its `model` comes with a `loss` or a `training_step`. In any
-other file such a name is a helper if the dataset, a network, the callback, an algorithm or a top-level loop uses it.
+A part is a definition that degan calls; a helper only has the same name. These names are common for variables and
+helper functions, and version 0.1.0 gave them no meaning. The file is parsed, not run. It defines a task (a custom
+model with its loss) if it has no other network, and its `model` comes with a `loss` or a `training_step`. In any other
+file such a name is a helper if the dataset, a network, the callback, an algorithm or a top-level loop uses it.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def helpers(file: str, bound: Collection[str], algorithms: Collection[str]) -> s
 
 
 def also_used(file: str, names: Collection[str]) -> list[str]:
-    """Those of these parts that other code of the file uses as well, such as its own training loop."""
+    """The parts in `names` that other code in the file also uses, such as its own training loop."""
     others = [node for node in syntax_trees.parsed(file).body if set(_defined_by(node)).isdisjoint(names)]
     used = {name for node in others for name in _globals_in(node)}
     return [name for name in names if name in used]
@@ -87,7 +88,7 @@ def _globals_in(node: ast.stmt) -> set[str]:
 
 
 def _values(statements: list[ast.stmt]) -> Iterator[str]:
-    """The names whose last definition is a plain value, and those that are used like a loss tensor."""
+    """The names whose last definition is a plain value, and the names that are used like a loss tensor."""
     last: dict[str, ast.expr | None] = {}
     for node in statements:
         match node:
@@ -112,7 +113,7 @@ def _is_loss_of_batch(node: ast.stmt) -> bool:
 
 
 def _has_training_step(file: Path, seen: set[Path]) -> bool:
-    """Whether a file defines this method, or a module of the user's that it imports does."""
+    """Whether a file, or a user module that it imports, defines `training_step`."""
     if file in seen or syntax_trees.HOME / "degan" in file.parents:
         return False
     seen.add(file)

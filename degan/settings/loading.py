@@ -1,4 +1,4 @@
-"""From a YAML file and `--set` overrides to an `Experiment`, and back; every error names its key."""
+"""Loads an `Experiment` from a YAML file and `--set` overrides, and dumps it again. Every error names its key."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from degan.settings.validation import converted, field_types, marked, shown, tag
 from degan.settings.yaml_text import parse
 from degan.utils import text_files
 
-# The name of an experiment in a folder of its own, as in a run folder.
+# The name of the experiment file inside a folder, such as a run folder.
 FILE = "experiment.yaml"
 EXPERIMENTS = Path(__file__).parents[2] / "config" / "experiments"
 
@@ -44,7 +44,7 @@ PRIVATE = tuple(marked(Private))
 # `agreed` omits these settings at these values.
 ONLY_WHEN_SET = marked(Added)
 
-# Settings that one kind of learner does not read. Its workers need not agree on these.
+# Settings that only classifiers, or only GANs, read. Workers that train the other kind need not agree on them.
 OF_CLASSIFIERS = ("classifier", "optimiser.lr")
 OF_GANS = (
     *("model", "loss", "regularisation", "conditional"),
@@ -91,9 +91,9 @@ def load(
             without a file.
         overrides: as given to `--set`; values are YAML. A new `name` (or `kind`) drops the keys of its
             block that the new kind does not have, so `mode.name=local` works on any experiment. The name of an
-            algorithm also drops those for which it has defaults of its own.
+            algorithm also drops the keys whose defaults it overrides.
         is_start: whether a run may begin with these settings; False for a stored run, which is only read, and
-            whose data has the parts that it was trained with.
+            whose data keeps the train/test split that it was trained with.
         code: as given to `--code`; the settings that this file changes come before the overrides.
 
     Raises:
@@ -113,7 +113,7 @@ def load(
     if code and is_start and not any(item.partition("=")[0].strip() in ("mode", "mode.name") for item in overrides):
         overrides = [*code_option.chosen(code, own, _mode_of(data)), *overrides]
     if "data.name=own" in code_option.overrides(code) and isinstance(block := data.get("data"), dict):
-        # The folder of a built-in dataset is not that of the user's function, which takes its place.
+        # The user's `dataset` function replaces a built-in dataset, and must not inherit its `data.root`.
         data["data"] = {
             key: value for key, value in block.items() if key != "root" or block.get("name", "own") in OF_SITES
         }
@@ -144,14 +144,14 @@ def _given(item: str) -> Iterator[tuple[list[str], Any]]:
 
 
 def _rank(override: tuple[list[str], Any]) -> tuple[bool, int]:
-    """Tags and whole blocks come first, and outer ones before inner ones: they decide which of the other keys exist."""
+    """Sort key: tags and whole blocks first, outer before inner, because they decide which other keys exist."""
     keys, value = override
     decides = keys[-1] in ("name", "kind") or isinstance(value, dict)
     return not decides, len(keys) if decides else 0
 
 
 def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_ALGORITHMS) -> Experiment:
-    """Plain values to an `Experiment`; see `load`.
+    """Build an `Experiment` from plain values; see `load`.
 
     Args:
         own: the settings of custom algorithms, by name.
@@ -164,7 +164,7 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
     data |= {"peers": seats.listed(data["peers"])} if "peers" in data else {}
     experiment = Experiment(**msgspec.structs.asdict(converted(data, algorithms.experiment(_mode_of(data), own))))
     if experiment.data.site_roots and "baseline" not in data.get("run", {}):
-        # Sites on one machine are a rehearsal, whose result is the verdict.
+        # Several sites on one machine simulate a study, and the verdict is the result of interest.
         experiment = msgspec.structs.replace(experiment, run=msgspec.structs.replace(experiment.run, baseline=True))
     if isinstance(experiment.peers, list):
         peers = [redis_urls.checked(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
@@ -195,7 +195,7 @@ def dump(experiment: Experiment) -> str:
 
 
 def changed(experiment: Experiment, **values: Any) -> Experiment:
-    """The experiment with other values of whole blocks or plain settings, such as `peers`. Raises as `build`."""
+    """Return a copy with whole blocks or top-level settings, such as `peers`, replaced. Raises like `build`."""
     mode = experiment.mode
     own = {str(mode.__struct_config__.tag): type(mode)} if mode.is_own else {}
     plain = {**yaml_text.parse(dump(experiment), "the settings"), **values}
@@ -206,7 +206,7 @@ def changed(experiment: Experiment, **values: Any) -> Experiment:
 
 
 def for_sites(experiment: Experiment) -> Experiment:
-    """The experiment without what only describes the organiser's own files, where each site has others."""
+    """Return a copy to send to the sites, without the settings that describe the organiser's local files."""
     # No organiser sets a site's budget.
     experiment = msgspec.structs.replace(experiment, privacy=msgspec.structs.replace(experiment.privacy, budget=None))
     experiment = msgspec.structs.replace(experiment, data=msgspec.structs.replace(experiment.data, earlier_runs=()))
@@ -227,7 +227,7 @@ def agreed(experiment: Experiment) -> dict[str, Any]:
 
 
 def between_workers(experiment: Experiment) -> dict[str, Any]:
-    """What the workers of a run compare when they meet: `agreed`, without what a site chooses once for its run."""
+    """The settings that workers compare on connecting: `agreed`, without the batch size if each site chooses it."""
     shared = agreed(experiment)
     if experiment.has_own_batch_size:
         del shared["data.batch_size"]

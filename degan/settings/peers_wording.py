@@ -1,4 +1,4 @@
-"""Terms for the error messages of `peers`: degan's settings instead of its arguments, and fixes that suit a site."""
+"""Adapts the error messages of `peers`: degan's setting names replace its argument names, and sites get other fixes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TERMS = {
     "start_with_tls": "start it with the redis.conf of python -m launch secure",
 }
 _ASK = "ask the study's organiser for"
-# By error code. The user of a site has an invitation, and neither settings nor a Redis.
+# By error code. A site's user has only an invitation, and controls neither the settings nor a Redis server.
 SITE_FIXES = {
     "wrong_password": f"this invitation is withdrawn or replaced; {_ASK} a new one",
     "other_ca": f"this invitation is not for the study that the relay serves, or this clock is wrong; {_ASK} a new one",

@@ -1,4 +1,4 @@
-"""The settings that the pretrained classifier needs, where an experiment leaves them out."""
+"""Default settings for the pretrained classifier."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from typing import Any
 
 # The backbone has no normalisation layers, and the discriminant's weights are large.
 FINE_TUNING_LR = 1e-5
-# A worker meets the others only when it has its features.
+# A worker connects to its peers only after it has extracted its features.
 CONNECT_TIMEOUT_S = 600
-# The share of the data on which `degan new` lets a task choose its personal model.
+# The validation fraction that `degan new` sets for a task, for selecting its personal model.
 VALIDATION = 0.2
 
 
 def filled(data: dict[str, Any]) -> dict[str, Any]:
-    """The blocks of an experiment file, with one round of all workers, or with a learning rate for fine-tuning."""
+    """Add the defaults to an experiment file's blocks: one round of all workers, or a fine-tuning learning rate."""
     classifier = data.get("classifier")
     if not isinstance(classifier, dict) or classifier.get("name") != "pretrained":
         return data

@@ -1,7 +1,7 @@
 """The settings that `privacy.epsilon` needs: filled in if an experiment omits them, and checked otherwise.
 
-A recipe is fixed, so a setting that it would not read is refused, as is each one by which the data could reach a model
-or a message without noise.
+A recipe (a differentially private training procedure) is fixed, so settings that it would ignore are refused. So are
+settings that could let the data reach a model or a message without noise.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from degan.settings.schema.models import Optimiser, PrivateClassifier, PrivateGe
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.privacy import Privacy
 
-# The rounds in which each recipe releases sums, and those that a run has in reserve for void ones.
+# The number of rounds in which each recipe releases sums, and the spare rounds that make up for void rounds.
 ROUNDS = {"classifier": 61, "model": 5}
 SPARE_ROUNDS = 4
-# A deadline that adapts would reveal how long the sites compute.
+# An adaptive deadline would reveal how long the sites compute.
 DEADLINE_S = 300.0
 MODE: dict[str, Any] = {"fraction": 1.0, "weighting": "uniform", "quorum": 1.0, "share_histograms": False}
 FREE_OF_MODE = ("leaders", "standby", "deadline")
@@ -31,7 +31,7 @@ SPLITS = Own | Iid | Classes | Dirichlet | Mixed | People
 
 
 def filled(data: dict[str, Any]) -> dict[str, Any]:
-    """The blocks of an experiment file, with the defaults of its private recipe."""
+    """Add the defaults of the private recipe to an experiment file's blocks."""
     names = [key for key in ROUNDS if isinstance(data.get(key), dict) and data[key].get("name") == "private"]
     if not names:
         return data
@@ -49,7 +49,7 @@ def filled(data: dict[str, Any]) -> dict[str, Any]:
 
 
 def check(settings: Experiment) -> None:
-    """Refuse an epsilon that degan cannot account for, and a private recipe without one. Raises SettingsError."""
+    """Refuse settings that privacy accounting cannot cover, and a recipe without epsilon. Raises SettingsError."""
     block, network = ("model", settings.model) if settings.classifier is None else ("classifier", settings.classifier)
     is_recipe = isinstance(network, PrivateClassifier | PrivateGenerator)
     _check_noise(settings.privacy, settings.workers)
@@ -120,7 +120,7 @@ def _check_data(settings: Experiment) -> None:
 
 
 def _fixed(settings: Experiment, mode: Federated) -> dict[str, tuple[object, object]]:
-    """The settings that an epsilon fixes: key -> (given value, required value)."""
+    """The settings that differential privacy fixes: key -> (given value, required value)."""
     is_generator, run = settings.classifier is None, settings.run
     fixed: dict[str, tuple[object, object]] = {
         "init_from": (settings.init_from, None),

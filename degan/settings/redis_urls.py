@@ -79,7 +79,7 @@ def parse(url: str, where: str) -> Address:
     """The parts of a URL.
 
     Args:
-        where: the key of the URL, as `peers[0]`; the beginning of the message.
+        where: the setting that holds the URL, such as `peers[0]`; it prefixes error messages.
 
     Raises:
         SettingsError: the URL is invalid, or has an unsupported part.
@@ -97,7 +97,7 @@ def parse(url: str, where: str) -> Address:
     authority, tail = _cut(rest)
     tail, hash, seat = tail.partition("#")
     login, _, place = authority.rpartition("@")
-    # The path of a socket may have a "@". Anywhere else a late "@" shows that the password has ended the host.
+    # The path of a socket may have a "@". Any other "@" after the host means that the password was cut short.
     has_path = not place if scheme == "unix" else _ONLY_SOCKET.fullmatch(tail)
     if _UNENCODED.search(login) or ("@" in tail and not has_path) or "@" in seat:
         raise refuse(f"its user or password has a character that must be percent-encoded: {_ENCODE}")
@@ -167,7 +167,7 @@ def _database(text: str, refuse: Refuse) -> int:
 
 
 def _options(query: str, known: tuple[str, ...], refuse: Refuse) -> dict[str, str]:
-    """The options by name. A text without "=" may belong to a password, so no message quotes it."""
+    """Parse the query options. An item without "=" may belong to a password, so no message quotes it."""
     found: dict[str, str] = {}
     for option in filter(None, query.split("&")):
         name, equals, value = option.partition("=")

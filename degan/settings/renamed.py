@@ -16,7 +16,7 @@ log = logging.getLogger(__name__)
 KEYS = {"mode.carry": "mode.exchange", "mode.hostile": "mode.byzantine", "bus.strikes": "bus.offences"}
 VALUES = {"mode.own": {"fresh": "immediate", "published": "delayed"}}
 GONE = {"mode.remote": "lump", "bus.minority": "pause"}
-# The other value of each removed key: the settings that replace it, and what they do.
+# For each removed key and its discontinued value: the replacement settings, and a description of their effect.
 REPLACED: dict[tuple[str, str], tuple[dict[str, Any], str]] = {
     ("mode.remote", "hold"): ({}, "the peers' gradients are applied at once"),
     ("bus.minority", "alone"): ({"bus.min_peers": 0}, "bus.min_peers is 0, so that a worker trains on alone"),
@@ -30,7 +30,7 @@ def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
         is_start: whether a run begins with them.
 
     Raises:
-        SettingsError: a removed setting has a value that it never had, or a setting has both its names.
+        SettingsError: a removed setting has a value that it never had, or a setting is given under both names.
     """
     found, replaced = {}, {}
     if flat.get("mode.carry") == "gradients" and flat.get("mode.updates") == "alternating":
@@ -66,7 +66,7 @@ def _warn(is_start: bool, text: str) -> None:
 
 
 def renamed_blocks(data: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
-    """As `renamed`, of an experiment file's blocks; the rest of the file stays as it is.
+    """Apply `renamed` to an experiment file's blocks; the rest of the file stays as it is.
 
     Raises:
         SettingsError: as `renamed`.
@@ -80,5 +80,5 @@ def renamed_blocks(data: dict[str, Any], is_start: bool = True) -> dict[str, Any
 
 
 def renamed_override(key: str, value: Any) -> dict[str, Any]:
-    """As `renamed`, of a setting or of a whole block on the command line. Raises SettingsError."""
+    """Apply `renamed` to a setting or a whole block from the command line. Raises SettingsError."""
     return renamed_blocks({key: value}) if isinstance(value, dict) else renamed({key: value})

@@ -1,7 +1,7 @@
-"""The settings of a run with `--script`: their defaults, and those that a script's own loop cannot honour.
+"""The settings of a run with `--script`: their defaults, and the settings that a script's own loop cannot honour.
 
 A step is one pass of the script's loop. It may take hours, and far longer at one site than at another. So by default
-no round has a deadline, no update is refused for its size, and a dead worker is known by its lease alone.
+no round has a deadline, no update is refused for its size, and a dead worker is detected only when its lease expires.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ from degan.settings.schema.script import Script
 
 # How long a live worker may take for one pass.
 LONGEST_PASS_S = 7 * 86_400.0
-# How long workers wait for a script that has not reached its loop; and on one machine, where they see it running.
+# How long workers wait for a script that has not reached its loop: in general, and under `degan local`, where they can
+# see that it is running.
 START_S, LOCAL_START_S = 600.0, 15.0
-# The algorithms of degan that do more than train and average, each with what it needs.
+# The built-in algorithms that need more than a script's weights, each with the reason.
 NEEDS = {
     "fedprox": "corrects each gradient",
     "scaffold": "corrects each gradient",
@@ -46,15 +47,15 @@ BUS = {"stall_timeout_s": LONGEST_PASS_S, "finish_timeout_s": LONGEST_PASS_S, "n
 
 
 def arguments_override(words: Sequence[str]) -> str:
-    """The `--set` that gives these words to the script."""
+    """The `--set` override that passes these arguments to the script."""
     return f"script.arguments={json.dumps(list(words), ensure_ascii=False)}"
 
 
 def begun(data: dict[str, Any], file: str) -> dict[str, Any]:
-    """An experiment file's blocks, which may be none, as the overrides find them.
+    """Check the script's syntax, and add a default name and mode to the blocks. Runs before the overrides.
 
     Raises:
-        UsageError: the script cannot be read, or is no Python.
+        UsageError: the script cannot be read, or is not valid Python.
     """
     try:
         ast.parse(Path(file).read_bytes(), file)
@@ -85,7 +86,7 @@ def complete(data: dict[str, Any], mode: type[ModeSettings] | None, sets_steps: 
     roots = block.get("root")
     _add(data, {"peers": len(roots) if isinstance(roots, list) and roots else 2, "connect_timeout_s": START_S})
     if isinstance(data["peers"], int) and data["peers"] > 1:
-        # The workers of a launcher begin without one whose script has failed.
+        # Locally launched workers start without any worker whose script has failed.
         bus.setdefault("begin_with", 1)
 
     if mode is not None and "local_steps" in mode.__struct_fields__:
@@ -98,7 +99,7 @@ def complete(data: dict[str, Any], mode: type[ModeSettings] | None, sets_steps: 
 
 
 def _block(data: dict[str, Any], key: str) -> dict[str, Any]:
-    """A block to add to. A value of another type stays, and is refused later."""
+    """Return a block, creating it if it is missing. A value that is not a block is kept, and refused later."""
     found = data.setdefault(key, {})
     return found if isinstance(found, dict) else {}
 
@@ -187,14 +188,14 @@ def on_one_machine(settings: Experiment) -> Experiment:
 def holds_rounds_open(settings: Experiment) -> bool:
     """Whether a round with fewer answers than `bus.min_peers` waits for members that resume.
 
-    The others' passes may have taken hours, and would be lost.
+    Otherwise the other workers' passes, which may have taken hours, would be lost.
     """
     has_deadline = not isinstance(settings.mode, InRounds) or settings.mode.deadline.floor_s < LONGEST_PASS_S
     return settings.is_script and bool(settings.bus.min_peers) and not (has_deadline or settings.privacy.has_secure_sum)
 
 
 def cost_of_verdict(settings: Experiment) -> list[str]:
-    """A line for the start of a run whose script runs again; none for any other."""
+    """The start-up notice that the script runs again for the verdict; empty if it does not."""
     if not settings.is_script or not settings.run.has_verdict or settings.workers == 1:
         return []
     more = ", and once more for a few passes for the personal model" * settings.run.personal
@@ -202,5 +203,5 @@ def cost_of_verdict(settings: Experiment) -> list[str]:
 
 
 def with_steps(settings: Experiment, steps: int) -> Experiment:
-    """The settings with another number of steps."""
+    """Return a copy with `run.steps` replaced."""
     return msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, steps=steps))

@@ -18,7 +18,7 @@ _WORKERS = re.compile(r"\bworkers? (\d+(?:, \d+)*(?: and \d+)?)\b")
 
 
 def listed(peers: Any) -> Any:
-    """The URL of each worker, where `peers` names a relay; everything else as it is.
+    """Expand a `{relay, seats}` block to one URL per worker. Any other value is returned unchanged.
 
     Raises:
         SettingsError: a key is missing or unknown, or the seats are neither a number nor names.

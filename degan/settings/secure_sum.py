@@ -1,6 +1,6 @@
-"""The other settings of a run with `privacy.secure_sum`: their defaults there, and those that it refuses.
+"""The defaults that `privacy.secure_sum` implies for other settings, and the settings that conflict with it.
 
-What only a rehearsal of the algorithm shows is refused by `degan.runtime.secure_sum.contract`.
+Conflicts that only a rehearsal of the algorithm reveals are refused by `degan.runtime.secure_sum.contract`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from degan.settings.schema.privacy import MOST_SITES, Privacy
 def filled(experiment: Experiment, given: Mapping[str, Any]) -> Experiment:
     """Apply the defaults of a secure sum: all workers in each round, and waiting if they are too few.
 
-    `bus.begin_with` is at least the least number of sites, with fewer of which no round could begin.
+    `bus.begin_with` is raised to the minimum number of sites in a sum, since no round can begin with fewer.
     """
     mode, bus = experiment.mode, experiment.bus
     if not experiment.privacy.has_secure_sum or not isinstance(mode, Federated):
@@ -35,7 +35,7 @@ def filled(experiment: Experiment, given: Mapping[str, Any]) -> Experiment:
 
 
 def check(experiment: Experiment) -> None:
-    """Refuse what cannot coexist with a secure sum, and its settings without one. Raises SettingsError."""
+    """Refuse settings that conflict with a secure sum, and secure-sum settings if it is off. Raises SettingsError."""
     privacy, mode = experiment.privacy, experiment.mode
     if not privacy.has_secure_sum:
         for name in ("change_range", "value_range", "identities"):
@@ -65,7 +65,7 @@ def _check_sites(privacy: Privacy, mode: Federated, workers: int) -> None:
 
 
 def _conflicts(experiment: Experiment, mode: Federated) -> Iterator[tuple[str, object, str, str]]:
-    """The key, its value, the cause and the fix."""
+    """Yield the key, value, cause and fix of each conflict."""
     run, without = experiment.run, "leave it out"
     if mode.algorithm == "SCAFFOLD" and not mode.is_own:
         yield "mode.name", "scaffold", "its leader keeps each site's control", "choose fedprox or fedavg"

@@ -2,10 +2,10 @@
 
 | file                   | what |
 | ---------------------- | ---- |
-| ca.crt                 | the certificate authority that `rediss://` trusts, and no other |
+| ca.crt                 | the certificate authority that `rediss://` trusts exclusively |
 | worker.crt, worker.key | the certificate that this worker presents, and its key |
-| password               | of the Redis user `worker-N` |
-| user                   | the name of that user, if it is another |
+| password               | the password of the Redis user `worker-N` |
+| user                   | the name of that user, if it is not `worker-N` |
 | run.key                | 64 hexadecimal digits that all workers of the run share, for the MACs |
 
 `python -m launch secure` writes them.
@@ -57,7 +57,7 @@ def read_secrets(folder: str | None, worker: int) -> Secrets:
     """Read a worker's folder.
 
     Args:
-        folder: `security.folder`; `{worker}` in the path is the number. None for no secrets.
+        folder: `security.folder`; `{worker}` in the path is replaced by the worker's number. None for no secrets.
 
     Raises:
         UsageError: the folder is missing or empty, a file has the wrong content, or others can read a secret.

@@ -21,8 +21,8 @@ class ClassSource(NamedTuple):
     """The source of a class.
 
     Attributes:
-        file: that defines it; for a notebook cell, the name that the notebook gives it.
-        tree: of the whole file.
+        file: the file that defines the class; for a notebook cell, the name that the notebook gives it.
+        tree: the syntax tree of the whole file.
         loaded: the class itself, if it is loaded in this process.
     """
 
@@ -46,7 +46,7 @@ class ClassSource(NamedTuple):
             yield find(self.file, ast.unparse(base), before=self.node.lineno)
 
     def family(self) -> Iterator[ClassSource | None]:
-        """The class itself, its bases, theirs, and so on; None for one whose source is not found."""
+        """The class and all its ancestors; None for a class whose source is not found."""
         yield self
         for base in self.bases():
             yield from base.family() if base else [None]
@@ -117,11 +117,11 @@ def _tree(content: bytes, file: str) -> ast.Module:
 
 
 def statements(tree: ast.AST) -> Iterator[ast.stmt]:
-    """The statements at the top of a module, those in blocks such as `if` and `try` too."""
+    """The top-level statements of a module, including those inside blocks such as `if` and `try`."""
     for node in ast.iter_child_nodes(tree):
         match node:
             case ast.If(test=ast.Compare(left=ast.Name(id="__name__"))):
-                pass  # This runs in a script, and not where the file is imported.
+                pass  # This block does not run when the file is imported.
             case ast.If() | ast.Try() | ast.With() | ast.ExceptHandler():
                 yield from statements(node)
             case ast.stmt():
@@ -129,7 +129,7 @@ def statements(tree: ast.AST) -> Iterator[ast.stmt]:
 
 
 def names(file: Path, importers: tuple[Path, ...] = ()) -> Iterator[str]:
-    """The names at the top of a file that may be those of classes; an import cycle ends at `importers`."""
+    """The top-level names of a file that may refer to classes. `importers` breaks import cycles."""
     if file in importers:
         return
     for node in statements(parsed(file)):
@@ -146,12 +146,12 @@ def find(
     """Resolve a name in a file to a class, following imports.
 
     Args:
-        name: with the names of modules, as in `algorithms.OnGraph`.
+        name: a plain or dotted name, such as `algorithms.OnGraph`.
         before: only the lines above this one count.
-        asked: the files and names that led here; an import cycle ends at one of them.
+        asked: the files and names visited so far, to break import cycles.
 
     Returns:
-        None where there is no class, or if its source is neither beside the file nor in degan.
+        None if the name is not a class, or if its source is neither beside the file nor in degan.
     """
     if (file, name) in asked:
         return None
@@ -172,7 +172,7 @@ def find(
 
 
 def _imported(node: ast.stmt) -> Iterator[tuple[str, str]]:
-    """The names that a statement imports, each with what it means; `*` with the module."""
+    """The names that a statement imports, each with its dotted target; `*` is paired with the module."""
     match node:
         case ast.Import(names=aliases):
             for alias in aliases:
@@ -186,10 +186,10 @@ def _imported(node: ast.stmt) -> Iterator[tuple[str, str]]:
 
 
 def module_file(importer: Path, module: str, node: ast.stmt) -> Path | None:
-    """The file of a module that is one of degan's, or is beside the file that imports it; else None.
+    """Locate a module within degan or next to the importing file; None if it is elsewhere.
 
     Args:
-        node: the statement that imports the module; a relative one has the number of its dots.
+        node: the statement that imports the module; it gives the level of a relative import.
     """
     level = getattr(node, "level", 0)
     if level:
@@ -197,7 +197,7 @@ def module_file(importer: Path, module: str, node: ast.stmt) -> Path | None:
     elif module.partition(".")[0] == "degan":
         folders = [HOME]
     else:
-        # A module of a package also finds those beside the package.
+        # A module inside a package can also import the modules next to that package.
         is_package = (importer.parent / f"__init__{ENDING}").is_file()
         folders = [importer.parent, *([importer.parent.parent] if is_package else [])]
     paths = [folder.joinpath(*module.split(".")) for folder in folders if module]

@@ -1,6 +1,6 @@
-"""Names in a file of `--code` that look like a part of the experiment, and that nothing uses: `optimizer`, `criterion`.
+"""Warns of unused names in a `--code` file that look like parts of the experiment, such as `optimizer`, `criterion`.
 
-The file is read, not run. A name is used if a part, an algorithm, or a statement at the top of the file leads to it.
+The file is parsed, not run. A name is used if it is reachable from a part, an algorithm or a top-level statement.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from degan.settings import syntax_trees
 from degan.settings.code_option import TASK, algorithms_in, parted
 
-# By part, the other names that it has in tutorials and other frameworks.
+# The names that each part has in tutorials and other frameworks.
 SYNONYMS = {
     "loss": ("criterion", "loss_fn", "loss_func", "loss_function", "compute_loss", "training_step", "train_step"),
     "metrics": ("metric", "compute_metrics", "metrics_fn", "validation_step"),
@@ -27,11 +27,11 @@ SIMILAR = 0.8
 
 
 def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterator[str]:
-    """A warning for each such name.
+    """Yield a warning for each unused name that looks like a part.
 
     Args:
         parts: the parts that the file provides.
-        left_out: the names of parts that are something else in the file, each with its fix, or with "".
+        left_out: part names that the file binds to something else, each mapped to its fix or to "".
     """
     file, names = parted(given)
     yield from (f"{Path(file).name}: {name} is not used; {fix}" for name, fix in left_out.items() if fix)
@@ -66,7 +66,7 @@ def _meant(name: str) -> str | None:
 
 
 def _unused(tree: ast.Module, roots: Set[str], is_script: bool) -> list[str]:
-    """The functions, classes and variables at the top of a module that the roots do not lead to."""
+    """The top-level functions, classes and variables that are not reachable from `roots`."""
     reads: dict[str, set[str]] = {}
     used = list(roots)
     for node in tree.body:

@@ -45,14 +45,14 @@ Block = TypeVar("Block", bound=msgspec.Struct)
 
 
 class SettingPath(NamedTuple):
-    """The place of a setting: its dotted path, and the kind of its block where only some kinds have the setting."""
+    """A setting's dotted path, and the tag of its block if only some variants of the block have the setting."""
 
     path: str
     kind: str
 
 
 def converted(data: Any, struct: type[Block]) -> Block:
-    """Plain values as a struct. Raises SettingsError: names the key, and suggests a correction."""
+    """Convert plain values to a struct. Raises SettingsError: names the key, and suggests a correction."""
     check_keys(struct, data)
     try:
         return msgspec.convert(data, struct, strict=True)
@@ -65,7 +65,7 @@ def check_keys(kind: Any, data: Any, path: str = "") -> None:
 
     Args:
         kind: the struct, or the union of structs, that `data` should be.
-        path: of `data`; empty for the whole experiment.
+        path: the dotted path of `data`; empty for the whole experiment.
 
     Raises:
         SettingsError: suggests the closest match, or the block where the key belongs.
@@ -101,7 +101,7 @@ def _by_tag(union: Union, data: dict[str, Any], path: str) -> type[msgspec.Struc
 
 
 def _check_choice(kind: Any, value: Any, path: str) -> None:
-    """Refuse a value that is none of the type's choices; msgspec checks values of the type's other parts."""
+    """Refuse a value that is not among the type's literals; msgspec checks the other members of the union."""
     parts = list(_parts(kind))
     choices = [choice for part in parts if get_origin(part) is Literal for choice in get_args(part)]
     if value is None and type(None) in parts:
@@ -130,7 +130,7 @@ def _right_key(inner: str, key: str, allowed: set[str]) -> str:
 
 
 def _listed(places: tuple[SettingPath, ...], inner: str) -> str:
-    """The places of a setting as a text; at the path `inner` only the kind of the block is wrong."""
+    """Describe where a setting belongs. If its path is `inner`, only the tag of its block is wrong."""
     texts = []
     for path in dict.fromkeys(place.path for place in places):
         kinds = [place.kind for place in places if place.path == path and place.kind]
@@ -156,20 +156,20 @@ def structs_of(kind: Any) -> list[type[msgspec.Struct]]:
 
 
 def tagged(kind: Any) -> Union | None:
-    """The tag field and the structs by tag, where `kind` is a tagged union."""
+    """The tag field and the structs by tag, if `kind` is a tagged union."""
     by_tag = {str(s.__struct_config__.tag): s for s in structs_of(kind) if s.__struct_config__.tag is not None}
     fields = {str(s.__struct_config__.tag_field) for s in by_tag.values()}
     return (fields.pop(), by_tag) if by_tag else None
 
 
 def field_types(kind: Any) -> dict[str, Any]:
-    """The types of the fields, where `kind` is one struct."""
+    """The types of the fields, if `kind` is one struct."""
     structs = structs_of(kind)
     return _types_of(structs[0]) if len(structs) == 1 else {}
 
 
 def marked(marker: Any, kind: Any = Experiment, prefix: str = "") -> dict[str, Any]:
-    """The settings whose field has `marker` (`Private` or `Added`): dotted path -> default, as a file has it."""
+    """The settings whose field has `marker` (`Private` or `Added`): dotted path -> default as a plain value."""
     defaults: dict[str, Any] = {}
     for struct in structs_of(kind):
         for name, field_type in _types_of(struct).items():
@@ -182,7 +182,7 @@ def marked(marker: Any, kind: Any = Experiment, prefix: str = "") -> dict[str, A
 
 @functools.cache
 def _types_of(struct: type) -> dict[str, Any]:
-    """The types of a struct's fields, resolved from the texts of its annotations; cached."""
+    """The types of a struct's fields, resolved from its string annotations; cached."""
     return get_type_hints(struct, include_extras=True)
 
 
@@ -199,7 +199,7 @@ def _parts(kind: Any) -> Iterator[Any]:
 
 @functools.cache
 def _places() -> dict[str, tuple[SettingPath, ...]]:
-    """The places of every setting and block by its last word."""
+    """The paths of all settings and blocks, keyed by their last component."""
     found: dict[str, tuple[SettingPath, ...]] = {}
     for place in _walk(Experiment, "", ""):
         last = place.path.rpartition(".")[2]
@@ -215,7 +215,7 @@ def _walk(kind: Any, path: str, tag: str) -> Iterator[SettingPath]:
     for struct in structs:
         own = str(struct.__struct_config__.tag) if union else tag
         for name, inner in _types_of(struct).items():
-            # A setting of every kind needs no kind beside its path.
+            # A setting that every variant has needs no tag.
             of = "" if all(name in some for some in names) and not tag else own
             yield SettingPath(f"{path}.{name}" if path else name, of)
             yield from _walk(inner, f"{path}.{name}" if path else name, of)
@@ -225,7 +225,9 @@ def _walk(kind: Any, path: str, tag: str) -> Iterator[SettingPath]:
 
 
 def readable(message: str, data: Any) -> str:
-    """msgspec's "Expected `int` >= 1 - at `$.mode.parts`" as "mode.parts: expected whole number >= 1, got 0".
+    """Reword a msgspec validation error.
+
+    "Expected `int` >= 1 - at `$.mode.parts`" becomes "mode.parts: expected whole number >= 1, got 0".
 
     Args:
         data: the values that were converted; the message quotes the one that does not fit.

@@ -5,11 +5,11 @@ can blow a small file up to gigabytes). No message quotes a line of the file, be
 
 | text | PyYAML (YAML 1.1) | here |
 | --- | --- | --- |
-| 2e-4, 1e3 | a text | a number; 1e3 is the whole number 1000 |
-| 010, 0o10, 08 | 8, a text, a text | refused |
+| 2e-4, 1e3 | a string | a number; 1e3 is the whole number 1000 |
+| 010, 0o10, 08 | 8, a string, a string | refused |
 | 1:30 | 90 | refused |
-| 2026-01-31 | a date | a text |
-| yes, no, on, off | true or false | true or false; a setting that is a text refuses them |
+| 2026-01-31 | a date | a string |
+| yes, no, on, off | true or false | true or false; a string setting refuses them |
 | a key given twice, also by << | the last one counts | refused, with both lines |
 | a non-breaking space between words | a character of a word | a space |
 """
@@ -38,7 +38,7 @@ class _UnsupportedYamlError(yaml.MarkedYAMLError):
 
 
 class _Loader(yaml.SafeLoader):
-    """PyYAML's safe loader with the table above."""
+    """PyYAML's safe loader, with the rules in the module docstring."""
 
     # `_RULES` replaces all resolvers of YAML 1.1.
     yaml_implicit_resolvers: dict[str, list[tuple[str, re.Pattern[str]]]] = {}
@@ -94,7 +94,7 @@ class _Dumper(yaml.SafeDumper):
     """The counterpart of `_Loader`: it quotes each string that YAML 1.1 or `_Loader` would read as another type."""
 
 
-# A text in quotes, or wide and non-breaking spaces where YAML needs plain ones. Within a word they belong to a name.
+# Matches a quoted string, or wide and non-breaking spaces where YAML needs plain ones. Those within a word are kept.
 _HARD = "[\u00a0\u2007\u202f\u3000]+"
 _HARD_SPACES = re.compile(rf"""("[^"\n]*"|'[^'\n]*')|(?<![^ \t\n:,\[{{-]){_HARD}|{_HARD}(?=[ \t]*(?:#|\n|\Z))""")
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
@@ -120,14 +120,14 @@ _Loader.add_constructor(_EXPONENT, _Loader.construct_number)
 
 
 def parse(text: str, where: str = "settings") -> Any:
-    """YAML text to plain values.
+    """Parse YAML text into plain values.
 
     Args:
-        where: the file, or the option; the beginning of the message.
+        where: the file or option that the text came from; it prefixes error messages.
 
     Raises:
         SettingsError: not YAML, too large, with aliases, with a key that is given twice, or with an ambiguous scalar.
-            The message names the line where there are several.
+            The message names the line if the text has more than one.
     """
     if len(text.encode("utf-8", "surrogatepass")) > MAX_BYTES:
         raise SettingsError(f"{where}: larger than {MAX_BYTES} bytes; this is not an experiment file")
@@ -146,12 +146,12 @@ def parse(text: str, where: str = "settings") -> Any:
 
 
 def dump(data: dict[str, Any]) -> str:
-    """Plain values as YAML; `parse` of the text gives the same values."""
+    """Serialise plain values as YAML; `parse` restores the same values."""
     return yaml.dump(data, Dumper=_Dumper, sort_keys=False, default_flow_style=None)
 
 
 def _shown(error: Exception, text: str) -> tuple[int, str]:
-    """The line of a problem, from 1, and the problem without any quotation from the file."""
+    """Return an error's 1-based line number, and a description that quotes nothing from the file."""
     if isinstance(error, yaml.reader.ReaderError):
         line = text.count("\n", 0, error.position) + 1
         return line, f"not valid YAML: the character U+{error.character:04X} is not allowed"

@@ -54,7 +54,7 @@ class Bus(Settings, frozen=True):
         return self.on_isolation == "wait" and (self.begin_with or workers) > 1
 
     def check(self, workers: int) -> None:
-        """Refuse settings that do not fit this number of workers, or any.
+        """Refuse settings that are invalid, or do not fit this number of workers.
 
         Raises:
             SettingsError: names the key.

@@ -22,7 +22,7 @@ OF_FILES = (
     *("exclude", "masks", "part_folders"),
     *("label_file", "file_column", "label_column", "part_column", "group_by"),
 )
-# The values of `label_column`, `part_column` and `group_by` that name no column.
+# The values of `label_column`, `part_column` and `group_by` that are not column names.
 FOLDER, NONE = "folder", "none"
 
 Text = Annotated[str, msgspec.Meta(min_length=1)]
@@ -187,24 +187,24 @@ class Data(Settings, frozen=True):
 
     @property
     def folder(self) -> str | None:
-        """`root` for a reader of the data. Raises DataError: it is a list; see `Experiment.at_site`."""
+        """`root` as a single folder. Raises DataError: `root` is a list; see `Experiment.at_site`."""
         if isinstance(self.root, tuple):
             raise DataError("data.root: lists a folder for each worker, and one is needed; add --set data.root=DIR")
         return self.root
 
     @property
     def site_roots(self) -> tuple[str, ...]:
-        """The folder of each worker, where `root` lists them; else empty."""
+        """The folder of each worker, if `root` lists them; else empty."""
         return self.root if isinstance(self.root, tuple) else ()
 
     @property
     def is_external(self) -> bool:
-        """Whether no model has trained on this data; all its samples are then read as the part "train"."""
+        """Whether no model has trained on this data; all its samples are then read as the "train" split."""
         return False
 
     @property
     def is_private(self) -> bool:
-        """Whether the part of one patient must not depend on the other patients."""
+        """Whether one patient's assignment to the train or test set must not depend on the other patients."""
         return False
 
     @property
@@ -214,7 +214,7 @@ class Data(Settings, frozen=True):
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """The declared classes, in label order; empty where they are inferred."""
+        """The declared classes, in label order; empty if they are inferred."""
         return tuple(map(str, self.classes))
 
     @property

@@ -103,18 +103,18 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     @property
     def has_epsilon(self) -> bool:
-        """Whether the model comes from noisy sums, with differential privacy for each patient."""
+        """Whether training is differentially private at the patient level."""
         return self.privacy.epsilon is not None
 
     @property
     def seats(self) -> list[str]:
-        """The names of the workers' seats, in their order; empty where not all have one."""
+        """The names of the workers' seats, in worker order; empty unless all seats have names."""
         urls = self.peers if isinstance(self.peers, list) else []
         found = [parse(url, "peers").seat for url in urls]
         return found if all(found) else []
 
     def name_of(self, worker: int) -> str:
-        """A worker in messages and pages: the name of its seat, or `worker 2` where seats have no names."""
+        """A worker's display name: the name of its seat, or `worker 2` if seats have no names."""
         seats = self.seats
         return seats[worker] if 0 <= worker < len(seats) else f"worker {worker}"
 
@@ -150,7 +150,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     @property
     def why_no_sums(self) -> str:
-        """Why the workers can take no sum over all sites before they train; "" where they can, or train alone."""
+        """Why the workers cannot compute a sum over all sites before training; "" if they can, or train alone."""
         if isinstance(self.mode, AtTheEnd):
             return "mode.name: in this mode the workers train alone until the end, and take no sum over all sites"
         if self.mode.traits.has_noise:
@@ -184,16 +184,16 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     @property
     def image_size(self) -> int:
-        """Height and width of the samples, where these are images."""
+        """Height and width of the samples, if they are images."""
         return self.data.size or self._network.image_size
 
     @property
     def has_own_batch_size(self) -> bool:
-        """Whether each worker may choose its batch size; not where workers judge each other's batches."""
+        """Whether each worker may choose its batch size; not if workers' discriminators score each other's batches."""
         return not self.deals_samples and not self.mode.traits.uses_peer_discriminators
 
     def of_run(self, folder: Path) -> Experiment:
-        """The settings with which the run, or the worker, of this folder reads its data."""
+        """Return a copy whose data settings refer to the history in this run folder or worker folder."""
         if self.data.name not in OF_SITES:
             return self
         values = msgspec.structs.asdict(self.data)
@@ -201,7 +201,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, data=RunData(**values))
 
     def at_site(self, worker: int) -> Experiment:
-        """The settings with the data of one worker: its folder of a list in `data.root`, and whether it only tests."""
+        """Return a copy for one worker, with its folder from a `data.root` list and whether it only tests."""
         roots = self.data.site_roots
         if not (roots or self.run.test_sites or self.run.evaluate_only):
             return self
@@ -244,7 +244,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     @property
     def checkpoint_every(self) -> int:
-        """Steps between checkpoints; without a value of its own, as often as snapshots."""
+        """Steps between checkpoints; defaults to `run.snapshot_every`."""
         every = self.run.checkpoint_every
         return self.run.snapshot_every if every is None else every
 
@@ -259,7 +259,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         self._check_samples()
 
     def check(self) -> None:
-        """Refuse blocks that do not fit together, and with which no run may begin.
+        """Refuse blocks that do not fit together. This check applies before a run starts.
 
         Raises:
             SettingsError: names the key.
@@ -279,7 +279,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         self.mode.check(self)
 
     def _check_size(self) -> None:
-        """Refuse two different sizes of the images."""
+        """Refuse conflicting image sizes."""
         defaults = {field.name: field.default for field in msgspec.structs.fields(self._network)}
         given = self._network.image_size
         if self.data.size and given not in (self.data.size, defaults.get("image_size", given)):
@@ -294,7 +294,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
             )
 
     def _check_recipe(self) -> None:
-        """Refuse the settings for unequal classes where they would have no effect."""
+        """Refuse the settings for class imbalance between sites if they would have no effect."""
         mode = self.mode
         needs_classes = {
             "class_statistics": self.class_statistics,
@@ -352,7 +352,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
             )
 
     def _check_pretrained(self) -> None:
-        """Refuse what would change or repeat a classifier that one sum has completed."""
+        """Refuse settings that would alter or recompute a pretrained classifier, which one sum over sites completes."""
         if isinstance(self.classifier, Pretrained) and self.why_no_sums:
             raise SettingsError(
                 f"{self.why_no_sums}, which the pretrained classifier needs; choose mode.name: federated"

@@ -267,7 +267,7 @@ class Optimiser(Settings, frozen=True):
         return self.weight_decay if self.weight_decay is not None else 0.01 if self.algorithm == "adamw" else 0.0
 
     def check(self) -> None:
-        """Raises SettingsError: the algorithm has no use for a setting."""
+        """Refuse settings that the chosen optimiser does not use. Raises SettingsError."""
         if self.momentum and self.algorithm != "sgd":
             raise SettingsError(
                 f"optimiser.momentum: applies only to sgd ({self.algorithm} uses optimiser.betas); set "

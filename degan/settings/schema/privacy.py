@@ -45,7 +45,7 @@ class Privacy(Settings, frozen=True):
         return self.secure_sum is not None
 
     def least_sites(self, workers: int) -> int:
-        """The least number of terms in a secure sum, in a run with this many workers."""
+        """The minimum number of terms in a secure sum, in a run with this many workers."""
         assert self.secure_sum is not None, "the run has a secure sum"
         return max(LEAST_SITES, workers) if self.secure_sum == "all" else self.secure_sum
 

@@ -81,7 +81,7 @@ class ModeSettings(Settings, frozen=True, tag_field="name"):
 
 
 def check_updates(updates: Updates, experiment: Experiment) -> None:
-    """Refuse alternating updates where the learner has only one network.
+    """Refuse alternating updates if the learner has only one network.
 
     Raises:
         SettingsError: names the key.

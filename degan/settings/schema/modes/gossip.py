@@ -240,7 +240,7 @@ class Gossip(ModeSettings, frozen=True, tag="gossip"):
         return Traits(averages=True, gossips=True, has_noise=not isinstance(self.noise, NoNoise))
 
     def check(self, experiment: Experiment) -> None:
-        """Refuse settings that do not fit together. Whether there is such a graph, the mode itself checks.
+        """Refuse settings that do not fit together. The mode itself checks that the graph can be built.
 
         Raises:
             SettingsError: names the key.

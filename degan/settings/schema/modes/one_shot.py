@@ -25,7 +25,7 @@ class Recipe(NamedTuple):
     bn: float
 
 
-# `custom` is that of the report, `paper` that of Yin et al.; `small` is for small images on a CPU.
+# `custom` has the report's hyperparameters, `paper` follows Yin et al., and `small` is for small images on a CPU.
 PRESETS = {
     "custom": Recipe(1000, 0.1, 1e-3, 0.0, 10.0),
     "paper": Recipe(2000, 0.05, 2.5e-5, 3e-8, 10.0),
@@ -65,7 +65,7 @@ class Inversion(Settings, frozen=True, tag_field="kind", tag="inversion"):
 
     @property
     def recipe(self) -> Recipe:
-        """The preset with the values that are given."""
+        """The preset, overridden by any values that are set explicitly."""
         given = {name: getattr(self, name) for name in Recipe._fields}
         return PRESETS[self.preset]._replace(**{name: value for name, value in given.items() if value is not None})
 
@@ -141,7 +141,7 @@ class AtTheEnd(ModeSettings, frozen=True, tag="at_the_end"):
 
     @property
     def has_generators(self) -> bool:
-        """Whether each worker trains a small GAN beside its classifier."""
+        """Whether each worker trains a small GAN in addition to its classifier."""
         return False
 
     def gathers(self, worker: int) -> bool:
@@ -173,7 +173,7 @@ class OneShot(AtTheEnd, frozen=True, tag="one_shot"):
 
     @property
     def has_generators(self) -> bool:
-        """Whether each worker trains a GAN beside its teacher."""
+        """Whether each worker trains a GAN in addition to its teacher."""
         return isinstance(self.by, Generators) or self.by.start == "generator"
 
     def gathers(self, worker: int) -> bool:
