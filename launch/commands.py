@@ -28,8 +28,8 @@ class Command(NamedTuple):
     """A command.
 
     Attributes:
-        target: `module` for one that `python -m module` runs too; its `main` gets the arguments. Or `module:function`,
-            which gets the options by name, and `log` and `command_line` if it has such parameters.
+        target: `module`, whose `main` is called with the raw arguments, as by `python -m module`. Or `module:function`,
+            which is called with the options as keywords, and with `log` and `command_line` if it has such parameters.
         summary: its line in the list of commands.
         add_options: adds its options to a parser; None if the module parses them itself.
     """
@@ -109,7 +109,7 @@ PASS_THROUGH_OPTIONS = ("--sbatch", "--with")
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run a command line; returns the exit code, which is 2, after a one-line error, for a user's mistake."""
+    """Run a command line; returns the exit code. A user error prints one line and returns 2."""
     if argv and argv[0] in COMMANDS:
         return console.run("error", lambda: _run(argv[0], argv[1:]))
     return console.run("degan", lambda: _without_command(argv))

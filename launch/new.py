@@ -142,7 +142,7 @@ def run(
         overrides: data settings, as `data.key=value`.
         classify: whether to write a classifier instead of a GAN.
         minutes: how long the run may take; None for a first run of at most about ten minutes.
-        epsilon: if given, write a private classifier or generator with this budget.
+        epsilon: if given, write a differentially private classifier or generator with this budget.
 
     Returns:
         The exit code: 0.
@@ -221,7 +221,7 @@ def _conclude(text: str, name: str, hosts: str, log: Log) -> int:
 def _private_text(
     name: str, data: dict[str, Any], mode: str, peers: int | list[str], classify: bool, epsilon: float, log: Log
 ) -> str:
-    """Return the file of a private recipe. It may be sent to other sites, so it has no statistics of the data."""
+    """Return the experiment file for differential privacy. It may be shared, so it has no statistics of the data."""
     block = "classifier" if classify else "model"
     is_folder = data["name"] == "folder"
     on_hosts = isinstance(peers, list)
@@ -379,8 +379,8 @@ def experiment_text(
     """The text of a commented experiment file.
 
     Args:
-        recipe: blocks of settings that replace the usual ones.
-        classify: a classifier instead of a GAN; for images the pretrained one.
+        recipe: blocks of settings that replace the defaults.
+        classify: whether to write a classifier instead of a GAN; for images, the pretrained classifier.
 
     Raises:
         SettingsError: there is no such mode.

@@ -102,7 +102,7 @@ def start(
 
     Args:
         output, errors, stdin: a file, `PIPE`, `NOWHERE`, or None to inherit. By default, errors go to the output.
-        environment: by default that of `environment_for_degan`.
+        environment: defaults to `environment_for_degan()`.
         passed: descriptors that the child gets under the same numbers.
         folder: the working directory.
     """
@@ -211,7 +211,7 @@ def signal_pid(pid: int | None, number: signal.Signals) -> None:
 
 
 def how_it_ended(code: int | None) -> str:
-    """`exit code 2`, or `killed by SIGKILL`."""
+    """Describe an exit status: `exit code 2`, or `killed by SIGKILL`."""
     assert code is not None, "the process has ended"
     if code >= 0:
         return f"exit code {code}"

@@ -37,9 +37,9 @@ JOB, PASSWORD, NODES = "job.yaml", "password", "nodes"
 UNFINISHED = 75
 ADDRESS_TIMEOUT_S, PART_S, POLL_S = 600.0, 120.0, 0.2
 # All tasks receive these, so all workers stop after the same step. Slurm signals only this process if it tracks
-# processes by cgroups. Otherwise it signals the worker too, which would then stop at a step of its own.
+# processes by cgroups. Otherwise it signals the worker too, which would then stop without agreeing on a step.
 STOP_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
-# A script would take the job's other tasks for its own ranks. Lightning leaves a job of this name alone.
+# A script would mistake the job's other tasks for its ranks. Lightning ignores Slurm in a job with this name.
 ONE_TASK = {"SLURM_JOB_NAME": "interactive", "SLURM_NTASKS": "1", "SLURM_NPROCS": "1", "SLURM_PROCID": "0"}
 
 
@@ -86,7 +86,7 @@ def _run(run: Path, words: list[str]) -> int:
 
 
 def _step(run: Path, number: int) -> int:
-    """The newest step of a worker; 0 before its first line."""
+    """The newest step of a worker; 0 before its first log record."""
     stats = run / f"w{number}" / STATS
     lines = read_lines(stats) if stats.exists() else []
     return int(lines[-1].get("step", 0)) if lines else 0
@@ -110,7 +110,7 @@ def _exchange_addresses(meeting: Path, number: int, workers: int, url: str) -> l
 
 
 def _await(files: list[Path], timeout_s: float) -> list[Path]:
-    """Wait until all files exist; returns those that are still missing at the timeout."""
+    """Wait until all files exist; returns the files that are still missing at the timeout."""
     deadline = time.monotonic() + timeout_s
     while missing := [file for file in files if not file.exists()]:
         if time.monotonic() > deadline:

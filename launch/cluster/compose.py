@@ -44,7 +44,7 @@ def run(
 
     Args:
         mounts: `/HOST/PATH:/PATH`, folders of the host for the workers to read.
-        gpus: per worker.
+        gpus: the number of GPUs per worker.
         code: a file with custom networks and data.
 
     Raises:
@@ -88,7 +88,7 @@ def files(
     for_workers = {SETTINGS: degan.settings.dump(degan.settings.changed(experiment, peers=urls)), **user_code.files}
     services = manifests.render(
         "compose.yaml",
-        # Compose allows fewer characters than an experiment.
+        # Compose project names allow fewer characters than experiment names.
         name=re.sub(r"[^a-z0-9_-]", "-", experiment.name.lower()),
         workers=experiment.places,
         user=user,

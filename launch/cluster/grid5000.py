@@ -36,7 +36,7 @@ def run(
     """Write the program into a new file; returns the exit code.
 
     Args:
-        walltime: of the reservation, HH:MM:SS.
+        walltime: the length of the reservation, HH:MM:SS.
         network: an emulated network between the nodes, `DELAY,RATE` such as `10ms,100mbit`; "" for none.
 
     Raises:

@@ -38,7 +38,7 @@ def run(
     Args:
         image: a container image with degan.
         mounts: `CLAIM:/PATH`, a persistent volume claim and its mount path; one at /runs keeps the run folders.
-        gpus: per worker.
+        gpus: the number of GPUs per worker.
         code: a file with custom networks and data.
 
     Raises:
@@ -72,7 +72,7 @@ def text_of(
     gpus: int = 0,
     code: str | None = None,
 ) -> str:
-    """The manifests of a run; `claims` maps mount paths to claims."""
+    """Render the manifests of a run; `claims` maps mount paths to claims."""
     name = experiment.name
     urls = [f"redis://:{password}@{name}-{number}.{name}:{manifests.PORT}" for number in range(experiment.places)]
     settings = degan.settings.changed(experiment, peers=urls, connect_timeout_s=CONNECT_S)

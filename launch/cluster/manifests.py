@@ -29,7 +29,7 @@ _YAML_KEYWORDS = ("yes", "no", "on", "off", "true", "false", "null")
 
 
 def render(template: str, **values: object) -> str:
-    """The text of a file, by the name of its template without `.j2`."""
+    """Render a template, given its name without `.j2`."""
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).with_name("templates")),
         undefined=jinja2.StrictUndefined,
@@ -42,14 +42,14 @@ def render(template: str, **values: object) -> str:
 
 
 def scalar(text: str) -> str:
-    """A string as YAML on one line, quoted if it could be read as another type."""
+    """Format a string as one line of YAML, quoted if it could be read as another type."""
     if _PLAIN.fullmatch(text) and text.lower() not in _YAML_KEYWORDS:
         return text
     return yaml.safe_dump(text, default_style='"', width=math.inf).rstrip("\n")
 
 
 def block(text: str, indent: int) -> str:
-    """The content of a file as a literal block of YAML; as a `scalar` if a block would change the content."""
+    """Format a file's content as a YAML literal block, or as a `scalar` if a block would change the content."""
     *lines, rest = text.split("\n")
     has_plain_ends = not rest and text[:1].strip() and lines[-1].strip()
     if not has_plain_ends or not all(line.isprintable() for line in lines):
@@ -64,7 +64,7 @@ def check_gpus(gpus: int) -> None:
 
 
 def write_new(path: Path, text: str, mode: int | None = None) -> None:
-    """Write the file of `--out` atomically. Raises UsageError: it exists, or cannot be written."""
+    """Write the `--out` file atomically. Raises UsageError: it exists, or cannot be written."""
     try:
         write_atomically(path, text, mode=mode, may_replace=False)
     except FileExistsError:

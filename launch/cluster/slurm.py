@@ -94,7 +94,7 @@ def script_of(
     words: Sequence[str] = (),
     python: str = sys.executable,
 ) -> str:
-    """The text of a job's script; `words` are for each worker."""
+    """Render the job script; `words` are extra arguments for each worker."""
     return manifests.render(
         "job.sh",
         name=experiment.name,
@@ -125,7 +125,7 @@ def _wait(job: str, folder: Path, log: Log) -> int:
         is_cancelled = False
         while _is_queued(job):
             if interrupts.count and not is_cancelled:
-                # All workers save after the same step, and the job stays in the queue until they have.
+                # All workers save after the same step, and the job stays in the queue until they have saved.
                 processes.run(["scancel", job])
                 is_cancelled = True
             interrupts.wait(POLL_S)
@@ -139,7 +139,7 @@ def _wait(job: str, folder: Path, log: Log) -> int:
 
 
 def _queued_job(folder: Path) -> str | None:
-    """The job of a run that Slurm still has; a second one would train in the same folder."""
+    """The ID of the run's job, if it is still queued or running. A second job would train in the same folder."""
     jobs = {path.name.partition("-")[0] for path in (folder / batch.NODES).glob("*-*")}
     return next(filter(_is_queued, sorted(jobs)), None)
 

@@ -42,7 +42,7 @@ class Follower:
 
     Args:
         file: the experiment, whose `peers` name the nodes.
-        home: gets a folder for each run, with its name.
+        home: the parent of the mirrored run folders, which are named after their runs.
 
     Raises:
         UsageError: the file names no nodes, or they cannot be queried.
@@ -54,7 +54,7 @@ class Follower:
         self.folder = home / self._settings.name
         self._lock = threading.Lock()
         self._closed = threading.Event()
-        # By experiment number; None is the file's own run.
+        # By experiment number; None is the run that the file itself describes.
         self._folders: dict[int | None, _LiveFolder] = {}
         # The states of an experiment's sites when it was last mirrored after its end.
         self._settled: dict[int, object] = {}
@@ -80,7 +80,7 @@ class Follower:
             self._closed.wait(LOOK_S)
 
     def note(self, look: Mapping[str, Any]) -> None:
-        """Record what is new in a snapshot of the file's own run."""
+        """Record what is new in a snapshot of the run that the file itself describes."""
         # In a study with a queue, that run exists only if sites have used `degan join`.
         if None in self._folders or experiments.has_records(look) or not organiser.submissions(self._file):
             self._note(None, self._settings, look)

@@ -25,7 +25,7 @@ from degan.storage.runs.folder import METRICS, STATS, Run, RunReader, glance, st
 
 # The interval at which a run's files are polled.
 LOOK_S = 1.0
-# The interval for directories and ended runs grows by LOOK_S with every this many runs.
+# The interval for directories and ended runs grows by LOOK_S for every RUNS_A_LOOK runs.
 RUNS_A_LOOK = 200
 # A page that takes more CPU time to render is redrawn less often, except for its status: workers may need the CPU.
 DRAW_S = 0.25
@@ -44,7 +44,7 @@ class Part(NamedTuple):
 
 
 class Parts:
-    """The parts of one page by their ids. Each change has a higher version than all before it."""
+    """The parts of one page, by ID. Versions increase strictly with each change."""
 
     def __init__(self) -> None:
         self._parts: dict[str, Part] = {}
@@ -66,7 +66,7 @@ class Parts:
 
 
 class CachedPage:
-    """The page of one run; each line of its records is read once."""
+    """The page of one run; each log record is read only once."""
 
     def __init__(self, folder: Path) -> None:
         self.title = self.subtitle = ""
@@ -121,7 +121,7 @@ class RunCache:
         roots: run folders, and folders with run folders. New runs in these appear automatically.
 
     Raises:
-        UsageError: one of them is not a folder.
+        UsageError: a root is not a folder.
     """
 
     def __init__(self, roots: Sequence[Path]) -> None:
@@ -223,7 +223,7 @@ def _modified_s(folder: Path) -> float:
 
 
 def _runs_in(root: Path) -> list[Path]:
-    """The run folders in a folder, or the folder itself; also those of sweeps, which are one folder deeper."""
+    """The run folders in a folder, or the folder itself if it is a run. Includes sweeps' runs, one level deeper."""
     if _is_run(root):
         return [root]
     runs: list[Path] = []
@@ -242,5 +242,5 @@ def _folders_in(folder: Path) -> list[Path]:
 
 
 def _is_run(folder: Path) -> bool:
-    # A sweep has the settings that its runs begin with, and no records of its own.
+    # A sweep's folder has a settings file too, but no log records.
     return os.path.isfile(folder / METRICS) or any(folder.glob(f"w[0-9]*/{STATS}"))

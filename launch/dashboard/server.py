@@ -56,10 +56,10 @@ GONE = (KeyError, UsageError, OSError)
 
 
 def build(shelf: RunCache, token: str | None = None, hosts: list[str] | None = None) -> Starlette:
-    """The application.
+    """Build the Starlette application.
 
     Args:
-        token: needed by every visitor; None for none.
+        token: the access token that every visitor needs; None disables the check.
         hosts: the allowed values of the Host header; None for any.
     """
 
@@ -209,9 +209,9 @@ def serve(roots: list[str], bind: str, port: int, log: Log, nodes: Sequence[str]
     """Serve until Ctrl-C.
 
     Args:
-        roots: run folders, or folders with run folders; `runs` where there are neither these nor nodes. A file
+        roots: run folders, or folders with run folders; defaults to `runs` if `nodes` is empty too. A file
             counts as one of `nodes`.
-        nodes: experiment files whose runs are followed by their nodes.
+        nodes: experiment files whose runs are followed through their Redis nodes.
 
     Raises:
         UsageError: a folder is missing, a file names no nodes, or the port is taken.

@@ -43,7 +43,7 @@ from launch.local import servers
 HOME = Path("~/.degan")
 FILES = "files"
 START_S = 20.0
-# The most file content in one response; the rest follows in the next one.
+# The maximum file content in one response; the rest follows in the next one.
 MOST_BYTES = 4_000_000
 # Saves the exit code of the wrapped command, since no process may be waiting when a worker exits.
 KEEP_CODE = 'out=$1; shift; "$@"; echo $? > "$out"'
@@ -117,7 +117,7 @@ def start_redis(folder: str, program: str, password: str, port: int = 0) -> dict
 def start_worker(
     folder: str, number: int, files: dict[str, str], words: list[str], is_script: bool = False
 ) -> dict[str, Any]:
-    """Write the run's files, and start a worker in the run's folder, or in its own folder for a script."""
+    """Write the run's files, and start a worker in the run's folder, or for a script in the worker's working folder."""
     home = Path(folder)
     for name, text in files.items():
         write_atomically(home / Path(name).name, text, mode=PRIVATE)
@@ -206,14 +206,14 @@ def end(folder: str, is_done: bool, kept: Sequence[str] = ()) -> dict[str, Any]:
 
 
 def _results_in(home: Path) -> dict[str, Path]:
-    """Return the folders with results that never leave this host, by a description of their content."""
+    """Return the folders with results that are never copied from this host, keyed by a description of their content."""
     found = {"the script's own files": home / FILES} if any(home.glob(f"{FILES}/w*/*")) else {}
     # A personal model is loaded through its run folder.
     return found | ({"the personal models": home / "run"} if any(home.glob("run/w*/personal")) else {})
 
 
 def _remove(path: Path, kept: set[Path]) -> None:
-    """Remove a file or a folder, except for some files in it."""
+    """Remove a file or a folder, except for the paths in `kept`."""
     with contextlib.suppress(OSError):
         if path in kept:
             return

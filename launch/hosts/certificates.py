@@ -20,12 +20,12 @@ class Authority:
     """One CA, with its key in memory.
 
     Args:
-        name: a readable name.
+        name: the CA's common name.
         days: how long its certificates are valid.
         now: the start of the validity period, with a time zone.
 
     Attributes:
-        certificate, key: PEM.
+        certificate, key: the CA's certificate and private key, in PEM format.
         until: the end of validity of all certificates.
     """
 

@@ -1,11 +1,11 @@
 """Merges the run folders of several hosts into one: `python -m launch collect A B --out C`.
 
-Each host has the folders `wN` of its own workers. Each worker is taken from the folder that has its records. The lines
-of metrics.jsonl are merged by step, and the shards' class counts by worker. Files that exist once per run come from the
-folder with the lowest worker, which wrote them.
+Each host has the folders `wN` of its own workers. Each worker is taken from the folder that has its records. The
+records of metrics.jsonl are merged by step, and the shards' class counts by worker. Files that exist once per run come
+from the folder with the lowest worker, which wrote them.
 
-Invariants: the source folders are not modified. The new folder appears atomically, by one rename. Two different records
-of one worker are never mixed.
+Invariants: the source folders are not modified. The new folder appears atomically, by one rename. Two diverging
+histories of one worker are never mixed.
 """
 
 from __future__ import annotations
@@ -175,7 +175,7 @@ def _digests(part: SourceRun) -> set[str]:
 
 
 def _choose(parts: Sequence[SourceRun]) -> dict[int, SourceRun]:
-    """Choose each worker's source: the folder with the most lines, of which all other copies must be prefixes.
+    """Choose each worker's source: the folder with the most log records. All other copies must be prefixes of it.
 
     Raises:
         UsageError: two folders have different records of one worker.
@@ -195,7 +195,7 @@ def _choose(parts: Sequence[SourceRun]) -> dict[int, SourceRun]:
 
 
 def _progress(part: SourceRun, number: int) -> tuple[int, int]:
-    """Return a worker's line count and its latest checkpoint, which may be later than its last line."""
+    """Return a worker's record count and its latest checkpoint step, which may be later than its last record."""
     folder = part.homes[number] / CHECKPOINTS
     steps = [int(path.name) for path in folder.glob("[0-9]*") if path.name.isdecimal()]
     return len(part.stats[number]), max(steps, default=0)
@@ -282,10 +282,10 @@ def _end_with_a_line(path: Path) -> None:
 
 
 def _metrics(parts: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> list[str]:
-    """Merge all workers' metric lines by step, taking each worker's lines from its chosen folder.
+    """Merge all workers' metric records by step, taking each worker's records from its chosen folder.
 
-    A worker that resumed from a checkpoint wrote some steps twice, and the later line counts. The order of each
-    worker's lines is therefore preserved.
+    A worker that resumed from a checkpoint wrote some steps twice, and the later record wins. The order of each
+    worker's records is therefore preserved.
     """
     by_worker: dict[int | None, dict[int, list[tuple[int, str]]]] = {}
     for at, part in enumerate(parts):

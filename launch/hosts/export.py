@@ -1,4 +1,4 @@
-"""Selects the files of a run folder that may leave their host (`degan.storage.runs.outgoing`), and records them."""
+"""Selects the files of a run folder that may be copied off a host (`degan.storage.runs.outgoing`), and logs them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from degan.storage.runs.outgoing import BY_NAME, kind_of_file
 def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
     """Return the files and folders to send, and the withheld real images, all relative to `folder`.
 
-    A worker's lone and personal models, the files of the script that trained them, and its keys are never sent.
+    A worker's lone model (trained without peers) and personal model, the files of the script that trained them, and its
+    keys are never sent.
 
     Args:
         real_images: whether the user has asked for the real images of the host's own data.

@@ -50,7 +50,7 @@ def hosts_of(given: str, python: str, ssh: str, brings_code: bool = False) -> li
 
 
 def _name_of(target: str) -> str:
-    """The host of `host`, `ann@host:22`, `2001:db8::1` or `ssh://ann@[2001:db8::1]:22`."""
+    """The host name in `host`, `ann@host:22`, `2001:db8::1` or `ssh://ann@[2001:db8::1]:22`."""
     place = target.removeprefix("ssh://").rpartition("@")[2]
     if place.startswith("["):
         return place[1:].partition("]")[0]

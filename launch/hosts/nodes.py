@@ -44,7 +44,7 @@ class NodeAddress:
 
     @property
     def place(self) -> tuple[str, int]:
-        """Equal for workers that share a Redis."""
+        """The host and port, which are equal for workers that share a Redis."""
         return self.host, self.port
 
     @property
@@ -59,7 +59,7 @@ def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[NodeAddr
     """Each worker's node.
 
     Args:
-        hosts: a host or host:port for each worker, replacing those in `peers`.
+        hosts: a host or host:port for each worker, replacing the hosts in `peers`.
 
     Raises:
         UsageError: a worker has no host that the others can reach.

@@ -79,7 +79,7 @@ def ask_to_stop(run: Path) -> bool:
 
 
 def fetch(host: Host, folder: str, target: Path, log: Log) -> None:
-    """Copy the run folder from a host's `folder`, and log what stays there. Raises UsageError."""
+    """Copy the run folder from a host's `folder`, and log the files that are withheld. Raises UsageError."""
     host.fetch(f"{folder}/run", target)
     if kept := host.kept_images:
         files = ", ".join(kept[:MOST_NAMED]) + (f" and {len(kept) - MOST_NAMED} more" if kept[MOST_NAMED:] else "")
@@ -88,7 +88,7 @@ def fetch(host: Host, folder: str, target: Path, log: Log) -> None:
 
 @contextlib.contextmanager
 def fetched(runs: Sequence[str], real_images: bool, log: Log) -> Iterator[list[str]]:
-    """Yield the folders to merge, replacing each run that has folders on hosts by temporary copies of those.
+    """Yield the folders to merge, replacing each run that has folders on hosts by temporary local copies.
 
     Args:
         real_images: see `Host.gives_real_images`.

@@ -66,7 +66,7 @@ def _problem(address: str, port: int, password: str) -> str:
 
 ADDRESS = "set the address that the hosts should use, with a line `{target} address=ADDRESS` in the --hosts file"
 PORT = "open a port there for all hosts, and set it with a line `{target} address=ADDRESS:PORT` in the --hosts file"
-# Ordered by how far a message gets.
+# The cause and fix of each problem, ordered by how far the probe got.
 CAUSES = {
     "unknown": ("the host name cannot be resolved there", ADDRESS),
     "refused": ("connection refused, by another machine or a firewall", PORT),

@@ -190,7 +190,7 @@ def _conclude(
     plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], board: ProgressBoard, ending: RunOutcome, log: Log
 ) -> bool:
     """Copy the run and log its end. Returns whether the hosts' folders can be removed."""
-    # Workers that exited before their first line left nothing to copy. A stopped run needs its folders to resume.
+    # Workers that exited before their first log record left nothing to copy. A stopped run needs its folders to resume.
     is_done = not plan.resume
 
     def gather() -> None:
@@ -241,7 +241,7 @@ def _check(hosts: Sequence[Host], log: Log, interrupts: Interrupts) -> dict[str,
 
 
 def _prepare(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str]) -> None:
-    """Create or find the run's folders, and record those on the hosts in `folders` and in the local run folder."""
+    """Create or find the run's folders, and record the remote ones in `folders` and in the local run folder."""
     known = places.folders_of(plan.out) if plan.resume else {}
     if plan.resume and known.keys() != {host.target for host in hosts}:
         raise UsageError(f"the run in {plan.out} was on {', '.join(known)}; give the same --hosts")
@@ -260,7 +260,7 @@ def _prepare(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str]) ->
 
 def _start_redis(hosts: Sequence[Host], facts: Mapping[str, Any], folders: Mapping[str, str]) -> dict[str, str]:
     """Start a Redis on each host, and return the URLs by target. Raises UsageError if a host cannot reach another."""
-    # Each has its own password, so that another Redis at the same address is not mistaken for it.
+    # Each server has its own password, so that another Redis at the same address is not mistaken for it.
     passwords = {host.target: new_password() for host in hosts}
 
     def start(host: Host) -> int:

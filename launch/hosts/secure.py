@@ -80,7 +80,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
 
 
 def _leads(places: Sequence[nodes.NodeAddress], worker: int) -> bool:
-    """Whether a worker is the first of those that share its Redis, so that its folder gets the server's files."""
+    """Whether a worker is the first worker that uses its Redis, so that its folder gets the server's files."""
     return places[worker].place not in [node.place for node in places[:worker]]
 
 

@@ -163,7 +163,7 @@ class Host:
 
     def _write(self, line: str) -> None:
         assert self._agent is not None and self._agent.stdin is not None
-        # A lost connection shows when the answer is read.
+        # A lost connection is detected when the answer is read.
         with contextlib.suppress(OSError):
             self._agent.stdin.write(line.encode() + b"\n")
             self._agent.stdin.flush()
@@ -193,7 +193,7 @@ class Host:
             self.packages = answer["root"]
 
     def _answer(self, timeout_s: float) -> dict[str, Any]:
-        """The next message of the agent. Raises LostError, UsageError."""
+        """Read the agent's next message. Raises LostError, UsageError."""
         assert self._agent is not None
         agent = self._agent
         is_late = threading.Event()
@@ -252,7 +252,7 @@ class Host:
         if not is_of_ssh and any(words in why for words in ("No module named", "not found", "No such file")):
             why = f"{self.python} has no degan there ({why}); install it, or choose another --python"
         if "JSONDecodeError" in why:
-            # An agent that predates the framing mistakes the line for the shell for a request.
+            # An agent that predates the framing tries to parse the shell command line as a request.
             why = f"{self.python} has an older degan there; install {package.version()}, the version on this machine"
         fixes = [fix.format(target=self.target) for words, fix in FIXES.items() if is_of_ssh and words in why]
         return "; ".join([why, *fixes])

@@ -22,7 +22,7 @@ MAX_BULK_BYTES = 512 * 1024 * 1024
 
 
 def make(port: int) -> socketserver.TCPServer:
-    """A server on 127.0.0.1:`port`; with port 0 on any free one.
+    """Create a server on 127.0.0.1:`port`; port 0 picks any free port.
 
     Raises:
         OSError: the port is in use.

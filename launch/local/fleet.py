@@ -141,7 +141,7 @@ class Fleet(AnyFleet[WorkerProcess]):
         return self._starter.prepare(self._folder.settings, output, errors)
 
     def start(self) -> None:
-        """Start all workers, each in a process of its own or several in one.
+        """Start all workers, with one or several workers per process.
 
         Raises:
             UsageError: a worker's folder or log cannot be written, or no process can be started.

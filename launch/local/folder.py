@@ -26,7 +26,7 @@ class RunFolder:
         return self.path / SETTINGS
 
     def open(self) -> None:
-        """Create the folder where it is missing, and check that it can be written.
+        """Create the folder if it is missing, and check that it can be written.
 
         Raises:
             UsageError: the folder cannot be created or written.
@@ -40,11 +40,11 @@ class RunFolder:
             raise UsageError(f"cannot write to {self.path}: {error.strerror or error}; choose another --out") from None
 
     def worker(self, number: int) -> Path:
-        """Worker `number`'s folder, created where it is missing."""
+        """Worker `number`'s folder, created if it is missing."""
         return self.folder(f"w{number}")
 
     def folder(self, name: str) -> Path:
-        """A folder inside the run folder, created where it is missing."""
+        """A folder inside the run folder, created if it is missing."""
         self._make(self.path / name)
         return self.path / name
 

@@ -176,7 +176,7 @@ def make(
 
     Args:
         out: the run folder; None for runs/NAME.
-        workers: number of workers; None for the file's number. The file's own Redis URLs are not used.
+        workers: number of workers; None for the file's number. Redis URLs in the file are ignored.
         overrides: `a.b=c`, as given to `--set`.
         bus: "auto" or one of `servers.KINDS`.
         port: the first server's port; None for any free ones.
@@ -256,7 +256,7 @@ def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
 
 
 def check_new(folder: Path, option: str) -> None:
-    """Refuse a folder with files that a new run would replace, or mix with its own.
+    """Refuse a folder with files that a new run would overwrite, or mix with its output.
 
     Args:
         option: the option that resumes a run, for the message.

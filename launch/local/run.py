@@ -31,7 +31,7 @@ from launch.status.progress import ProgressBoard
 def command(
     servers: str, resume: str | None, is_dry: bool, log: Output, command_line: list[str], **options: Any
 ) -> int:
-    """The `local` command. The other options are those of `launch.local.plan.make`."""
+    """The `local` command. The remaining options are passed to `launch.local.plan.make`."""
     plan = make(one_server=servers == "one", resume=resume is not None, **options)
     if is_dry:
         check_data(plan.experiment, plan.code, plan.commands, log, plan.out if plan.resume else None)

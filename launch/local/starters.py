@@ -44,7 +44,7 @@ class Starter(Protocol):
 
 
 def starter_of(plan: LocalPlan) -> Starter:
-    """The plan's way to start workers."""
+    """Create the starter that the plan requires."""
     return Isolated(plan) if plan.isolated or plan.experiment.is_script else Forks(plan)
 
 

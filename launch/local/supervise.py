@@ -68,7 +68,7 @@ class Supervisor:
         self._awaited: list[int] = []
 
     def run(self) -> RunOutcome:
-        """Watch until all workers have ended, those restarted by hand included."""
+        """Watch until all workers have ended, including workers restarted by hand."""
         while True:
             failed: list[WorkerProcess] = []
             for worker in self._fleet.newly_ended():

@@ -153,7 +153,8 @@ def _snapshot_of(run: Run) -> Snapshot:
 def stop(target: str, log: Log) -> int:
     """Ask all workers to end after the same step, and to save; returns the exit code.
 
-    In a study a site stops only itself, and the organiser, who has the study's folder beside its file, stops all.
+    In a study a site stops only itself, and the organiser, who has the study's folder next to the experiment file,
+    stops all sites.
 
     Args:
         target: see `show`.

@@ -22,10 +22,10 @@ from launch.status import remote
 
 
 class Mirror:
-    """Writes the snapshots of `launch.status.remote` into a folder, which may hold earlier ones.
+    """Writes the snapshots of `launch.status.remote` into a folder, which may already hold earlier snapshots.
 
     Args:
-        digests: of a study; see `degan.storage.runs.sites.Study`.
+        digests: the digests of a study's code and initial weights; see `degan.storage.runs.sites.Study`.
     """
 
     def __init__(self, folder: Path, settings: Experiment, digests: Mapping[str, str] | None = None) -> None:

@@ -36,7 +36,7 @@ class NotebookDisplay:
         self._handle.update({"text/plain": "", "text/html": ""}, raw=True)
 
     def update(self) -> None:
-        """Read the new lines and draw, at most every `REDRAW_S` seconds."""
+        """Read new log records and redraw, at most every `REDRAW_S` seconds."""
         if time.monotonic() - self._drawn_s >= REDRAW_S:
             self._drawn_s = time.monotonic()
             self._board.update()

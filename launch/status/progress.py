@@ -38,7 +38,7 @@ class TrackedWorker(Protocol):
 
 @dataclass
 class WorkerRow:
-    """One worker's row of every table: its own record, and all records for the values of the run.
+    """One worker's row in a table: its own records, and all workers' records for run-level values.
 
     `stage` is what a worker does instead of training steps. `settings` are the run's, if known. `ended` is
     the step at which `run.patience` has ended it.
@@ -64,7 +64,7 @@ class WorkerRow:
 class RunProgress(NamedTuple):
     """The steps of the slowest worker, out of `total`, and the seconds since the start and to the end.
 
-    `left_s` is None where no speed is known yet. `stage` is what the workers do while none of them takes steps.
+    `left_s` is None if no speed is known yet. `stage` is what the workers do while none of them takes steps.
     """
 
     step: int
@@ -77,7 +77,7 @@ class RunProgress(NamedTuple):
 class ProgressBoard:
     """Follows the files of a run; `update` is cheap enough for a few calls a second.
 
-    The records are those of the whole run, also where it was resumed.
+    The records cover the whole run, including the steps before a resume.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class ProgressBoard:
         self._activities = [Activities(worker.stats.path.parent) for worker in workers]
 
     def update(self) -> None:
-        """Read the new lines."""
+        """Read new log records."""
         self._feed.update()
         if self._awaits_total and any(worker.stats.beginnings for worker in self._workers):
             self._read_total()
@@ -141,7 +141,7 @@ class ProgressBoard:
 
 
 def _stage_of(row: WorkerRow, activity: Activities) -> str:
-    """What a worker that has begun to train does instead of steps; empty while it takes them."""
+    """The current activity of a started worker, such as evaluating; empty while it takes training steps."""
     if row.state != "training":
         return ""
     if activity.name == "baseline":

@@ -17,10 +17,13 @@ WORDS = {"waiting": "waiting for approval", "unseen": "not seen"}
 
 
 def status(file: str, numbers: Sequence[int], width: int) -> tuple[str, dict[str, Any], bool]:
-    """The text, the same as JSON, and whether all is over. The JSON has `why` if the relay does not answer.
+    """Return the status as text and as JSON, and whether everything has ended.
+
+    If the relay does not answer, the JSON's `why` gives the reason.
 
     Args:
-        numbers: the experiments to show, each with its sites' progress; by default all, with that of running ones.
+        numbers: the experiments to show, each with its sites' progress; empty shows all experiments, with progress only
+            for the running ones.
 
     Raises:
         UsageError: there is no such experiment.
@@ -39,7 +42,7 @@ def status(file: str, numbers: Sequence[int], width: int) -> tuple[str, dict[str
             plain |= {"steps": look["steps"], "workers": look["workers"]}
             texts.append(f"experiment {progress.submission.label}:\n{remote_table.as_text(look, settings, width)}")
 
-    # Sites may also train the study's own file, with `degan join`.
+    # Sites may also train the experiment in the study's file, with `degan join`.
     (joined,) = remote.looks(file)
     is_joined = experiments.has_records(joined) and not numbers
     if is_joined:
@@ -64,7 +67,7 @@ def as_plain(progress: ExperimentProgress) -> dict[str, Any]:
 
 
 def as_text(overview: Overview) -> str:
-    """A row for each experiment and a column for each site, and below them the reasons."""
+    """Format a table with a row per experiment and a column per site, followed by the reasons."""
     seats = list(dict.fromkeys(seat for one in overview.experiments for seat in one.submission.seats))
     rows = [["experiment", "state", *seats, "settings"]]
     for one in overview.experiments:
@@ -88,7 +91,7 @@ def _settings(progress: ExperimentProgress) -> str:
 
 
 def _reasons(shown: Sequence[ExperimentProgress]) -> Iterator[str]:
-    """Each distinct reason once, with the experiments to which it applies. A site's reason is foreign text."""
+    """Each distinct reason once, with the experiments to which it applies. A site's reason is untrusted text."""
     numbers: dict[str, list[int]] = {}
     for one in shown:
         reasons = [f"{one.state}: {one.detail}"] * bool(one.detail)

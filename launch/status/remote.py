@@ -10,10 +10,10 @@ A snapshot has the run's name and steps, and for each worker
 | seen_s | seconds since it renewed its lease, by its clock and ours; null without a lease |
 | redis_bytes, redis_limit_bytes | the memory of its Redis, and its limit; 0 for no limit |
 | why | why its node did not answer; otherwise empty |
-| stats, metrics | its newest line of statistics, and its newest metrics by name |
-| site, report | in a study: the name of its seat, and the `degan.storage.runs.sites.SiteReport` that it has left |
+| stats, metrics | its newest statistics record, and its newest metrics by name |
+| site, report | in a study: the name of its seat, and the `degan.storage.runs.sites.SiteReport` it published |
 | history, by_class | in a study: the records of `degan.storage.runs.site_details`; null unless the site shares them |
-| provenance | in a study: the `degan.storage.runs.provenance.Provenance` of its records; null where they have none |
+| provenance | in a study: the `degan.storage.runs.provenance.Provenance` of its records; null if they have none |
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _Detail = TypeVar("_Detail", History, ByClass)
 
 # The states of a worker that is not connected.
 AWAY = frozenset({"finished", "gone", "missing", "failed", sites.OTHER_SETTINGS, sites.OTHER_MODEL})
-# The states of a site's service that explain why it has no result, with their words in a report.
+# The states of a site's service that explain why it has no result, mapped to their labels in a report.
 OF_SERVICE = {
     "waiting": "awaiting approval",
     "running": "starting",
@@ -53,7 +53,7 @@ OF_SERVICE = {
 
 
 def settings_of(file: str) -> degan.settings.Experiment:
-    """The experiment in a file; for a study, with its code and its identity. Raises UsageError."""
+    """Load the experiment in a file; for a study, with its code and its identity. Raises UsageError."""
     return study_folder.organiser_settings(file) or degan.settings.load(file)
 
 
@@ -63,7 +63,7 @@ def looks(
     """Poll the nodes of an experiment file: once, or every `every_s` seconds.
 
     Args:
-        settings: a submitted experiment of the file's study; by default the file's own.
+        settings: a submitted experiment of the file's study; by default the experiment in the file.
 
     Raises:
         UsageError: the file names no nodes, or they cannot be queried.
@@ -80,7 +80,7 @@ def looks(
 
 
 def ask_to_stop(file: str) -> list[int]:
-    """Ask all workers to save and stop together; returns those that are connected. Raises UsageError as `looks`."""
+    """Ask all workers to save and stop together; returns the connected workers. Raises UsageError like `looks`."""
     settings = settings_of(file)
     asked = set[int]()
     refused = ""
@@ -100,7 +100,7 @@ def ask_to_stop(file: str) -> list[int]:
 
 
 def _organiser_visitors(settings: degan.settings.Experiment, file: str) -> list[RunObserver]:
-    """A visitor for each site, if a study's folder is beside the file. Raises UsageError if it is damaged."""
+    """Create an observer per site, if a study's folder is next to the file. Raises UsageError if it is damaged."""
     if isinstance(settings.peers, int) or settings.security.folder is not None:
         return []
     try:
@@ -110,7 +110,7 @@ def _organiser_visitors(settings: degan.settings.Experiment, file: str) -> list[
 
 
 def _visitor_of(settings: degan.settings.Experiment, file: str) -> RunObserver:
-    """A visitor with the credentials of the first worker whose secrets this machine has.
+    """Create an observer with the credentials of the first worker whose secrets this machine has.
 
     Raises:
         UsageError: there are no nodes, no worker's secrets are here, or they cannot be used.
@@ -184,7 +184,7 @@ def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
 
 
 def with_service_states(found: Sequence[SiteRecord], look: Mapping[str, Any]) -> list[SiteRecord]:
-    """The sites, where one that has left no result has the state that its service gives for that."""
+    """Return the sites, giving each site without a result the state that its service reports."""
     answers = {one["site"]: one["service"]["state"] for one in look["workers"] if "service" in one}
     return [
         msgspec.structs.replace(site, state=OF_SERVICE[answer])
@@ -229,7 +229,7 @@ def _site(
 
 
 def _detail(plain: object, kind: type[_Detail]) -> _Detail | None:
-    """A record as another machine has written it; None if it is missing or malformed."""
+    """Validate a record from another machine; None if it is missing or malformed."""
     try:
         return msgspec.convert(plain, kind)
     except msgspec.ValidationError:
@@ -237,7 +237,7 @@ def _detail(plain: object, kind: type[_Detail]) -> _Detail | None:
 
 
 def _newer(reported: _Detail | None, live: _Detail | None) -> _Detail | None:
-    """A report may date from before a resume. At the same step it is more complete than the news."""
+    """Pick the newer record. A report may predate a resume, but at the same step it is the more complete one."""
     return reported if live is None or reported is not None and reported.step >= live.step else live
 
 
@@ -247,7 +247,7 @@ def _report(settings: degan.settings.Experiment, sight: NodeStatus) -> SiteRepor
 
 
 def _metrics(worker: int, sight: NodeStatus, report: SiteReport | None) -> dict[str, Any]:
-    """The last evaluation may come after the last renewal of the lease; then only the report has it."""
+    """Merge live and reported metrics: an evaluation after the last lease renewal is only in the report."""
     lines = _part(sight, "metrics")
     if report is not None:
         lines = lines | report.metrics if sight.lease is None else report.metrics | lines

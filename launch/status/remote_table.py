@@ -1,4 +1,4 @@
-"""A snapshot of `launch.status.remote` as a text table."""
+"""Formats a snapshot from `launch.status.remote` as a text table."""
 
 from __future__ import annotations
 

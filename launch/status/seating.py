@@ -1,7 +1,8 @@
 """Assigns the records in the slots of a study's relay to the seat and the experiment that they belong to.
 
 A slot is keyed by worker number. That number passes to another site when the seats change, and the records remain when
-the settings change. Reports and statistics of degan 0.2.0 name neither, and follow the finish mark in their slot.
+the settings change. Reports and statistics of degan 0.2.0 name neither their seat nor their experiment, so they are
+attributed by the finish mark in their slot: the record that a site publishes when it finishes a run.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ class Seated(NamedTuple):
     """The records of one seat, all from one experiment.
 
     Attributes:
-        provenance: None where the seat has left nothing, or nothing that names its experiment.
+        provenance: None if the seat has published no record that identifies its experiment.
     """
 
     sight: NodeStatus
@@ -58,7 +59,7 @@ def by_seat(settings: Experiment, sights: Sequence[NodeStatus]) -> list[Seated]:
 
         report = sights[found["report"]].report if "report" in found else {}
         news = sights[found["news"]].news if "news" in found else {}
-        # A mismatching mark of degan 0.2.0 shows that the study has changed since such records were left.
+        # A mismatching mark of degan 0.2.0 shows that the study has changed since these records were written.
         is_unnamed = number not in marks and len(of_marks) == len(marks)
         if is_unnamed:
             report = report or ({} if number in named["report"] or origin else sight.report)

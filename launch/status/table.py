@@ -46,12 +46,12 @@ MAX_STAGES = 4
 
 @dataclass(frozen=True)
 class Column:
-    """A title, and its text for a row.
+    """A table column: its title, and a function that formats its cell for a row.
 
     Args:
-        needs: the column is shown where a worker's newest line has this key, or the run's principal metric does;
+        needs: the column is shown if a worker's newest record has this key, or it names the run's primary metric;
             "" for always.
-        unless: the column is shown only where no worker's newest line has this key.
+        unless: the column is shown only if no worker's newest record has this key.
         right: whether the text is aligned to the right.
         spare: the order in which a narrow terminal leaves columns out, highest first; 0 is always shown.
         width: its minimum width in characters.
@@ -119,7 +119,7 @@ def _some(texts: list[str]) -> str:
     return ", ".join(texts[:3]) + (f", and {len(texts) - 3} more" if len(texts) > 3 else "")
 
 
-# The prefix of a principal metric's key in `Column.needs`.
+# The prefix of a primary metric's key in `Column.needs`.
 MEASURED = "measured "
 
 
@@ -131,7 +131,7 @@ def _number(title: str, key: str, text: Callable[[float], str], spare: int = 0, 
 
 
 def _measure(title: str, kind: metrics.MetricKind, of: Callable[[Measure], float | None], spare: int = 0) -> Column:
-    """The column of a value of a worker's principal metric, where this is of the kind."""
+    """A column for one value of a worker's primary metric, shown if that metric is of this kind."""
 
     def show(row: WorkerRow) -> str:
         name = facts.principal(row.records)
@@ -142,7 +142,7 @@ def _measure(title: str, kind: metrics.MetricKind, of: Callable[[Measure], float
 
 
 def _beside(kind: metrics.MetricKind) -> Column:
-    """The column of the reference that each worker measures beside a principal metric."""
+    """A column for the reference value that each worker measures along with a primary metric."""
     return Column(
         metrics.kind_of(kind.beside).word,
         lambda row: known(facts.measure(row.records, kind.beside, row.worker).last, short),
@@ -238,7 +238,7 @@ def shown(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Column]:
 
 
 def remark(row: WorkerRow) -> str:
-    """The context needed to read the principal metric: a warning about few test samples, or its floor."""
+    """The context needed to read the primary metric: a warning about few test samples, or its baseline."""
     name = facts.principal(row.records) or ""
     kind = metrics.kind_of(name)
     if doubt := facts.doubt(row.records, name):
@@ -263,7 +263,7 @@ def symptoms_of(rows: Sequence[WorkerRow]) -> list[symptoms.Symptom]:
 
 
 def line(row: WorkerRow, columns: Sequence[Column] = LIVE) -> str:
-    """One worker as one plain line: `w0 training  step 10/60  steps/s 3.1 ...`; unknown values are left out."""
+    """Format a worker as one line: `w0 training  step 10/60  steps/s 3.1 ...`; unknown values are left out."""
     cells = [(column.title, column.show(row)) for column in shown([row], columns) if column not in (WORKER, STATE)]
     values = [f"{title} {text}" for title, text in cells if text != UNKNOWN]
     head = f"{WORKER.show(row)} {row.state}"
@@ -298,7 +298,7 @@ def fitting(sizes: Mapping[Column, int], width: int) -> list[Column]:
 
 
 def _grid(rows: Sequence[WorkerRow], sizes: Mapping[Column, int], width: int) -> tuple[list[str], list[str]]:
-    """The lines of the titles, and a line for each row, of the columns that fit."""
+    """Return the header lines and one line per row, using only the columns that fit."""
     kept = fitting(sizes, width)
 
     def joined(texts: Sequence[str]) -> str:
@@ -312,7 +312,7 @@ def _grid(rows: Sequence[WorkerRow], sizes: Mapping[Column, int], width: int) ->
 
 
 def aligned(rows: Sequence[WorkerRow], columns: Sequence[Column] = FINAL, width: int = WIDTH) -> str:
-    """Rows under their titles, as plain text: as wide as the terminal, and without one at most `width` characters."""
+    """Format a plain-text table that fits the terminal, or `width` characters if there is no terminal."""
     if sys.stdout.isatty():
         width = shutil.get_terminal_size((width, 0)).columns
     titles, lines = _grid(rows, widths(rows, _relabelled(rows, shown(rows, columns))), width)
@@ -322,16 +322,16 @@ def aligned(rows: Sequence[WorkerRow], columns: Sequence[Column] = FINAL, width:
 
 
 def _relabelled(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Column]:
-    """The columns with a study's words for workers and steps."""
+    """Retitle the columns with the run's terms for workers and steps."""
     labels = rows[0].labels if rows else Labels()
     titles = {"worker": labels.worker, "step": labels.step, "steps/s": f"{labels.step}s/s"}
-    # The statistics count the rounds too.
+    # If a step is a round, the `round` column would duplicate the step column.
     kept = [column for column in columns if column.needs != labels.step]
     return [replace(column, title=titles.get(column.title, column.title)) for column in kept]
 
 
 def cost(board: ProgressBoard) -> str:
-    """The bytes of all workers beside those of a full exchange; "" where the mode has none."""
+    """Compare the bytes that all workers sent with a full exchange; "" if the mode reports no such figures."""
     sent, full = (facts.total(board.records, key) for key in ("sent_bytes", "full_exchange_bytes"))
     if not sent or not full:
         return ""
@@ -339,7 +339,7 @@ def cost(board: ProgressBoard) -> str:
 
 
 class PlainDisplay:
-    """One line for a worker when its state changes, and every `every_s` seconds until it has ended."""
+    """Prints a line for a worker when its state changes, and every `every_s` seconds until it has ended."""
 
     def __init__(self, board: ProgressBoard, log: Output, every_s: float) -> None:
         self._board = board
@@ -409,7 +409,7 @@ class LiveDisplay:
             redirect_to_devnull(sys.__stdout__ or sys.stdout)
 
     def update(self) -> None:
-        """Read the new lines and draw, at most every `REDRAW_S` seconds."""
+        """Read new log records and redraw, at most every `REDRAW_S` seconds."""
         now = time.monotonic()
         if now - self._drawn < REDRAW_S:
             return
@@ -442,7 +442,7 @@ class LiveDisplay:
     def _notes(self) -> list[Text]:
         """The stages, remarks and symptoms below the table."""
         rows = self._board.rows
-        # A text of one worker would move the columns of all.
+        # Stages go below the table, because one worker's text would shift the columns of all rows.
         stages: dict[str, list[str]] = {}
         for row in rows:
             if row.stage:

@@ -1,8 +1,9 @@
 """Which settings a submitted experiment may choose: an allow-list over the resolved settings.
 
-A number, a flag or one of a fixed set of words names nothing at a site, so an experiment may choose it, unless the
-setting is private. Free text could be a path, a URL or a class. Private settings describe one site's machine and
-files. Both must stay at their defaults unless they are listed here, so a new setting of either sort starts out refused.
+A number, a flag or one of a fixed set of words cannot refer to anything at a site, so an experiment may choose it,
+unless the setting is private. Free text could be a path, a URL or a class. Private settings describe one site's machine
+and files. Both must stay at their defaults unless they are listed here, so a new setting of either sort starts out
+refused.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ SHARED = frozenset(
     {"connect_timeout_s", "bus.on_isolation", "bus.keep_result_h", "run.log_every", "run.baseline", "run.personal"}
     | {"run.share_verdict", "run.share_curves", "run.share_classes", "run.test_sites"}
 )
-# The names of pretrained weights. A site reads them from its cache, and downloads only those of its invitation.
+# The names of pretrained weights. A site reads them from its cache, and downloads only the weights that its invitation
+# uses.
 PRETRAINED = ("model.features", "classifier.features")
 # The free text that an experiment may choose.
 TEXT = frozenset({"name", "data.classes", "keep_local", "mode.leaders", "run.test_sites", *PRETRAINED})
@@ -34,7 +36,7 @@ class Setting(NamedTuple):
 
     Attributes:
         is_text: whether its type admits free text.
-        is_for_code: whether only the experiment's own code reads it.
+        is_for_code: whether only the experiment's custom code reads it.
     """
 
     key: str
@@ -68,13 +70,13 @@ def settings_in(block: msgspec.Struct, prefix: str = "") -> Iterator[Setting]:
 
 
 def of_site(experiment: Experiment) -> dict[str, Any]:
-    """The values of the settings that are set, and that each site chooses; `peers` is not among them."""
+    """The per-site settings that differ from their defaults, by key, except `peers`."""
     chosen = [one for one in settings_in(experiment) if one.is_of_site and one.is_set and one.key != "peers"]
     return {one.key: one.value for one in chosen}
 
 
 def forbidden(experiment: Experiment) -> list[str]:
-    """The keys that are set, and that no experiment may set. A site replaces `peers` by its own relay."""
+    """The keys that this experiment sets but must not. A site replaces `peers` by its own relay."""
     texts = [one for one in settings_in(experiment) if one.is_text and one.is_set and not one.is_for_code]
     return [*of_site(experiment), *(one.key for one in texts if one.key not in TEXT and one.key not in PRIVATE)]
 

@@ -22,7 +22,7 @@ def run(
 
     Args:
         changed: the shared settings in which the site differs from its invitation.
-        unread: what the site has to do before the study's code may run; empty if it may.
+        unread: what the site must do before the study's code may run; empty if nothing.
         dry_run: reads the data and builds the networks, prints what it finds, and returns an exit code.
 
     Raises:
@@ -45,7 +45,7 @@ def run(
 
 
 def _reach_relay(experiment: Experiment, worker: int) -> str:
-    """A line that names the route. Raises SetupError: the relay is unreachable, or refuses the login."""
+    """Log in to the relay, and describe the route. Raises SetupError: it is unreachable, or refuses the login."""
     assert isinstance(experiment.peers, list), "an invitation names a relay"
     url = RedisUrl.of(experiment.peers[worker])
     disconnect(connect(url.far, 0.0, access=access_of(experiment, worker)[0]))

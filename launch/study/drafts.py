@@ -1,4 +1,4 @@
-"""From a study's file, overrides and a grid to the settings of submitted experiments, and back."""
+"""Builds submitted experiments from a study's file, overrides and a grid, and loads their settings again."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def drafts_of(
     kind: str,
     log: Log,
 ) -> list[Draft]:
-    """One draft for each grid point.
+    """Create and validate one draft for each grid point.
 
     Args:
         study: the settings of the file without overrides.
@@ -98,7 +98,7 @@ def drafts_of(
 
 
 def _resets_for_script(study: Experiment, overrides: Sequence[str]) -> list[str]:
-    """The overrides that remove what a study's file says about degan's own training loop."""
+    """The overrides that reset the study's settings for the built-in training loop, which a script replaces."""
     if study.is_script:
         return []
     resets = ["data={name: own}", "optimiser={}", "device=auto"]
@@ -109,7 +109,7 @@ def _resets_for_script(study: Experiment, overrides: Sequence[str]) -> list[str]
 
 
 def _with_defaults(experiment: Experiment) -> Experiment:
-    """The defaults of a queue: a majority suffices, sites wait for each other, and they have time to read data."""
+    """Apply the queue's defaults: start with a majority, wait for lost peers, and allow time to read the data."""
     bus = experiment.bus
     if bus.on_isolation == "stop":
         bus = replace(bus, on_isolation="wait")
@@ -136,7 +136,7 @@ def _check(experiment: Experiment, study: Experiment, of_study: dict[str, Any]) 
 
 
 def _needed(experiment: Experiment) -> int:
-    """As `Submission.needed`."""
+    """The number of training sites needed to start; see `Submission.needed`."""
     if experiment.run.evaluate_only or not outgoing.sent_in(experiment):
         return 0
     has_sum = outgoing.is_sent(experiment, "sums") or outgoing.is_sent(experiment, "masked_sums")
@@ -184,7 +184,7 @@ def store(drafts: Sequence[Draft], queue: QueueFolder, index: QueueIndex, now: f
 
 
 def code_digest(code: StudyCode, experiment: Experiment) -> str:
-    """The digest that a site approves: of the code, and of all free text that the experiment passes to it."""
+    """The digest that a site approves. It covers the code and all free text that the experiment passes to it."""
     text = sorted(allowed.text_for_code(experiment).items())
     return sha256(json.dumps([list(code.digests.items()), code.names, text]).encode())
 
@@ -192,7 +192,7 @@ def code_digest(code: StudyCode, experiment: Experiment) -> str:
 def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
     """The overrides with which everybody loads an experiment: the reader's own relay, and the submitted mode.
 
-    Without the latter, an algorithm in the experiment's code would replace the mode. Raises UsageError.
+    Without the mode override, an algorithm in the experiment's code would replace the mode. Raises UsageError.
     """
     try:
         plain = invitation.parsed(submission.settings)
@@ -205,7 +205,7 @@ def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
 
 
 def load(submission: Submission, code: StudyCode | None, relay_url: str, overrides: Sequence[str] = ()) -> Experiment:
-    """The settings of a submitted experiment; its code is parsed, and not run. Raises UsageError, OSError."""
+    """Load a submitted experiment's settings; its code is parsed, not run. Raises UsageError, OSError."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         file = Path(temporary) / FILE
         file.write_text(submission.settings, encoding="utf-8")

@@ -1,6 +1,6 @@
 """Moves results that no longer match the study's file to `earlier/N` in the organiser's folder.
 
-Nothing is deleted, because the relay may no longer have it.
+Nothing is deleted, because the relay may no longer have these results.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FOLDER = "earlier"
 
 
 def holds_another_experiment(folder: Path, settings: Experiment, digests: Mapping[str, str]) -> bool:
-    """Whether the folder has a report or a model of other settings, code or initial weights.
+    """Whether the folder has a report or a model from different settings, code or initial weights.
 
     Args:
         digests: see `degan.storage.runs.sites.Study`.
@@ -33,7 +33,7 @@ def holds_another_experiment(folder: Path, settings: Experiment, digests: Mappin
     if study.experiment:
         return study.experiment != provenance.experiment_of(settings)
 
-    # degan 0.2.0 left the first model beside the settings of later experiments, so check the model's own settings too.
+    # degan 0.2.0 kept the first model next to the settings of later experiments, so check the model's own settings too.
     stored = read_run(folder).experiment
     agreed = [manifest_of(model).get("agreed", {}) for model in models]
     agreed += [degan.settings.agreed(stored)] if stored else []
@@ -51,7 +51,7 @@ def models_in(folder: Path) -> list[Path]:
 
 
 def manifest_of(model: Path) -> dict[str, Any]:
-    """The manifest of a checkpoint, unchecked; empty where it cannot be read."""
+    """The manifest of a checkpoint, unchecked; empty if it cannot be read."""
     return read_object(model / "manifest.json")
 
 

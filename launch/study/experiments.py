@@ -35,13 +35,13 @@ def trainings(file: str) -> list[ExperimentProgress]:
 
 
 def has_begun(progress: ExperimentProgress) -> bool:
-    """Whether a site may have left a record. A site that is offline is listed as accepted, even during training."""
+    """Whether any site may have published records. An offline site is listed as accepted, even during training."""
     has_run = any(site.has_begun or site.state in ("running", "finished", "failed") for site in progress.sites.values())
     return has_run or any(site.state == "accepted" and site.reason for site in progress.sites.values())
 
 
 def snapshot(file: str, progress: ExperimentProgress, settings: Experiment) -> dict[str, Any]:
-    """As of `launch.status.remote`, with the key `service` for each site: the `state` and `reason` that it gives."""
+    """Take a `launch.status.remote` snapshot, and add each site's `service`: its reported `state` and `reason`."""
     (look,) = remote.looks(file, settings=settings)
     for one in look["workers"]:
         site = progress.sites[one["site"]]
@@ -58,7 +58,7 @@ def digests_of(file: str, number: int) -> dict[str, str]:
 
 
 def submitted(progress: ExperimentProgress, folder: Path) -> Submitted:
-    """An experiment as its folder has it."""
+    """Read an experiment's results from its folder."""
     results = Results.of(read_run(folder, with_images=False))
     if results is None:
         raise UsageError(f"{folder} has no readable {SETTINGS} or {sites.FILE}; remove the folder and repeat")
@@ -90,7 +90,11 @@ def comparison(file: str, numbers: list[int]) -> StudyComparison:
 
 
 def selected(file: str, numbers: list[int]) -> list[ExperimentProgress]:
-    """These of `trainings`, or all. Raises UsageError: one does not exist or is not a training, or there is none."""
+    """Return the training experiments with these numbers, or all if `numbers` is empty.
+
+    Raises:
+        UsageError: a number is not that of a training experiment, or none has been submitted.
+    """
     for number in numbers:
         if (kind := organiser.submission(file, number).kind) != TRAIN:
             raise UsageError(f"--experiment {number}: expected a training, but it is of degan {kind}; choose another")
@@ -101,7 +105,7 @@ def selected(file: str, numbers: list[int]) -> list[ExperimentProgress]:
 
 
 def recall(settings: Experiment, folder: Path) -> None:
-    """Start a temporary folder from the reports in the organiser's own, which the relay may have lost."""
+    """Seed a temporary folder with the site reports stored by the organiser, which the relay may have lost."""
     stored = run_folder(None, f"{settings.name}-study")
     if (stored / sites.FILE).is_file() and invitation.study_of(stored / SETTINGS) == settings.security.study:
         shutil.copyfile(stored / sites.FILE, folder / sites.FILE)

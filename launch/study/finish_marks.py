@@ -1,6 +1,6 @@
 """`python -m launch.study.finish_marks` runs in a relay's folder, and saves what must survive a restart of the relay.
 
-That is the sites' marks (`degan.runtime.final_model`), their reports (`degan.worker.site_report`) and the queue
+That is the sites' finish marks (`degan.runtime.final_model`), their reports (`degan.worker.site_report`) and the queue
 (`launch.study.relay_queue`), all encrypted. Nothing else is written to the relay's disk. Without the marks, late sites
 at a restarted relay could not know that an experiment is over, and would train a second model.
 """
@@ -70,7 +70,7 @@ class MarkKeeper:
 
 
 class QueueKeeper:
-    """Restores the queue from a folder once, and from then on saves it there, one file for each key."""
+    """Restores the queue from a folder once, and from then on saves it there, one file per key."""
 
     def __init__(self, client: Any, folder: Path):
         self._client = client

@@ -43,10 +43,10 @@ class Invitation(msgspec.Struct, frozen=True):
         until: when it expires, in seconds since 1970.
         settings: the experiment as YAML.
         files: by name, the secrets of `degan.settings.security`.
-        version: of the degan that wrote it.
-        identity: of the study; empty for a study that predates identities.
+        version: the degan version that wrote it.
+        identity: the study's identity; empty for a study that predates identities.
         code: the study's custom code; None if it has none, or the organiser has not attached it.
-        weights_sha256: of the file of `init_from`, which is sent separately; empty for none.
+        weights_sha256: the digest of the `init_from` file, which is sent separately; empty for none.
         organiser_key: the public key that verifies submitted experiments; empty in older invitations.
     """
 
@@ -68,7 +68,7 @@ class Invitation(msgspec.Struct, frozen=True):
         return self.identity or stored_identity(self.files.get(CA, ""))
 
     def collects(self, key: str) -> bool:
-        """Whether the study's file switches this key of the block `run` on, such as `share_verdict`."""
+        """Whether the study's file enables this setting of the `run` block, such as `share_verdict`."""
         try:
             return parsed(self.settings)["run"][key] is True
         except (UsageError, KeyError, TypeError):
@@ -95,7 +95,7 @@ class Invitation(msgspec.Struct, frozen=True):
 
 @functools.lru_cache(maxsize=16)
 def parsed(settings: str) -> Any:
-    """Settings as plain values, which the caller must not change. Raises UsageError."""
+    """Parse settings into plain values, which are cached and must not be modified. Raises UsageError."""
     return parse(settings)
 
 
@@ -112,7 +112,7 @@ def stored_identity(ca: str) -> str:
 
 
 def weights_sha256(init_from: str) -> str:
-    """The digest of the file of weights that `init_from` names. Raises UsageError, OSError."""
+    """The SHA-256 of the weights file that `init_from` refers to. Raises UsageError, OSError."""
     digest = hashlib.sha256()
     with open(initial_weights.locate(init_from), "rb") as file:
         while block := file.read(2**20):
@@ -121,7 +121,7 @@ def weights_sha256(init_from: str) -> str:
 
 
 def check_weights_complete(init_from: str) -> None:
-    """Raises UsageError: the one file that the sites get lacks some of the weights."""
+    """Refuse a checkpoint without its frozen parameters, since the sites get only this file. Raises UsageError."""
     if frozen := initial_weights.frozen_files(initial_weights.locate(init_from)):
         raise UsageError(
             f"init_from: the frozen parameters of {init_from} are not in its checkpoint, so the sites would lack them; "

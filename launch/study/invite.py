@@ -57,12 +57,12 @@ def invite(
 
     Args:
         site: the name of its seat, or the number if the seats have no names.
-        out: the file; None for one with the name of the site.
-        study: the folder of the study; None for the one beside the experiment.
+        out: the invitation file; None for SITE.invite.
+        study: the folder of the study; None for EXPERIMENT.study.
         days: how long the invitation is valid.
-        is_withdrawn: lock the seat instead.
+        is_withdrawn: withdraw the invitation instead, which locks the site out.
         has_new_key: renew the run key as well, which voids all earlier invitations.
-        code: the study's custom code; None for that of the earlier invitations, if any.
+        code: the study's custom code; None for the code of the earlier invitations, if any.
         script_words: the arguments of a script that `code` names.
 
     Raises:

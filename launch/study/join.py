@@ -56,17 +56,18 @@ def run(
 
     Args:
         root: the folder with the site's own data; None if the experiment needs none.
-        out: the run folder; None for one with the names of the study and the site.
+        out: the run folder; None for runs/STUDY-SITE.
         overrides: more settings of this site, as `a.b=c`.
         code: the file with the networks or the data, if the experiment needs one.
         is_check: only check that the site could take part.
         init_from: the study's initial weights, if it has any.
         labels: the site's names of classes, as `SPELLING=CLASS`.
-        script_words: this site's arguments of the study's script, which follow the study's own.
-        page: a file for the page of the site's approver.
+        script_words: this site's arguments of the study's script, appended to the study's arguments.
+        page: a file in which to describe what the study sends, for the person who approves it at the site.
 
     Raises:
-        UsageError: the invitation or a setting cannot be used, or the site has not named the study's code.
+        UsageError: the invitation or a setting cannot be used, or the site has not accepted the study's code by passing
+            it.
     """
     invited = invitation.read(Path(file))
     folder = run_folder(out, f"{invited.study}-{invited.site}")
@@ -146,7 +147,7 @@ def run(
 
 
 def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
-    """Raises UsageError: it cannot be written."""
+    """Write the page for the study's approver. Raises UsageError."""
     try:
         write_atomically(path, protection.page(experiment))
     except OSError as error:
@@ -158,7 +159,7 @@ def _resolve_code(invited: invitation.Invitation, given: str | None, log: Log) -
     """The value of `--code`, and what the site must do before the study's code may run ("" if nothing).
 
     Raises:
-        UsageError: the site has named other code than the study's.
+        UsageError: the code that the site passed differs from the study's.
     """
     if code_option.is_script(given) and not (invited.code and invited.code.is_script):
         raise UsageError("--script: this study has no script; leave it out")
@@ -208,7 +209,7 @@ def _weights_override(invited: invitation.Invitation, given: str | None, overrid
 
 
 def _as_invited(settings: Path, given: Sequence[str], code: str | None) -> Experiment | None:
-    """The experiment without the site's own settings; None if it is incomplete without them."""
+    """Load the experiment without the site's overrides; None if it is incomplete without them."""
     try:
         return degan.settings.load(settings, given, code=code)
     except UsageError:
@@ -243,7 +244,7 @@ def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) 
 def _keep_isolation(experiment: Experiment, invited: invitation.Invitation, log: Log) -> list[str]:
     """The override that restores the study's `bus.on_isolation`, if the site's would let it train alone longer.
 
-    This is no error, because a site that never loses its peers trains the same with either value.
+    This is not an error, because a site that never loses its peers trains the same with either value.
     """
     theirs = _bus_of(invited)
     mine = experiment.bus.on_isolation
@@ -264,7 +265,13 @@ def _bus_of(invited: invitation.Invitation) -> Bus:
 
 
 def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Experiment, log: Log) -> None:
-    """A checkpoint records neither code nor initial weights. Raises UsageError: the folder's result had others."""
+    """Check that the folder's checkpoints come from this invitation's code, initial weights and batch size.
+
+    A checkpoint records neither code nor initial weights, so the stored `security.inputs` is compared.
+
+    Raises:
+        UsageError: the folder holds a finished run with different inputs. An unfinished run only gets a warning.
+    """
     steps = [int(path.name) for path in folder.glob("w[0-9]*/checkpoints/*") if path.name.isdecimal()]
     if not steps or invitation.stored_setting(folder / FILE, "security", "inputs") in (None, invited.inputs):
         return
@@ -277,7 +284,7 @@ def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Expe
 def _check_folder(folder: Path, invited: invitation.Invitation) -> None:
     """Refuse the run folder of another study. Raises UsageError."""
     found = invitation.study_of(folder / FILE)
-    # A site's folder that predates identities has none.
+    # A folder from before study identities existed stores no identity.
     is_older = found is None and not invited.identity
     if (folder / FILE).exists() and found != invited.study_identity and not is_older:
         raise UsageError(f"{folder} holds a run of a different study; choose another --out")

@@ -16,8 +16,8 @@ class ExperimentKind(NamedTuple):
 
     Attributes:
         module: runs as `python -m MODULE` with a worker's arguments; its `main` takes them and returns the exit code.
-        arguments: its further arguments, from the site's policy and the service's folder.
-        objection: why a policy declines it, or "". None for training, which `launch.study.policy` checks.
+        arguments: returns its extra arguments, given the site's policy and the service's folder.
+        objection: returns why a policy declines it, or "". None for training, which `launch.study.policy` checks.
     """
 
     module: str
@@ -31,7 +31,7 @@ def _stats_arguments(policy: Policy, folder: Path) -> list[str]:
 
 
 KINDS = {
-    # The service is the only one with this seat, so a lease that it finds is that of its own dead worker.
+    # Only this service uses the seat, so any existing lease belongs to its own dead worker.
     TRAIN: ExperimentKind("degan.worker", lambda policy, folder: ["--resume", "latest", "--takeover", "--quiet"]),
     "stats": ExperimentKind(
         "degan.worker.stats", _stats_arguments, lambda policy: "stats is none" * (policy.stats_shared == "none")

@@ -84,7 +84,7 @@ def submit_command(
 
 
 def stop_command(target: str, numbers: Sequence[int], log: Log) -> int:
-    """`degan stop`: these experiments of a study, else its running ones, else the workers of a run.
+    """`degan stop`: stop the given experiments of a study, else its running ones, else the workers of a run.
 
     Raises:
         UsageError: there is no such experiment, or nothing to stop.
@@ -120,14 +120,14 @@ def submit(
     days: int = 30,
     kind: str = TRAIN,
 ) -> list[Submission]:
-    """Sign an experiment for each point of the grid, and append all of them or none to the queue.
+    """Sign an experiment for each point of the grid, and append them to the queue atomically.
 
     Args:
         code: as given to `--code`; None for the code of the invitations, if any.
         days: for how long sites may begin them.
 
     Raises:
-        UsageError: an experiment is invalid or names something at a site, or the relay does not answer.
+        UsageError: an experiment is invalid or has a setting that no site would accept, or the relay does not answer.
     """
     if not 1 <= days <= study_folder.DAYS:
         raise UsageError(f"--days {days}: expected 1 to {study_folder.DAYS}")
@@ -156,7 +156,7 @@ def submit(
 
 
 def stop(file: str, number: int) -> None:
-    """End an experiment at all sites, also at those that are away. Raises UsageError."""
+    """End an experiment at all sites, including sites that are offline. Raises UsageError."""
     submission(file, number)
     study = _Study(file)
     with study.queue.locked(), study.connected() as relay:
@@ -181,7 +181,7 @@ def request_model(file: str, number: int) -> None:
 
 
 def submissions(file: str) -> list[Submission]:
-    """The experiments of the study beside this file, by number; [] if there is no study. Raises UsageError."""
+    """The experiments of this file's study, in order; [] if there is no study. Raises UsageError."""
     if not Path(file).is_file():
         return []
     folder = study_folder.folder_of(file, None)
@@ -190,7 +190,7 @@ def submissions(file: str) -> list[Submission]:
 
 
 def submission(file: str, number: int) -> Submission:
-    """Raises UsageError: there is no such experiment."""
+    """Return the submitted experiment with this number. Raises UsageError: there is none."""
     known = submissions(file)
     if not 1 <= number <= len(known):
         found = f"expected 1 to {len(known)}" if known else f"{file} is not a study with submitted experiments"
@@ -213,7 +213,7 @@ def _inputs(file: str, one: Submission) -> ExperimentInputs:
 
 
 def settings_of(file: str, number: int) -> Experiment:
-    """An experiment as the sites have it, at the study's present relay. Raises UsageError."""
+    """Load an experiment's settings as the sites do, with the study's current relay. Raises UsageError."""
     one = submission(file, number)
     inputs = _inputs(file, one)
     plain = invitation.parsed(one.settings)
@@ -262,7 +262,7 @@ def overview(file: str) -> Overview:
 def progress(
     one: Submission, states: States, online: Collection[str], is_stopped: bool, now: float
 ) -> ExperimentProgress:
-    """An experiment's state, from those of its sites."""
+    """Derive an experiment's state from its sites' states."""
     sites = {seat: states.get(seat, {}).get(one.number, SiteState()) for seat in one.seats}
     for seat, site in sites.items():
         if seat not in online and site.state in ("unseen", "accepted", "running"):
@@ -313,7 +313,7 @@ class _Study:
 
     @contextlib.contextmanager
     def connected(self) -> Iterator[RelayQueue]:
-        """Raises UsageError: the relay does not answer."""
+        """Yield a connection to the relay's queue. Raises UsageError: the relay does not answer."""
         with using(self.folder):
             relay = RelayQueue(self.relay_url, *study_folder.organiser_login(self._file))
         try:

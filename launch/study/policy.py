@@ -19,7 +19,7 @@ from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
 
 MAX_BYTES = 2**18
-# What a kind of `outgoing.KINDS` may carry besides a classifier, and a site accepts separately.
+# Contents that a message of `outgoing.KINDS` may carry besides a classifier. A site must accept each separately.
 CONTENTS = {
     "generator": "a generator, which can reproduce training images",
     "class_shares": "the share of each class in its batches",
@@ -50,7 +50,7 @@ class Policy(Settings, frozen=True):
 
     @property
     def stats_shared(self) -> str:
-        """`stats`; by default no more than the site's protection in training reveals."""
+        """The effective `stats` level. The default reveals no more than the site's protection in training allows."""
         if self.epsilon is not None or self.budget is not None or "mode.noise" in self.require:
             return self.stats or "none"
         return self.stats or ("site" if self.secure_sum is None else "sum")
@@ -81,9 +81,10 @@ def of_invitation(experiment: Experiment) -> Policy:
     """The policy that allows what `degan join` would do with these settings, except running code."""
     privacy = experiment.privacy
     secure_sum = privacy.least_sites(experiment.workers) if privacy.has_secure_sum else None
-    # No ledger adds up the noise of gossip over experiments.
+    # The privacy ledger does not track gossip noise across experiments.
     has_gossip_noise = outgoing.has_noise(experiment) and not experiment.has_epsilon
-    # Another split would let the organiser select samples, and an epsilon would not cover one site's messages.
+    # Another split would let the organiser select samples, and the privacy guarantee would not cover one site's
+    # messages.
     required = ["data.split.kind"] * (not experiment.deals_samples)
     required += ["keep_local"] * bool(experiment.keep_local) + ["mode.noise"] * has_gossip_noise
     return Policy(
@@ -114,12 +115,12 @@ def data_sent(experiment: Experiment) -> dict[str, str]:
 
 
 def sites_at_start(experiment: Experiment) -> int:
-    """The least number of training sites with which an experiment begins."""
+    """The minimum number of training sites with which an experiment begins."""
     return experiment.bus.begin_with or experiment.workers
 
 
 def objections(policy: Policy, experiment: Experiment) -> Iterator[str]:
-    """Each way in which an experiment that trains would weaken the site's protection."""
+    """Yield each way in which a training experiment would weaken the site's protection."""
     privacy = experiment.privacy
     terms = privacy.least_sites(experiment.workers) if privacy.has_secure_sum else 0
     if (sites := terms or sites_at_start(experiment)) < policy.min_sites:
@@ -153,7 +154,7 @@ def _value_of(experiment: Experiment, key: str) -> Any:
 
 
 def read(path: Path) -> Policy:
-    """Raises UsageError: the file is missing or invalid."""
+    """Read a policy file. Raises UsageError: it is missing or invalid."""
     data = parse(text_files.read(path, str(path), MAX_BYTES), str(path))
     if not isinstance(data, dict):
         raise UsageError(f"{path}: expected lines such as min_sites: 2; correct it, or delete it and restart")
@@ -174,7 +175,7 @@ def as_text(policy: Policy) -> str:
 
 
 def write(path: Path, policy: Policy) -> None:
-    """Raises UsageError."""
+    """Write a policy file atomically. Raises UsageError."""
     try:
         write_atomically(path, as_text(policy), mode=PRIVATE)
     except OSError as error:

@@ -29,7 +29,10 @@ LOCK_TIMEOUT_S = 600.0
 
 
 class QueueFolder:
-    """Methods raise OSError, ValueError and msgspec.DecodeError; see `launch.study.study_folder.using`."""
+    """The queue's files in a study's folder.
+
+    Methods raise OSError, ValueError and msgspec.DecodeError; see `launch.study.study_folder.using`.
+    """
 
     def __init__(self, study: Path):
         self._study = study

@@ -64,11 +64,11 @@ def relay(
 
     Args:
         file: the experiment, or the folder `relay`.
-        out: the folder of the study; None for one beside the experiment.
+        out: the folder of the study; None for EXPERIMENT.study.
         memory: Redis' limit, as `2gb`; None for half of this machine's memory.
-        port: the port to listen on, if a router forwards the public one to it; None for that of `peers.relay`.
+        port: the port to listen on, if a router forwards the public one to it; None for the port in `peers.relay`.
         code: the study's custom code, if the experiment cannot be read without it.
-        script_words: the arguments of its script; empty for those of the earlier invitations.
+        script_words: the arguments of its script; empty to keep the arguments of the earlier invitations.
 
     Raises:
         UsageError: the experiment has no relay, or Redis cannot be started.

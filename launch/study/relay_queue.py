@@ -34,7 +34,7 @@ PREFIX = "degan-queue:"
 INDEX = f"{PREFIX}index"
 SAVED = f"{PREFIX}saved"
 PRESENCE_S = 20.0
-# One part must pass a slow link within the client's socket timeout.
+# One chunk of a file must cross a slow link within the client's socket timeout.
 PART_BYTES = 2**19
 MAX_STATES_BYTES = 8 * 2**20
 MAX_REASON = 300
@@ -50,8 +50,9 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
     """A site's state in one experiment.
 
     Attributes:
-        state: `waiting` is for its operator's approval; `missed` means that it ended while the site was away.
-        reason: for the organiser. It never quotes an error, which could name the site's files.
+        state: `waiting` means waiting for the operator's approval; `missed` means that the experiment ended while the
+            site was offline.
+        reason: the explanation for the organiser. It never quotes an error, which could name the site's files.
         is_busy: whether the running worker is past the rendezvous, so that the site cannot switch experiments.
         has_begun: whether the site has ever started the worker.
     """
@@ -137,7 +138,7 @@ class RelayQueue:
         return self._get(_experiment_key(number))
 
     def file(self, digest: str) -> Iterator[bytes]:
-        """The parts of an attached file; the caller checks their digest."""
+        """Yield the chunks of an attached file; the caller checks their digest."""
         for part in itertools.count():
             if not (content := self._get(f"{PREFIX}file:{digest}:{part}")):
                 return
@@ -197,7 +198,7 @@ class RelayQueue:
 
 
 def _decode_states(packed: bytes) -> dict[int, SiteState]:
-    """Another machine's states, with printable reasons; empty if they are malformed."""
+    """Decode another machine's states, keeping only printable characters in reasons; empty if they are malformed."""
     try:
         text = zlib.decompressobj().decompress(packed, MAX_STATES_BYTES)
         states = msgspec.json.decode(text, type=dict[int, SiteState])

@@ -32,14 +32,14 @@ from launch.study.study_code import StudyCode
 
 
 def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> int:
-    """Write or update the folders from what the sites have left at the relay; returns the exit code.
+    """Write or update the folders from the sites' records at the relay; returns the exit code.
 
     Args:
-        out: the folder of the one experiment; for several, the folder that gets theirs.
+        out: the output folder of a single experiment; for several experiments, the parent of their folders.
         numbers: the submitted experiments to report; by default all.
 
     Raises:
-        UsageError: the study's folder is not beside the file, the relay does not answer, `out` holds something else,
+        UsageError: the study's folder is not next to the file, the relay does not answer, `out` holds something else,
             or the sites disagree on the final model.
     """
     study = study_folder.folder_of(file, None)
@@ -56,7 +56,7 @@ def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> 
 
 
 def _write_joined(file: str, settings: Experiment, folder: Path, log: Log) -> int:
-    """The experiment of the study's file, which sites train with `degan join`."""
+    """Report on the experiment in the study's file, which sites train with `degan join`."""
     _check_folder(folder, settings)
     (look,) = remote.looks(file)
     inputs = study_folder.inputs_of(study_folder.folder_of(file, None), file)
@@ -74,7 +74,7 @@ def _write_one(file: str, number: int, out: str | None, log: Log) -> int:
 
 
 def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: str | None, log: Log) -> int:
-    """A folder for each experiment that has begun, and one with their comparison."""
+    """Write a folder for each experiment that has begun, and a folder with their comparison."""
     parent = run_folder(None, settings.name).parent if out is None else run_folder(out, settings.name)
     if (parent / SETTINGS).exists():
         raise UsageError(f"{parent} holds one run, but the study has several experiments; choose another --out")

@@ -1,4 +1,4 @@
-"""From an invitation to a worker's command line, for `degan join` and for each experiment of a service."""
+"""Builds a worker's command line from an invitation, for `degan join` and for each experiment of a service."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def study_overrides(invited: Invitation, secrets: Path, root: str | None) -> lis
 
     Args:
         secrets: the folder with the invitation's files.
-        root: the folder with the site's data; None if the site has named none.
+        root: the folder with the site's data; None if the site did not specify one.
     """
     return [
         override("security.folder", str(secrets)),
@@ -49,7 +49,7 @@ def label_overrides(labels: Sequence[str]) -> list[str]:
 
 
 def check_root(experiment: Experiment) -> None:
-    """For a site without `--root`. Raises UsageError: the invitation's data folder does not exist here."""
+    """Check that the invitation's data folder exists here, for a site without `--root`. Raises UsageError."""
     data = experiment.data
     if data.name == "folder" and not expand(data.folder or "", "data.root").exists():
         raise UsageError(f"there is no folder {data.root}; add --root DIR, the folder with this site's images")
@@ -58,7 +58,7 @@ def check_root(experiment: Experiment) -> None:
 def worker_arguments(
     worker: int, settings: Path, folder: Path, overrides: Sequence[str], code: str | None, experiment: Experiment
 ) -> list[str]:
-    """The words after `python -m degan.worker`."""
+    """The arguments of `python -m degan.worker`."""
     words = [str(worker), "--config", str(settings), "--out", str(folder)]
     words += [word for one in overrides for word in ("--set", one)]
     return words + code_option.words(code_option.for_workers(code, experiment))

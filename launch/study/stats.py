@@ -25,7 +25,7 @@ from peers.bus.redis.observer import RunObserver
 KIND = "stats"
 PAGE, FIGURES = "statistics.html", "statistics.json"
 POLL_S = 0.5
-# The states of a site that may still answer without its operator.
+# The states of a site that may still answer without action by its operator.
 PENDING = ("unseen", "accepted", "running")
 
 
@@ -42,8 +42,8 @@ def run(
     Args:
         experiment: the number of an earlier request, to show with all answers so far; None for a new one.
         wait_s: how long to wait for sites that are online.
-        code: custom code that reads the data; None for that of the invitations, if any.
-        out: the folder for the page; None for that of the experiment.
+        code: custom code that reads the data; None for the code of the invitations, if any.
+        out: the folder for the page; None for runs/STUDY-NUMBER-study.
 
     Raises:
         UsageError: the request cannot be submitted, the relay does not answer, or no site has sent statistics.
@@ -112,7 +112,7 @@ def _in_words(site: SiteState, is_online: bool) -> str:
 
 
 def _answers(file: str, settings: Experiment, seats: Sequence[str]) -> dict[str, StatsAnswer]:
-    """Raises UsageError: the relay does not answer."""
+    """Read the sites' answers, by seat. Raises UsageError: the relay does not answer."""
     assert isinstance(settings.peers, list), "a study has a relay"
     access, run_key = study_folder.logins(file, settings)[0]
     with contextlib.closing(RunObserver(settings.name, settings.peers, access, run_key)) as visitor:

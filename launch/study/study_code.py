@@ -1,6 +1,6 @@
 """The custom code of a study: the organiser attaches it, and a site reads it before it runs.
 
-Nothing here imports or executes the code. `degan join` runs it only once the site has named a copy with `--code` or
+Nothing here imports or executes the code. `degan join` runs it only once the site has passed a copy with `--code` or
 `--script`, and a service only once its operator has approved it.
 """
 
@@ -23,12 +23,12 @@ MAX_LINES = 400
 
 
 class StudyCode(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A file of `--code` or `--script`, and the files beside it that it imports.
+    """A `--code` or `--script` file, and the sibling files that it imports.
 
     Attributes:
         files: their content by name, the main file first.
         names: the list after the file's name, as in `:generator=G`, or the suffix of a script; usually empty.
-        arguments: of a script, as the organiser has given them after `--`.
+        arguments: a script's arguments, which the organiser gave after `--`.
     """
 
     files: dict[str, bytes]
@@ -37,7 +37,7 @@ class StudyCode(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @staticmethod
     def of(given: str, arguments: Sequence[str] = ()) -> StudyCode:
-        """Read the files of a `--code`. Raises UsageError."""
+        """Read a `--code` file and the sibling files that it imports. Raises UsageError."""
         file = code_option.parted(given)[0]
         if code_option.is_script(given) and not Path(file).is_file():
             raise UsageError(f"--script {file}: no such file")
@@ -50,7 +50,7 @@ class StudyCode(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def option(self) -> str:
-        """The option with which a site names its copy."""
+        """The option with which a site passes its copy."""
         return "--script" if self.is_script else "--code"
 
     @property
@@ -62,7 +62,7 @@ class StudyCode(msgspec.Struct, frozen=True, omit_defaults=True):
         return ", ".join(f"{name} (sha256 {digest})" for name, digest in self.digests.items())
 
     def unpack(self, parent: Path, prefix: str) -> str:
-        """Write the files into a folder of their own in `parent`; returns the `--code` for them.
+        """Write the files into a subfolder of `parent`; returns their `--code` value.
 
         Raises:
             UsageError: the folder exists with other content.
@@ -79,10 +79,11 @@ class StudyCode(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def verified(code: StudyCode, given: str, prefix: str) -> str:
-    """The `--code` for the worker, if the site has named a copy of the study's code.
+    """Check that the site's file is a copy of the study's code, and return the worker's `--code` value.
 
     Args:
-        prefix: of a folder for the original. It replaces a copy with other line ends, because sites compare digests.
+        prefix: the name prefix of the folder into which the original is unpacked if the copy differs only in line
+            endings or a BOM. The original is used then, because sites compare digests.
 
     Raises:
         UsageError: the site's files differ.

@@ -4,8 +4,8 @@
 | --- | --- |
 | relay/ | all that Redis needs; it can be copied to another machine |
 | ca.crt, ca.key, run.key | for invitations; run.key decrypts what the sites send |
-| passwords.json | of each site by its name, and of the organiser's Redis user, which manages the other users |
-| code.json, weights.sha256 | the code and the digest of the initial weights, as the newest invitation has them |
+| passwords.json | the passwords of the sites and of the organiser's Redis user, which manages the other users |
+| code.json, weights.sha256 | the code and the digest of the initial weights, as in the newest invitation |
 | inputs.json | the same for each `name` under which sites were invited |
 | organiser.key, queue/ | the submitted experiments; see `launch.study.queue_folder` |
 | identity | distinguishes this study from another of the same name; older studies have none |
@@ -133,7 +133,7 @@ def digests(inputs: ExperimentInputs) -> dict[str, str]:
 
 
 def organiser_settings(file: str) -> Experiment | None:
-    """The experiment as the sites have it; None if no study's folder is beside the file. Raises UsageError."""
+    """Load the experiment as the sites do; None if no study's folder is next to the file. Raises UsageError."""
     folder = folder_of(file, None) if Path(file).is_file() else None
     if folder is None or not (folder / PASSWORDS).is_file():
         return None
@@ -152,7 +152,7 @@ def identity_of(folder: Path) -> str:
 
 
 def load(file: str, code: StudyCode | None, overrides: Sequence[str] = ()) -> Experiment:
-    """The experiment of a study; its code is parsed, not run. Raises UsageError: it has no relay with TLS."""
+    """Load a study's experiment; its code is parsed, not run. Raises UsageError: it has no relay with TLS."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         overrides = [*([script.arguments_override(code.arguments)] if code and code.arguments else []), *overrides]
         experiment = degan.settings.load(file, overrides, code=code.unpack(Path(temporary), "code") if code else None)
@@ -171,7 +171,7 @@ def load(file: str, code: StudyCode | None, overrides: Sequence[str] = ()) -> Ex
 
 
 def warn_of_dealt_data(experiment: Experiment, log: Log) -> None:
-    """The default split divides one common dataset, which sites with their own folders rarely have."""
+    """Warn if the split divides one common dataset, as by default: sites with their own folders rarely share one."""
     if experiment.data.name == "folder" and experiment.deals_samples:
         log.warn(
             "warning: data.split divides one dataset, so all sites need the same images; if each has its own, set "
@@ -244,7 +244,7 @@ def using(folder: Path) -> Iterator[None]:
 
 
 def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
-    """The credentials and the run key of each invited site; empty if no study's folder is beside the file.
+    """The credentials and the run key of each invited site; empty if no study's folder is next to the file.
 
     For a submitted experiment, the organiser's own login is the only one.
 
@@ -314,7 +314,8 @@ def save(
     """Bring the folder up to date with the experiment's address and seats; returns the rules of each user.
 
     Args:
-        passwords: by site; those of sites without a seat are dropped, so that their invitations stay void.
+        passwords: the passwords by site. Entries of sites without a seat are removed, so that their invitations stay
+            void.
         is_withdrawal: whether the user has asked to lock sites out.
     """
     places = nodes.nodes_of(experiment)
@@ -328,7 +329,7 @@ def save(
     users = {user: rules for _, user, *rules in map(str.split, lines.splitlines())}
     others = sorted(_inputs_by_name(folder).keys() - {experiment.name})
     for worker, site in enumerate(sites):
-        # The sites keep their rights in the experiments of other names.
+        # The sites keep their access to other experiments on this relay.
         users[user_of(worker)] += [rule for name in others for rule in nodes.key_rules(name, worker)]
         if site not in passwords:
             del users[user_of(worker)]
@@ -357,7 +358,7 @@ def save(
 
 
 def _locked_out(folder: Path, users: Mapping[str, list[str]]) -> str:
-    """The invited sites whose invitations these users would void."""
+    """The invited sites that would be locked out if the relay's ACL were replaced by `users`."""
     with using(folder):
         passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
         lines = (folder / RELAY / nodes.USERS).read_text().splitlines()

@@ -36,10 +36,10 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         overrides: the other overrides that the organiser gave.
         seats: the sites' names in worker order; the first `trainers` of them train.
         needed: how many training sites it begins with; 0 if each site runs it independently.
-        settings: the resolved settings as YAML, without those that each site chooses.
+        settings: the resolved settings as YAML, without the per-site settings.
         submitted, expires: seconds since 1970. No site begins it after `expires`.
-        version: of the organiser's degan.
-        code, weights, manifest: the SHA-256 of the attached `Code`, of the initial weights, and of their checkpoint's
+        version: the organiser's degan version.
+        code, weights, manifest: the SHA-256 of the attached `StudyCode`, the initial weights, and their checkpoint's
             manifest, which has the class names; "" for none.
         code_digest: the digest that the sites approve, for display. Each site computes it itself.
     """
@@ -93,18 +93,18 @@ def sha256(content: bytes) -> str:
 
 
 def sign(record: Submission | QueueIndex, key: Ed25519PrivateKey) -> bytes:
-    """The signature, followed by the record as JSON."""
+    """Sign a record; returns the signature followed by the record as JSON."""
     content = msgspec.json.encode(record)
     return key.sign(_context(type(record)) + content) + content
 
 
 def unverified(signed: bytes, kind: type[SignedT]) -> SignedT:
-    """A record from this machine's own folder. Raises msgspec.DecodeError."""
+    """Decode a locally stored record without checking its signature. Raises msgspec.DecodeError."""
     return msgspec.json.decode(signed[SIGNATURE_BYTES:], type=kind)
 
 
 def verified(signed: bytes, kind: type[SignedT], public_key: str, study: str) -> SignedT:
-    """A record from the relay. Raises InvalidRecordError."""
+    """Verify and decode a record from the relay. Raises InvalidRecordError."""
     try:
         key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key))
         key.verify(signed[:SIGNATURE_BYTES], _context(kind) + signed[SIGNATURE_BYTES:])
@@ -120,7 +120,7 @@ def verified(signed: bytes, kind: type[SignedT], public_key: str, study: str) ->
 
 
 def verified_submission(signed: bytes, number: int, public_key: str, study: str) -> Submission:
-    """The experiment at this place in the queue. Raises InvalidRecordError."""
+    """Verify and decode a submission, and check that it has this number. Raises InvalidRecordError."""
     submission = verified(signed, Submission, public_key, study)
     if submission.number != number:
         raise InvalidRecordError(f"it is a replay of experiment {submission.number}")

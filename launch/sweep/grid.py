@@ -26,13 +26,13 @@ class GridPoint(NamedTuple):
 
 
 def cells(grid: Sequence[str]) -> list[GridPoint]:
-    """The runs of a grid, the last key changing fastest.
+    """Expand a grid into its runs, with the last key changing fastest.
 
     Args:
-        grid: texts such as `mode.parts=1,4` or `seed=1..3`.
+        grid: `--grid` values such as `mode.parts=1,4` or `seed=1..3`.
 
     Raises:
-        UsageError: a text is not a list of values, or a key is repeated.
+        UsageError: an entry is not a list of values, or a key is repeated.
     """
     axes = [_axis(text) for text in grid]
     keys = [key for key, _ in axes]

@@ -1,12 +1,12 @@
-"""A sweep: the runs of a grid, one after the other or a few at once, each in a folder of its own.
+"""A sweep: the runs of a grid, one after the other or a few at once, each in its own folder.
 
 They run here, on hosts, or as jobs of Slurm: by `launch local`, `launch hosts` or `launch slurm`.
 
     DIR/experiment.yaml    the settings that all runs begin with
     DIR/sweep.jsonl        a line for each run that has ended: its name, settings, exit code, seconds, and why it failed
     DIR/parts=1,seed=2     the run folders
-    DIR/log.txt            the lines of the sweep itself
-    DIR/compare.html       all of them on one page
+    DIR/log.txt            the log of the sweep itself
+    DIR/compare.html       the comparison of all runs
 
 Invariant: a run recorded with exit code 0 is never repeated. A sweep that was killed at any point, or extended by more
 values, thus resumes with the missing runs. A failed run does not stop the others.
@@ -101,13 +101,13 @@ class Sweep:
         return {line["run"] for line in self.journal() if line.get("code") == 0 and isinstance(line.get("run"), str)}
 
     def journal(self) -> list[dict[str, Any]]:
-        """The lines of the journal; none before the first run has ended."""
+        """The records in sweep.jsonl; empty before the first run has ended."""
         path = self.out / JOURNAL
         return read_lines(path) if path.exists() else []
 
 
 def command(on: str, hosts: str | None, options: str, is_dry: bool, log: Log, **others: Any) -> int:
-    """`sweep`; the other options are those of `make`."""
+    """The `sweep` command. The remaining options are passed to `make`."""
     sweep = make(way=way_of(on, hosts, options), **others)
     return dry(sweep, log) if is_dry else run(sweep, log)
 
@@ -134,7 +134,7 @@ def make(
     if not grids:
         raise UsageError("sweep: give the settings that change, such as --grid mode.parts=1,4 --grid seed=1..3")
     cells = grid.cells(grids)
-    # Without a mode of its own, a cell trains as the base does.
+    # If the grid sets the mode, the base settings are never trained, so they skip the checks for starting a run.
     has_modes = any(setting.startswith("mode.name=") for setting in cells[0].settings)
     base = degan.settings.load(file, overrides, is_start=not has_modes, code=code)
     for cell in cells:
@@ -186,7 +186,10 @@ class _RunningProcess:
 
 
 def run(sweep: Sweep, log: Log) -> int:
-    """Run all that is missing, and write the page; returns the exit code: 0, 1 where a run has failed, 128 + a signal.
+    """Start the unfinished runs, and write the comparison page.
+
+    Returns:
+        The exit code: 0, 1 if a run has failed, or 128 + n after signal n.
 
     Raises:
         UsageError: another process has locked the folder, or it cannot be written.
@@ -288,7 +291,7 @@ def _log_cross_validations(folders: Sequence[Path], log: Log) -> None:
 
 
 def table(sweep: Sweep, done: Sequence[GridPoint]) -> str:
-    """The newest and the best value of each run's worst worker, the bytes of all workers, and the time."""
+    """Tabulate each run: its worst worker's last and best metric value, the total bytes sent, and the time."""
     rows = [["run", "", "last", "best", "sent", "time"], *(_row(sweep.folder(cell)) for cell in done)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []
@@ -318,7 +321,7 @@ def _row(folder: Path) -> list[str]:
 
 
 def dry(sweep: Sweep, log: Log) -> int:
-    """Print the runs without running them. Raises UsageError: the files of a sweep on this machine cannot be read."""
+    """Print the runs without running them. Raises UsageError: a local sweep's data cannot be read."""
     swept = {setting.partition("=")[0] for setting in sweep.cells[0].settings}
     has_files = sweep.base.data.name in OF_SITES or sweep.base.data.root
     if sweep.way.command == LOCAL.command and has_files and not swept & {"data", "data.name", "data.root"}:

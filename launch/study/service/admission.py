@@ -1,8 +1,8 @@
 """Whether a site may run an experiment, and with which command. Nothing here imports or runs the experiment's code.
 
-The checks come in this order: the version and the kind, the allow-list on the organiser's settings, the policy on the
-settings with the site's own, the code's packages, and last the operator's approval. So the operator is never asked
-about an experiment that could not run.
+The checks come in this order: the version and the kind, the allow-list on the organiser's settings, the policy on those
+settings merged with the site's overrides, the code's packages, and last the operator's approval. So the operator is
+never asked about an experiment that could not run.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from launch.study.service.folder import ApprovalRequest, ServiceFolder
 from launch.study.study_code import StudyCode
 from launch.study.submission import Submission
 
-# Returns the parts of the attached file with this SHA-256.
+# Returns the chunks of the attached file with this SHA-256.
 Fetch = Callable[[str], Iterable[bytes]]
 
 
@@ -44,8 +44,8 @@ class DeclinedError(Exception):
     """The site does not run an experiment.
 
     Args:
-        reason: for the organiser; it must not depend on the site's files.
-        cause: for the site's log.
+        reason: the explanation sent to the organiser; it must not depend on the site's files.
+        cause: details for the site's log only.
         may_pass: whether the cause may disappear without a change of the policy.
     """
 
@@ -57,11 +57,11 @@ class DeclinedError(Exception):
 
 
 class ServiceSite(NamedTuple):
-    """What a site brings to every experiment.
+    """A site's configuration, which is the same for all experiments.
 
     Attributes:
-        settings: those of its invitation.
-        overrides: its own settings: those of the invitation's `data` that each site chooses, then its options.
+        settings: the settings in its invitation.
+        overrides: its per-site settings: first the values inherited from the invitation, then its command-line options.
         secrets: the folder with its credentials.
     """
 
@@ -83,7 +83,7 @@ class WorkerCommand(NamedTuple):
 
 
 def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetch) -> WorkerCommand | ApprovalRequest:
-    """The job that the policy allows, or what the operator must approve first.
+    """Return the worker's command if the policy allows the experiment, or else what the operator must approve first.
 
     Raises:
         DeclinedError: the policy forbids the experiment, or this site cannot run it.
@@ -149,12 +149,12 @@ def _check_version(submission: Submission) -> None:
 
 
 def _release(version: str | None) -> tuple[int, ...]:
-    """The major and minor number."""
+    """The major and minor version numbers."""
     return tuple(map(int, re.findall(r"\d+", version or "")[:2]))
 
 
 def _submitted_settings(site: ServiceSite, submission: Submission, code: StudyCode | None) -> Experiment:
-    """The organiser's settings, once they have passed the allow-list."""
+    """Load the organiser's settings, and check them against the allow-list."""
     weights = _weights_override(site, submission)
     try:
         experiment = drafts.load(submission, code, drafts.relay_of(site.settings), weights)
@@ -177,7 +177,7 @@ def _submitted_settings(site: ServiceSite, submission: Submission, code: StudyCo
 def _overrides(
     site: ServiceSite, policy: Policy, submission: Submission, submitted: Experiment, code: StudyCode | None
 ) -> list[str]:
-    """All that the site sets. Each experiment is to the site what an invitation is to `degan join`."""
+    """All of the site's overrides. The experiment is treated like an invitation in `degan join`."""
     invited = msgspec.structs.replace(
         site.invited, settings=submission.settings, code=code, weights_sha256=submission.weights
     )
@@ -236,7 +236,7 @@ def _attachment(path: Path, digest: str, fetch: Fetch) -> Path:
 
 
 def read_code(path: Path) -> StudyCode:
-    """Raises DeclinedError: it has anything but Python files of one folder."""
+    """Read attached code. Raises DeclinedError: it is malformed, or a file name is a path."""
     try:
         code = msgspec.json.decode(path.read_bytes(), type=StudyCode)
     except msgspec.DecodeError:

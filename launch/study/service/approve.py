@@ -22,7 +22,7 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
 
     Args:
         target: the service's folder, or its invitation if the service has no `--out`.
-        which: an experiment's number, or the beginning of a digest of code. None only shows.
+        which: an experiment's number, or the beginning of a code digest; None only shows the open requests.
 
     Raises:
         UsageError: there is no such service or request, or the policy cannot be read or written.
@@ -38,7 +38,7 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
 
     number = _number_of(which, records)
     record = records[number]
-    # A grid's experiments ask for the same, so one answer holds for all.
+    # A grid's experiments make the same request, so one answer applies to all of them.
     is_shared = record.request not in (None, ApprovalRequest())
     alike = [other for other, one in records.items() if is_shared and one.request == record.request] or [number]
     before = policy.read(folder.policy)

@@ -3,10 +3,10 @@
 | path | content |
 | --- | --- |
 | policy.yaml | the `Policy` |
-| log.txt | what the service has decided, and so all that it has told the others |
+| log.txt | the service's decisions, and thus everything that it has reported to the study |
 | NUMBER/ | an experiment's run folder |
-| keys/ | the site's identity for secure sums, and those that it has pinned; shared by all experiments |
-| queue/records.json | a `ExperimentRecord` for each experiment |
+| keys/ | the site's identity for secure sums, and the identities that it has pinned; shared by all experiments |
+| queue/records.json | an `ExperimentRecord` for each experiment |
 | queue/NUMBER.yaml, queue/NUMBER.txt | its submitted settings, and its worker's output |
 | queue/NUMBER.retry | the operator's request to run it again |
 | files/ | attached code and weights |
@@ -30,8 +30,8 @@ class ApprovalRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """What an experiment needs the operator to approve.
 
     Attributes:
-        digest: of its code, with all free text that the experiment passes to the code; "" if that needs no approval.
-        code: the SHA-256 of that attachment.
+        digest: the digest of its code and of all free text passed to the code; "" if the code needs no approval.
+        code: the SHA-256 of the attached code.
         arguments: that free text by setting.
         kinds: a description of each kind of data that the policy does not list.
     """
@@ -46,10 +46,10 @@ class ExperimentRecord(msgspec.Struct, omit_defaults=True):
     """What a site remembers of one experiment.
 
     Attributes:
-        state, reason: as of `launch.study.relay_queue.SiteState`.
+        state, reason: as in `launch.study.relay_queue.SiteState`.
         is_final: whether only the operator can change the state. Otherwise it follows the policy.
         has_begun: whether its worker has been started; it then no longer expires.
-        crashes: how often its worker has ended for a reason that may pass.
+        crashes: how often its worker has exited with an error.
         ended: when its worker last ended, in seconds since 1970.
     """
 
@@ -128,11 +128,11 @@ class ServiceFolder:
         return stored.service
 
     def records(self) -> dict[int, ExperimentRecord]:
-        """Raises UsageError."""
+        """Read the experiments' records. Raises UsageError."""
         return self._read().records
 
     def save(self, invited: Invitation, service: str, records: dict[int, ExperimentRecord]) -> None:
-        """Raises OSError."""
+        """Write the experiments' records atomically. Raises OSError."""
         write_atomically(
             self._records, msgspec.json.encode(_RecordsFile(invited.study_identity, invited.site, service, records))
         )

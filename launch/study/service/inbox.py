@@ -19,18 +19,18 @@ from launch.study.service.admission import DeclinedError, ServiceSite, WorkerCom
 from launch.study.service.folder import ApprovalRequest, ExperimentRecord
 from launch.study.submission import InvalidRecordError, QueueIndex, Submission, verified, verified_submission
 
-# How often a site tries again what may change by itself: a missing package, a full disk, a damaged record.
+# The retry interval for problems that may be transient: a missing package, a full disk, a damaged record.
 RETRY_S = 30.0
 DISK_FULL = "the site's disk is full"
 
 
 class QueueInbox:
-    """Methods that take the relay raise redis.RedisError.
+    """The experiments in the queue, and this site's state in each. Methods that take the relay raise redis.RedisError.
 
     Args:
         service: the ID of this service.
         keep_alive: called during long work.
-        now: seconds, monotonic.
+        now: a monotonic clock, in seconds.
 
     Attributes:
         queue: by number, the verified experiments in which this site has a seat.
@@ -54,7 +54,7 @@ class QueueInbox:
         self._verified: set[int] = set()
         # The experiments to review at the next update.
         self._due: set[int] = set()
-        # The experiments that are declined for a cause that may pass.
+        # The experiments that are declined for a possibly transient cause.
         self._to_retry: set[int] = set()
         self._retried_s = now()
         self._warned: dict[str, str] = {}
@@ -64,7 +64,7 @@ class QueueInbox:
                 record.state = "accepted"
 
     def update(self, relay: RelayQueue) -> None:
-        """Read new experiments and a changed policy, and decide on all that these concern."""
+        """Read new experiments and a changed policy, and review the affected experiments."""
         is_retry = self._now() - self._retried_s > RETRY_S
         if is_retry:
             self._retried_s = self._now()
@@ -90,7 +90,7 @@ class QueueInbox:
         self._due.clear()
 
     def review(self, relay: RelayQueue, number: int) -> WorkerCommand | None:
-        """Check an experiment against the present policy; returns its job if it may run."""
+        """Check an experiment against the present policy; returns its worker's command if it may run."""
         self._keep_alive()
         record = self.records[number]
 
@@ -129,7 +129,7 @@ class QueueInbox:
         return None
 
     def note(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
-        """Change an experiment's state, and log that. Only `reason` leaves the site; `cause` is for the log."""
+        """Change an experiment's state, and log that. Only `reason` is published; `cause` is for the log."""
         record = self.records.setdefault(number, ExperimentRecord())
         reason = reason[:MAX_REASON]
         if (record.state, record.reason) == (state, reason):
@@ -142,7 +142,7 @@ class QueueInbox:
         write("".join(filter(str.isprintable, line)))
 
     def postpone(self, number: int, error: OSError) -> None:
-        """Decline an experiment until an error of this machine has passed."""
+        """Decline an experiment because of a local error, and schedule a retry."""
         if not self.records[number].is_final:
             is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
             reason = DISK_FULL if is_full else f"at the site: {error.strerror or 'an error'}"
@@ -150,7 +150,7 @@ class QueueInbox:
             self._to_retry.add(number)
 
     def conclude(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
-        """As `note`, for good."""
+        """Like `note`, but the state is final."""
         self.note(number, state, reason, cause)
         self.records[number].is_final = True
         self.records[number].request = None
@@ -166,7 +166,7 @@ class QueueInbox:
                 self.warn_once("disk", f"cannot write to {self._site.folder.path}: {error.strerror}; make room there")
 
     def warn_once(self, topic: str, text: str) -> bool:
-        """Log a warning unless it is the last one on this topic; "" clears it. Returns whether the text changed."""
+        """Log a warning unless it repeats this topic's last one; "" clears it. Returns whether the text changed."""
         if self._warned.get(topic, "") == text:
             return False
         self._warned[topic] = text
@@ -175,7 +175,7 @@ class QueueInbox:
         return True
 
     def _read_index(self, relay: RelayQueue) -> bool:
-        """Returns whether there is a newer index."""
+        """Read and verify the relay's index; returns whether it is new."""
         signed = relay.index()
         if signed is None or signed == self._signed_index:
             return False
@@ -205,7 +205,7 @@ class QueueInbox:
                     raise InvalidRecordError("it is missing at the relay")
                 submission = verified_submission(signed, number, invited.organiser_key, invited.study_identity)
             except InvalidRecordError as error:
-                # The number stays open for the organiser's own record.
+                # Not final: the organiser's genuine record may still appear under this number.
                 if not self.records.get(number, ExperimentRecord()).is_final:
                     self.note(number, "declined", str(error))
                 continue
@@ -215,7 +215,7 @@ class QueueInbox:
                 self._due.add(number)
 
     def _read_policy(self) -> bool:
-        """Returns whether the file has changed. While it is invalid, nothing runs."""
+        """Reload the policy; returns whether the file has changed. While it is invalid, nothing runs."""
         path = self._site.folder.policy
         try:
             text = path.read_bytes()

@@ -2,7 +2,8 @@
 
 Invariants:
 
-* An experiment is checked against the policy at each start, and its worker is stopped if the policy turns against it.
+* An experiment is checked against the policy at each start, and its worker is stopped if the policy no longer allows
+  it.
 * While the relay is unreachable, the service starts and stops nothing; a running worker waits for the relay itself.
 * A worker that is stopped saves a checkpoint, from which it resumes when its experiment's turn comes again.
 """
@@ -34,7 +35,7 @@ from launch.study.service.inbox import DISK_FULL, QueueInbox
 from launch.study.service.starter import WorkerStarter
 from launch.study.submission import Submission
 
-# How long a waiting worker may be out of the plan; the sites' views differ for moments.
+# How long a waiting worker may be absent from the plan before it is stopped; the sites' views can briefly differ.
 GRACE_S = 10.0
 # How long a site may take to fetch and test a finished model before other experiments come first.
 FETCH_S = 600.0
@@ -43,7 +44,7 @@ STOP_S = 600.0
 # How long the organiser's request for a final model holds.
 WANTED_S = 6 * 3600.0
 MAX_CRASHES = 3
-# With less free space, a worker's failure is put down to the disk.
+# With less free space, a worker's failure is attributed to a full disk.
 FULL_BYTES = 32 * 2**20
 
 
@@ -55,7 +56,7 @@ class RunningWorker:
         is_offer: whether it only offers a finished model again.
         is_disturbed: whether the relay or another site has been away, which may explain a failure.
         unplanned_s: since when it has been out of the plan.
-        fetching_s: since when the other sites' result has been there for it.
+        fetching_s: since when the other sites' result has been available to fetch.
         stopped_s: when the service asked it to stop.
     """
 
@@ -80,7 +81,7 @@ class Service:
 
     Args:
         service: its ID, by which it notices another service with the same invitation.
-        now: seconds, monotonic.
+        now: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -169,7 +170,7 @@ class Service:
         self._trim()
 
     def _read_sites(self) -> bool:
-        """Returns False while another service holds this seat."""
+        """Read the sites' presence and states; returns False while another service holds this seat."""
         seats = sorted({self._seat, *(seat for one in self.inbox.queue.values() for seat in one.seats)})
         online, states = self._relay.sites(seats)
         if online.get(self._seat, self._service) != self._service:
@@ -215,7 +216,7 @@ class Service:
         return any(schedule.state_of(self._states, seat, submission.number).state == "running" for seat in others)
 
     def _trim(self) -> None:
-        """Keep the relay's memory flat. Another site may still read the streams of an experiment that it runs."""
+        """Delete the keys of ended experiments to bound the relay's memory, unless another site still runs them."""
         records = self.inbox.records
         ended = [one for one in self.inbox.queue.values() if records[one.number].is_final and records[one.number].ended]
         ended = [one for one in ended if not self._is_running_elsewhere(one)]
@@ -268,7 +269,7 @@ class Service:
             self.inbox.note(number, "running", cause=f"in {folder.run(number)}")
 
     def _is_missed(self, submission: Submission, worker: int) -> bool:
-        """Whether the other sites have finished, and have left nothing at the relay for this one."""
+        """Whether the other sites have finished, and the relay has no result for this site to fetch."""
         if not schedule.is_finished(submission, self._states):
             return False
         is_marked = run_keys.own_phase(self._relay, submission, worker)[1]

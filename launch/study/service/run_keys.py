@@ -1,4 +1,4 @@
-"""What a service reads and deletes among its workers' keys at the relay. Functions raise redis.RedisError."""
+"""Reads and deletes the keys of a service's workers at the relay. Functions raise redis.RedisError."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from launch.study.submission import Submission
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
 
-# The relay keeps the models of this many experiments of a site; of fewer once it is half full.
+# The number of a site's models that the relay keeps: normally, and once its memory is half full.
 KEPT_MODELS = 8
 KEPT_MODELS_WHEN_FULL = 2
 # The small records from which the organiser's report is made.
@@ -34,8 +34,8 @@ def trim(relay: RelayQueue, ended: Sequence[Submission], seat: str, spared: Mapp
     """Delete a site's own streams of experiments that have ended, and all but the newest models.
 
     Args:
-        ended: the newest first.
-        spared: the experiments whose models stay in any case.
+        ended: the experiments that have ended, newest first.
+        spared: the experiments whose models are always kept.
     """
     memory = relay.client.info("memory")
     is_full = 0 < int(memory.get("maxmemory", 0)) < 2 * int(memory.get("used_memory", 0))

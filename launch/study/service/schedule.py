@@ -1,8 +1,8 @@
 """Which experiment each site runs next. No I/O.
 
-There is no coordinator. Every service computes this function of the sites' published states, so all arrive at the same
-plan once they have read the same states. A site that is busy keeps its experiment. The others take the oldest one for
-which enough sites are free, so an experiment that lacks sites holds up no later one.
+There is no coordinator. Every service computes the plan from the sites' published states, so all arrive at the same
+plan once they have read the same states. A site that is busy keeps its experiment. The other sites take the oldest
+experiment for which enough sites are free, so an experiment that lacks sites holds up no later one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def plan(queue: Sequence[Submission], states: States, online: Collection[str]) -
     """By seat, the number of the experiment that it should run; idle sites are left out.
 
     Args:
-        queue: in the order of submission.
+        queue: the experiments, in the order of submission.
     """
     chosen = {seat: number for seat in online for number, one in states.get(seat, {}).items() if one.is_busy}
     # Fetching a result comes last for a training site, because others may wait for it elsewhere.

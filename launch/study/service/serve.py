@@ -32,7 +32,7 @@ from launch.study.service.folder import ServiceFolder
 from launch.study.service.loop import Service
 from launch.study.service.starter import WorkerStarter
 
-# Between two turns: with work in the queue, and without.
+# The polling interval with work in the queue, and without.
 ACTIVE_POLL_S = 0.2
 IDLE_POLL_S = 1.0
 # The private settings that the service or the study decides.
@@ -59,7 +59,8 @@ NoNewPrivileges=yes
 [Install]
 WantedBy=multi-user.target
 """
-# The variables that a unit takes over. A proxy's may hold a password, and a unit is readable by all.
+# The environment variables copied into a systemd unit. Proxy variables are excluded: they may hold a password, and a
+# unit is world-readable.
 UNIT_VARIABLES = ("DEGAN_CACHE", "DEGAN_LEDGER", "CUDA_VISIBLE_DEVICES", "PYTHONPATH")
 
 
@@ -78,7 +79,7 @@ def serve(
 
     Args:
         root: the folder with the site's data.
-        out: the service's folder; None for one with the names of the study and the site.
+        out: the service's folder; None for runs/STUDY-SITE-service.
         overrides, labels: the site's own settings, as for `degan join`.
         is_check: only write the policy, and check the data and the connection.
         is_unit: only print a systemd unit for this command.
@@ -123,7 +124,7 @@ def open_site(
     root: str | None,
     own: Sequence[str],
 ) -> Iterator[ServiceSite]:
-    """The site with its credentials in a temporary folder. Raises UsageError: its settings are invalid."""
+    """Yield the site, with its credentials in a temporary folder. Raises UsageError: its settings are invalid."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         home = Path(temporary)
         nodes.write_secrets(home, _files_of(invited))
@@ -163,7 +164,7 @@ def _check_own_settings(overrides: Sequence[str]) -> None:
 
 
 def introduce(site: ServiceSite, is_check: bool, log: Log) -> None:
-    """Write the first policy, and say what it allows."""
+    """Write the initial policy if there is none, and log what the policy allows."""
     path = site.folder.policy
     if not path.exists():
         settings = site.settings.at_site(site.invited.worker)
@@ -181,7 +182,7 @@ def introduce(site: ServiceSite, is_check: bool, log: Log) -> None:
 
 
 def _check(site: ServiceSite, log: Log) -> int:
-    """The checks of `degan join --check`, with the invitation's experiment."""
+    """Run the checks of `degan join --check` on the invitation's experiment."""
     invited = site.invited
 
     def dry_run() -> int:
@@ -230,6 +231,6 @@ def unit(invited: invitation.Invitation, arguments: Sequence[str]) -> str:
 
 
 def _quoted(word: str) -> str:
-    """One word of a unit file."""
+    """Quote a word for a systemd unit file."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("\n", "\\n")
     return word if word and all(char.isalnum() or char in "/._-=:," for char in word) else f'"{escaped}"'

@@ -1,4 +1,4 @@
-"""Starts a service's workers: as forks of a server that has torch loaded, while experiments follow each other."""
+"""Starts a service's workers as forks of a server that keeps torch loaded between consecutive experiments."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from launch import processes
 from launch.local import forks
 from launch.study.service.admission import WorkerCommand
 
-# The fork server ends after this long without a worker, so that an idle site holds no torch.
+# The fork server ends after this long without a worker, so that an idle site does not keep torch in memory.
 LINGER_S = 5.0
 
 
 class WorkerStarter:
-    """For the main thread only: a worker dies with the thread that has started it."""
+    """Starts workers. Use it only from the main thread: a worker dies with the thread that started it."""
 
     def __init__(self) -> None:
         self._server: tuple[processes.Child, forks.Client] | None = None
