@@ -103,7 +103,7 @@ def _conflicts(experiment: Experiment, key: str) -> Iterator[str]:
     is_protected = experiment.has_epsilon or traits.has_noise or experiment.privacy.has_secure_sum
     if run.evaluate_only:
         if run.cross_test:
-            yield "trains no lone models; set run.cross_test: false"
+            yield "trains no lone models for run.cross_test to test; set run.cross_test: false"
         if is_protected:
             yield "sends metrics, which privacy.epsilon, privacy.secure_sum and mode.noise forbid; remove that setting"
         return

@@ -22,8 +22,8 @@ def access_of(settings: Experiment, worker: int) -> tuple[Access, bytes | None]:
         node = redis_urls.parse(url, "peers")
         if node.scheme == "redis" and node.host not in LOCAL:
             raise UsageError(
-                f"peers: redis://{node.host} is not encrypted, and {settings.security.folder} has passwords and a CA; "
-                "write rediss://, or take the experiment file that `launch secure` wrote"
+                f"peers: redis://{node.host} is not encrypted, but {settings.security.folder} has passwords and a CA; "
+                "write rediss://, or use the experiment file that `launch secure` wrote"
             )
     is_site = settings.security.study is not None
     return Access(

@@ -100,7 +100,9 @@ def _check_noise(privacy: Privacy, workers: int) -> None:
         )
     if privacy.noise_sites(workers) < 1:
         least = privacy.least_sites(workers)
-        raise SettingsError(f"privacy.colluders: a sum may have only {least} sites; set it below that")
+        raise SettingsError(
+            f"privacy.colluders: must be less than {least}, the minimum number of sites in a sum; lower it"
+        )
 
 
 def _check_data(settings: Experiment) -> None:

@@ -240,7 +240,7 @@ def readable(message: str, data: Any) -> str:
     problem, _, found = problem.partition(", got `")
     problem, pattern, _ = problem.partition(" matching regex ")
     if pattern:
-        problem = f"Expected {_PATTERNS.get(path, 'another text')}"
+        problem = f"Expected {_PATTERNS.get(path, 'text in a different format')}"
     if problem == "Integer value out of range":
         problem = "Expected whole number of less than 64 bits"
     problem = re.sub("`([^`]*)`", lambda kinds: " or ".join(_WORDS.get(w, w) for w in kinds[1].split(" | ")), problem)

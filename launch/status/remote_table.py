@@ -34,7 +34,7 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
     whys = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
     lines = [aligned(rows, _columns(workers), width), *whys]
     if remote.is_dark(look) and settings.seats and settings.security == Security():
-        lines.append("in a study the organiser needs FILE.study beside the file, and a site names its run folder")
+        lines.append("in a study the organiser needs FILE.study beside the file, and a site must pass its run folder")
     has_results = any(one["metrics"] or one.get("report") or one.get("provenance") for one in workers.values())
     if settings.security.study is not None and has_results:
         study = Study(remote.with_service_states(remote.sites_of(look), look))

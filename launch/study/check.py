@@ -40,7 +40,7 @@ def run(
         failures.append("this site cannot start; the error above gives the cause and the fix")
     if failures:
         raise UsageError("\n".join(failures))
-    log.log("This site is ready, and nothing of the list was sent. Without --check the same command takes part.")
+    log.log("This site is ready, and none of the listed data was sent. To take part, run it without --check.")
     return 0
 
 

@@ -130,7 +130,7 @@ def _check(experiment: Experiment, study: Experiment, of_study: dict[str, Any]) 
     of_site = allowed.of_site(experiment)
     for key in allowed.forbidden(experiment):
         if key not in of_site:
-            raise UsageError(f"{key}: an experiment cannot name a file or other free text at a site; leave it out")
+            raise UsageError(f"{key}: an experiment cannot set file paths or other free text for a site; leave it out")
         if key != "init_from" and of_site[key] != of_study.get(key):
             raise UsageError(f"{key}: each site chooses this itself, so an experiment cannot; leave it out")
 

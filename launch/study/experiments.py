@@ -97,7 +97,9 @@ def selected(file: str, numbers: list[int]) -> list[ExperimentProgress]:
     """
     for number in numbers:
         if (kind := organiser.submission(file, number).kind) != TRAIN:
-            raise UsageError(f"--experiment {number}: expected a training, but it is of degan {kind}; choose another")
+            raise UsageError(
+                f"--experiment {number}: expected a training, but it is a degan {kind} request; choose another"
+            )
     found = [one for one in trainings(file) if not numbers or one.submission.number in numbers]
     if not found:
         raise UsageError(f"{file}: no training has been submitted yet; see degan submit")

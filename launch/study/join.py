@@ -152,7 +152,7 @@ def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
         write_atomically(path, protection.page(experiment))
     except OSError as error:
         raise UsageError(f"--page: cannot write {path}: {error.strerror or error}; name a file in a folder") from None
-    log.log(f"{path} has all this as a page for whoever approves the study.")
+    log.log(f"{path} has this summary, for whoever approves the study.")
 
 
 def _resolve_code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[str | None, str]:
@@ -202,7 +202,7 @@ def _weights_override(invited: invitation.Invitation, given: str | None, overrid
         raise UsageError(f"--init-from {given}: this study has no initial weights; leave it out")
     if (found := invitation.weights_sha256(given)) != expected:
         raise UsageError(
-            f"--init-from {given}: its sha256 is {found}, and that of the study's initial weights {expected}; ask the "
+            f"--init-from {given}: its sha256 is {found}, but the study's initial weights have {expected}; ask the "
             "organiser for the file"
         )
     return [seat.override("init_from", str(Path(given).expanduser().absolute()))]

@@ -362,7 +362,7 @@ class _Study:
             try:
                 relay.publish(signed_index, signed, [self.queue.file(digest) for digest in sorted(digests)])
             except redis.RedisError as error:
-                raise UsageError(f"the relay has not taken the queue: {relay.explain(error)}; {later}") from None
+                raise UsageError(f"the relay did not accept the queue: {relay.explain(error)}; {later}") from None
 
     def _update_users(self, log: Log) -> None:
         passwords = study_folder.read_passwords(self.folder, self._file)

@@ -112,7 +112,9 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
     if waiting := [one.submission.number for one in found if one not in begun]:
         log.show(f"not begun at any site: {number_ranges(waiting)}; python -m launch status {file} says why")
     if lacking:
-        log.show(f"no final model here of {number_ranges(lacking)}; add --experiment N to ask the sites for one")
+        log.show(
+            f"no final model was fetched for {number_ranges(lacking)}; add --experiment N to ask the sites for one"
+        )
     return code
 
 
@@ -175,7 +177,7 @@ def update(
         is_rejected = stored not in (model, best) or bool(weights) and not its_votes.accepts(settings, weights)
         if has_begun_again or votes.seats and is_rejected:
             log.log(
-                f"the model so far is no longer the sites' result; it is in {earlier.put_model_aside(folder, stored)}"
+                f"the stored model is no longer the sites' result; it is in {earlier.put_model_aside(folder, stored)}"
             )
 
     has_model = sites.is_mixed_by_organiser(settings) or outgoing.is_sent(settings, "final")
@@ -201,12 +203,12 @@ def update(
             "move its last checkpoint away and repeat its command, or remove it from peers.seats"
         )
     if provenance.has_one_model(settings) and len(votes.seats) > 1:
-        log.warn(f"warning: the sites' final models differ ({votes}); that of the majority counts")
+        log.warn(f"warning: the sites' final models differ ({votes}); the majority's model counts")
     code = console.FIX if is_finished and has_model and not model.exists() else 0
     if is_brief or settings.run.evaluate_only:
         return code
     if model.exists():
-        log.show(f"final model: {model}; python -m degan.export {folder} and the like use it")
+        log.show(f"final model: {model}; python -m degan.export {folder} and similar commands use it")
         if best is not None and best.exists():
             which = f"{settings.unit} {of_best.step:,}"
             log.show(f"best model on the sites' validation data: that of {which}; add --best to use it")

@@ -57,7 +57,9 @@ def run(
         statistics.check(study_folder.load(file, custom))
         (request,) = organiser.submit(file, log, code=code, kind=KIND)
     elif (request := organiser.submission(file, experiment)).kind != KIND:
-        raise UsageError(f"--experiment {experiment}: that one trains; leave the option out for new statistics")
+        raise UsageError(
+            f"--experiment {experiment}: this is a training experiment; leave the option out for new statistics"
+        )
     settings = organiser.settings_of(file, request.number)
 
     with in_degans_words(is_leader=True):

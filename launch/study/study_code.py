@@ -96,7 +96,7 @@ def verified(code: StudyCode, given: str, prefix: str) -> str:
         return code.unpack(Path(), prefix)
     raise UsageError(
         f"{code.option} {file} is not the study's code, and was not run: it has {found.described()}, and the "
-        f"invitation {code.described()}; without {code.option} this command shows and saves the study's"
+        f"invitation has {code.described()}; without {code.option} this command shows and saves the study's code"
     )
 
 

@@ -158,7 +158,7 @@ def load(file: str, code: StudyCode | None, overrides: Sequence[str] = ()) -> Ex
         experiment = degan.settings.load(file, overrides, code=code.unpack(Path(temporary), "code") if code else None)
     script.check_steps(experiment)
     if experiment.is_script and not (code and code.is_script):
-        raise UsageError("classifier.name: script trains by your own script; give its file with --script FILE")
+        raise UsageError("classifier.name: script needs your own training script; give its file with --script FILE")
     fix = "write peers: {relay: rediss://host:6379, seats: 12}"
     if isinstance(experiment.peers, int) or len({node.place for node in nodes.nodes_of(experiment)}) > 1:
         raise UsageError(
@@ -341,7 +341,7 @@ def save(
     if others and not is_withdrawal and (moved := _locked_out(folder, users)):
         log.warn(
             f"warning: {experiment.name} shares its relay with {', '.join(others)}, and has different seats; this "
-            f"locks {moved} out there; to run both, give each its own relay"
+            f"locks {moved} out of the other experiments; to run both, give each its own relay"
         )
     commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys", "acl", "client")]
     users[ORGANISER_USER] = ["on", "resetpass", _digest(passwords[ORGANISER_ENTRY]), "allkeys", "-@all", *commands]

@@ -189,7 +189,9 @@ class Data(Settings, frozen=True):
     def folder(self) -> str | None:
         """`root` as a single folder. Raises DataError: `root` is a list; see `Experiment.at_site`."""
         if isinstance(self.root, tuple):
-            raise DataError("data.root: lists a folder for each worker, and one is needed; add --set data.root=DIR")
+            raise DataError(
+                "data.root: lists a folder for each worker, but a single folder is needed here; add --set data.root=DIR"
+            )
         return self.root
 
     @property

@@ -117,7 +117,7 @@ def _show_code(folder: ServiceFolder, request: ApprovalRequest, log: Log) -> Non
         raise UsageError(f"cannot read the code in {folder.files}: {error}; restart the service") from None
     study_code.show(code, log)
     if code.names and not code.is_script:
-        log.show(f"degan uses these names of it: {code.names[1:]}")
+        log.show(f"degan uses these names from the code: {code.names[1:]}")
     for key, value in request.arguments.items():
         log.show(f"It gets {key}: {value}")
     log.show(f"Its digest for the policy is {request.digest}.")

@@ -143,7 +143,7 @@ class Cellular(ModeSettings, frozen=True, tag="cellular"):
             )
         if self.mustangs != "off" and experiment.loss != "non_saturating":
             raise SettingsError(
-                f"mode.mustangs: draws non_saturating, least_squares or heuristic, and loss is {experiment.loss}; "
+                f"mode.mustangs: draws non_saturating, least_squares or heuristic, but loss is {experiment.loss}; "
                 "leave one of them out"
             )
         has_moments = self.moments == "travel" and experiment.optimiser.algorithm != "sgd"

@@ -195,8 +195,8 @@ class OneShot(AtTheEnd, frozen=True, tag="one_shot"):
             raise SettingsError("mode.name: one_shot distils classifiers; give a classifier instead of a model")
         if isinstance(network, OwnTask):
             raise SettingsError(
-                "mode.name: one_shot distils classifiers of images, and your model has a loss of its own; call its "
-                "function classifier, or use gossip or federated"
+                "mode.name: one_shot distils classifiers of images, but your model has a loss of its own; rename "
+                "the function model to classifier, or use gossip or federated"
             )
         has_statistics = isinstance(network, Resnet) and network.norm == "batch"
         if isinstance(self.by, Inversion) and self.by.recipe.bn and not has_statistics:
