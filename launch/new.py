@@ -409,13 +409,13 @@ def experiment_text(
     # scikit-learn's digits are few and small.
     given_model = {"width": 12} if data == "digits" and block == "model" else {}
     given_run: dict[str, Any] = {"steps": 2000, "evaluate_samples": 1000}
-    recipe, of_mode = dict(recipe or {}), None
+    recipe, mode_keys = dict(recipe or {}), None
     if block == "classifier":
         given_model = recipe.get("classifier", {})
         given_run = {"steps": 2000, "personal": True}
     if model == "pretrained":
         given_run["steps"] = 1
-        of_mode = ("fraction", "local_steps")
+        mode_keys = ("fraction", "local_steps")
         recipe.setdefault("connect_timeout_s", CONNECT_TIMEOUT_S)
         recipe.setdefault("optimiser", {"lr": FINE_TUNING_LR})
         recipe["mode"] = {"fraction": 1.0, "local_steps": 1} if mode == "federated" else {}
@@ -426,8 +426,8 @@ def experiment_text(
         model = recipe["model"]["name"]
     given_run |= recipe.get("run", {})
     # A GAN has no personal model, and a classifier has no additional metrics.
-    of_run = {*given_run, *(TEXTS.keys() - {"personal" if block == "model" else "metrics"})}
-    of_data = ["root", "download", *(OF_FOLDERS if data == "folder" else ())]
+    run_keys = {*given_run, *(TEXTS.keys() - {"personal" if block == "model" else "metrics"})}
+    data_keys = ["root", "download", *(OF_FOLDERS if data == "folder" else ())]
     return "\n".join(
         [
             "# A degan experiment; use the same file on every host. docs/settings.md explains every setting.",
@@ -444,7 +444,7 @@ def experiment_text(
             "# ROOT/test/CLASS. The split `own` is for hosts that each hold their own data. Every other split",
             "# takes the shards from one dataset, and every host needs a copy of the whole.",
             "data:",
-            *_lines(_structs(blocks["data"])[0], given_data, [*given_data, *of_data], indent=2),
+            *_lines(_structs(blocks["data"])[0], given_data, [*given_data, *data_keys], indent=2),
             "",
             *comment,
             f"{block}:",
@@ -455,11 +455,11 @@ def experiment_text(
             "# The algorithm by which the workers train together; docs/modes has a page for each.",
             "mode:",
             f"  {f'name: {mode}'.ljust(COLUMN - 2)}  # {_listed(modes)}",
-            *_lines(modes[mode], recipe.get("mode", {}), of_mode, indent=2),
+            *_lines(modes[mode], recipe.get("mode", {}), mode_keys, indent=2),
             "",
             "# The length of the run. An interval of 0 means never.",
             "run:",
-            *_lines(_structs(blocks["run"])[0], given_run, list(of_run), indent=2),
+            *_lines(_structs(blocks["run"])[0], given_run, list(run_keys), indent=2),
             "",
             "# The connections.",
             *_lines(top, {}, ("bus", "security")),
@@ -482,13 +482,13 @@ def _lines(
             value = given[field.name] if is_given else _default(field)
             setting = f"{'' if is_given else '#'}{field.name}: {_flow(value)}"
             choices = _choices(field.type)
-            told = ": ".join(filter(None, [TEXTS.get(field.name, ""), _listed(choices) if len(choices) > 1 else ""]))
+            comment = ": ".join(filter(None, [TEXTS.get(field.name, ""), _listed(choices) if len(choices) > 1 else ""]))
             if isinstance(value, dict) and not choices:
                 # A whole block is too long for a comment on its line.
-                yield f"{' ' * indent}# {told}"
+                yield f"{' ' * indent}# {comment}"
                 yield " " * indent + setting
             else:
-                yield " " * indent + (f"{setting.ljust(COLUMN - indent)}  # {told}" if told else setting)
+                yield " " * indent + (f"{setting.ljust(COLUMN - indent)}  # {comment}" if comment else setting)
 
 
 def _default(field: Field) -> Any:

@@ -54,8 +54,12 @@ def check(experiment: Experiment) -> None:
     """
     run = experiment.run
     _check_folds(experiment)
-    asked = {"run.evaluate_only": run.evaluate_only, "run.test_sites": run.test_sites, "run.cross_test": run.cross_test}
-    for key in (key for key, value in asked.items() if value):
+    requested = {
+        "run.evaluate_only": run.evaluate_only,
+        "run.test_sites": run.test_sites,
+        "run.cross_test": run.cross_test,
+    }
+    for key in (key for key, value in requested.items() if value):
         for why in _conflicts(experiment, key):
             raise SettingsError(f"{key}: {why}")
 

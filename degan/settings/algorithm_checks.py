@@ -48,7 +48,7 @@ def check(one: ClassSource, settings: set[str], inherited: set[str]) -> None:
     for each in family:
         if each is None or each.is_of_degan:
             continue
-        for attribute in _of_self(each):
+        for attribute in _self_attributes(each):
             if attribute.attr not in known:
                 right = near(attribute.attr, {name for name in known if not name.startswith("_")})
                 hint = f"; did you mean {right}?" if right else ""
@@ -63,7 +63,7 @@ def _check_settings(family: Iterable[ClassSource | None], settings: set[str]) ->
         for name, line in each.members():
             if name in settings and isinstance(line, ast.FunctionDef):
                 raise each.error_at(line, "a setting has this name; choose another one for the method", name)
-        for attribute in _of_self(each):
+        for attribute in _self_attributes(each):
             if attribute.attr in settings and isinstance(attribute.ctx, ast.Store):
                 problem = "this is a setting, which is read-only; keep changing state under another name"
                 raise each.error_at(attribute, problem, attribute.attr)
@@ -73,7 +73,7 @@ def check_base(one: ClassSource) -> None:
     """Refuse a class that uses the algorithm interface but has no base class. Raises UsageError."""
     contract = {name for each in ALGORITHMS if (base := find(CONTRACT, each)) for name, _ in base.members()}
     own = {name for node in ast.walk(one.tree) for name in _bound(node)}
-    if not one.node.bases and any(attribute.attr in contract - own for attribute in _of_self(one)):
+    if not one.node.bases and any(attribute.attr in contract - own for attribute in _self_attributes(one)):
         raise one.error_at(
             one.node,
             f"derives from nothing; write class {one.node.name}(OnGraph), or another one of "
@@ -81,7 +81,7 @@ def check_base(one: ClassSource) -> None:
         )
 
 
-def _of_self(one: ClassSource) -> Iterator[ast.Attribute]:
+def _self_attributes(one: ClassSource) -> Iterator[ast.Attribute]:
     """The accesses to attributes of `self` in the methods of a class."""
     for method in one.node.body:
         if isinstance(method, ast.FunctionDef) and method.args.args and not method.decorator_list:

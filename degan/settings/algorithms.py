@@ -199,11 +199,11 @@ def settings_of(name: Any, own: Own) -> type[ModeSettings] | None:
 
 def own_defaults(struct: type) -> set[str]:
     """The settings whose default an algorithm, or one of its base algorithms, overrides."""
-    found: set[str] = set()
+    overridden: set[str] = set()
     for one in struct.__mro__:
         if one.__base__ is not None and issubclass(one.__base__, ModeSettings):
-            found.update(name for name in one.__base__.__struct_fields__ if name in vars(one)["__annotations__"])
-    return found
+            overridden.update(name for name in one.__base__.__struct_fields__ if name in vars(one)["__annotations__"])
+    return overridden
 
 
 def default_block(struct: Any, name: str) -> dict[str, Any]:

@@ -97,22 +97,22 @@ def overrides(given: str | None) -> list[str]:
     """
     if given is None:
         return []
-    file, found = parted(given)[0], names_in(given)
+    file, parts = parted(given)[0], names_in(given)
     if is_script(given):
         return ["classifier.name=script", "model=null", "data.name=own", *NO_GAN]
-    missing = [name for name in GAN if name not in found]
-    if not found and not algorithms_in(given):
+    missing = [name for name in GAN if name not in parts]
+    if not parts and not algorithms_in(given):
         raise UsageError(
             f"--code {file}: defines none of {', '.join(NAMES)}, and no class that derives from one of degan.algorithms"
         )
     if len(missing) == 1:
         raise UsageError(f"--code {file}: a GAN needs both networks, and the function {missing[0]} is missing")
-    if not missing and "classifier" in found:
+    if not missing and "classifier" in parts:
         raise UsageError(f"--code {file}: has a GAN and a classifier, and a run trains one of them; use two files")
     changes = ["model.name=own", "classifier=null"] if not missing else []
-    changes += ["classifier.name=own", "model=null", *NO_GAN] if "classifier" in found else []
-    changes += ["classifier.name=task", "model=null", *NO_GAN] if is_task(found) else []
-    return changes + (["data.name=own"] if "dataset" in found else [])
+    changes += ["classifier.name=own", "model=null", *NO_GAN] if "classifier" in parts else []
+    changes += ["classifier.name=task", "model=null", *NO_GAN] if is_task(parts) else []
+    return changes + (["data.name=own"] if "dataset" in parts else [])
 
 
 def is_task(names: Collection[str]) -> bool:
@@ -197,8 +197,8 @@ def files_of(file: str) -> dict[str, str]:
             files[path.name] = path.read_text(encoding="utf-8")
         except (OSError, UnicodeDecodeError) as error:
             raise UsageError(f"--code {path}: {error}") from None
-        beside = [path.with_name(f"{name}{ENDING}") for name in sorted(_imported(syntax_trees.parsed(str(path))))]
-        paths += [other for other in beside if other not in paths and other.is_file()]
+        siblings = [path.with_name(f"{name}{ENDING}") for name in sorted(_imported(syntax_trees.parsed(str(path))))]
+        paths += [other for other in siblings if other not in paths and other.is_file()]
     return files
 
 

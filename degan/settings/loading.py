@@ -67,13 +67,15 @@ def find_experiment(name: str | Path) -> Path:
     except (OSError, ValueError) as error:
         raise UsageError(f"cannot read {path}: {getattr(error, 'strerror', None) or error}") from None
     wanted = path.as_posix().removeprefix("config/experiments/").removesuffix(".yaml")
-    own = {one.relative_to(EXPERIMENTS).with_suffix("").as_posix(): one for one in EXPERIMENTS.rglob("*.yaml")}
-    if wanted in own:
-        return own[wanted]
+    built_in = {one.relative_to(EXPERIMENTS).with_suffix("").as_posix(): one for one in EXPERIMENTS.rglob("*.yaml")}
+    if wanted in built_in:
+        return built_in[wanted]
     # The experiments of a subfolder are listed only if the name is in that subfolder.
     folder = wanted.rpartition("/")[0]
-    here = [one for one in own if one.rpartition("/")[0] == folder] or [one for one in own if "/" not in one]
-    known = ", ".join(sorted(here))
+    candidates = [one for one in built_in if one.rpartition("/")[0] == folder] or [
+        one for one in built_in if "/" not in one
+    ]
+    known = ", ".join(sorted(candidates))
     what = f" (a folder without {FILE})" if path.is_dir() else ""
     raise UsageError(f"no experiment file {path}{what}; built-in experiments: {known}")
 
@@ -117,13 +119,13 @@ def load(
         data["data"] = {
             key: value for key, value in block.items() if key != "root" or block.get("name", "own") in OF_SITES
         }
-    given = [setting for item in [*code_option.overrides(code), *overrides] for setting in _given(item)]
-    for keys, value in sorted(given, key=_rank):
+    assignments = [setting for item in [*code_option.overrides(code), *overrides] for setting in _given(item)]
+    for keys, value in sorted(assignments, key=_rank):
         _override(data, keys, value, own)
     if code_option.is_script(code):
         sets_steps = any(
             keys == ["run", "steps"] or keys == ["run"] and isinstance(one, dict) and "steps" in one
-            for keys, one in given
+            for keys, one in assignments
         )
         script.complete(data, algorithms.settings_of(_mode_of(data), own), sets_steps)
     experiment = build(data, is_start, own)

@@ -32,7 +32,7 @@ def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
     Raises:
         SettingsError: a removed setting has a value that it never had, or a setting is given under both names.
     """
-    found, replaced = {}, {}
+    current, replaced = {}, {}
     if flat.get("mode.carry") == "gradients" and flat.get("mode.updates") == "alternating":
         _warn(is_start, "mode.updates: alternating now needs mode.exchange: parameters; the updates are simultaneous")
         replaced["mode.updates"] = "simultaneous"
@@ -56,8 +56,8 @@ def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
         if isinstance(value, str) and value in VALUES.get(key, {}):
             _warn(is_start, f"{key}: {value} is the old name of {VALUES[key][value]}")
             value = VALUES[key][value]
-        found[KEYS.get(key, key)] = value
-    return found | replaced
+        current[KEYS.get(key, key)] = value
+    return current | replaced
 
 
 def _warn(is_start: bool, text: str) -> None:

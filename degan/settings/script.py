@@ -135,15 +135,15 @@ def check(settings: Experiment) -> None:
 
 
 def _unusable(settings: Experiment) -> Iterator[tuple[str, str]]:
-    mode, run, asked = settings.mode, settings.run, optional(settings.mode)
+    mode, run, options = settings.mode, settings.run, optional(settings.mode)
     one_pass = "a round is one pass of the script's loop"
     if mode.traits.exchanges_gradients:
         yield "mode.exchange", "gradients needs each gradient, and a script gives only its weights after each pass"
     if mode.traits.has_noise:
         yield "mode.noise", "degan cannot account for the steps of a script; add the noise there, as Opacus does"
-    if asked.local_steps != 1:
+    if options.local_steps != 1:
         yield "mode.local_steps", one_pass
-    if asked.local_time_s is not None:
+    if options.local_time_s is not None:
         yield "mode.local_time_s", one_pass
     if isinstance(mode, Federated):
         if mode.stragglers.fraction:

@@ -25,8 +25,8 @@ def listed(peers: Any) -> Any:
     """
     if not isinstance(peers, dict):
         return peers
-    if strange := sorted(map(str, peers.keys() - {"relay", "seats"})):
-        raise SettingsError(f"peers.{strange[0]}: unknown key; a relay has relay: URL and seats: a number, or names")
+    if unknown := sorted(map(str, peers.keys() - {"relay", "seats"})):
+        raise SettingsError(f"peers.{unknown[0]}: unknown key; a relay has relay: URL and seats: a number, or names")
     url, seats = peers.get("relay"), peers.get("seats")
     if not isinstance(url, str):
         raise SettingsError("peers.relay: expected the URL of the Redis that all workers reach, as rediss://host:6379")

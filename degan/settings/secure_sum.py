@@ -58,8 +58,8 @@ def check(experiment: Experiment) -> None:
 def _check_sites(privacy: Privacy, mode: Federated, workers: int) -> None:
     least, training = privacy.least_sites(workers), workers - (not mode.leader_trains)
     if least > training:
-        those = f"there are only {workers}" + ("" if mode.leader_trains else ", and the leader does not train")
-        raise SettingsError(f"privacy.secure_sum: a sum needs {least} sites, but {those}; add sites")
+        available = f"there are only {workers}" + ("" if mode.leader_trains else ", and the leader does not train")
+        raise SettingsError(f"privacy.secure_sum: a sum needs {least} sites, but {available}; add sites")
     if workers > MOST_SITES:
         raise SettingsError(f"privacy.secure_sum: supports at most {MOST_SITES} sites, but there are {workers}")
 

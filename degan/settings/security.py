@@ -66,23 +66,23 @@ def read_secrets(folder: str | None, worker: int) -> Secrets:
         return Secrets(user_of(worker))
     path = expand(folder.replace("{worker}", str(worker)), "security.folder")
     try:
-        found = {name: path / name for name in (CA, CERTIFICATE, USER, *SECRETS) if (path / name).is_file()}
+        files = {name: path / name for name in (CA, CERTIFICATE, USER, *SECRETS) if (path / name).is_file()}
     except (OSError, ValueError) as error:
         raise UsageError(f"security.folder: cannot read {path}: {error}") from None
-    if not found:
+    if not files:
         raise UsageError(f"security.folder: {path} has none of {', '.join((CA, CERTIFICATE, *SECRETS))}")
     for name in SECRETS:
-        if name in found:
-            _check_private(found[name])
-    if (CERTIFICATE in found) != (KEY in found):
+        if name in files:
+            _check_private(files[name])
+    if (CERTIFICATE in files) != (KEY in files):
         raise UsageError(f"security.folder: {path} has only one of {CERTIFICATE} and {KEY}; both are needed")
     return Secrets(
-        user=_password(found[USER]) if USER in found else user_of(worker),
-        password=_password(found[PASSWORD]) if PASSWORD in found else None,
-        ca=_name(found, CA),
-        certificate=_name(found, CERTIFICATE),
-        key=_name(found, KEY),
-        run_key=_run_key(found[RUN_KEY]) if RUN_KEY in found else None,
+        user=_password(files[USER]) if USER in files else user_of(worker),
+        password=_password(files[PASSWORD]) if PASSWORD in files else None,
+        ca=_name(files, CA),
+        certificate=_name(files, CERTIFICATE),
+        key=_name(files, KEY),
+        run_key=_run_key(files[RUN_KEY]) if RUN_KEY in files else None,
     )
 
 

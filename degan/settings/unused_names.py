@@ -40,7 +40,7 @@ def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterat
     roots = {names[part] for part in parts if not (is_gan and part in TASK)}
     roots |= {one.__name__ for one in algorithms_in(given).values()}
     for name in _unused(syntax_trees.parsed(file), roots, is_script=file != given):
-        part = _meant(name)
+        part = _intended_part(name)
         if name in SCHEDULERS:
             fix = "set optimiser.schedule and optimiser.warm_up instead"
         elif part is None or left_out.get(name):
@@ -56,7 +56,7 @@ def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterat
         yield f"{Path(file).name}: {name} is not used; {fix}"
 
 
-def _meant(name: str) -> str | None:
+def _intended_part(name: str) -> str | None:
     by_word = {word: part for part, words in SYNONYMS.items() for word in (part, *words)}
     if name in by_word:
         return by_word[name]

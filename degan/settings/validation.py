@@ -84,7 +84,7 @@ def check_keys(kind: Any, data: Any, path: str = "") -> None:
     for key, value in data.items():
         inner = f"{path}.{key}" if path else str(key)
         if key not in allowed:
-            raise SettingsError(f"{inner}: unknown key{_right_key(inner, str(key), allowed)}")
+            raise SettingsError(f"{inner}: unknown key{_key_hint(inner, str(key), allowed)}")
         if key in fields:
             check_keys(fields[key], value, inner)
             _check_choice(fields[key], value, inner)
@@ -114,7 +114,7 @@ def _check_choice(kind: Any, value: Any, path: str) -> None:
         raise SettingsError(f"{path}: unknown value {shown(value).removeprefix('text ')}{one_of(value, known)}")
 
 
-def _right_key(inner: str, key: str, allowed: set[str]) -> str:
+def _key_hint(inner: str, key: str, allowed: set[str]) -> str:
     """A hint at what the user may have meant by the unknown `key` at the path `inner`."""
     places = _places()
     if "." in key and any(key == place.path for place in places.get(key.rpartition(".")[2], ())):
@@ -213,12 +213,12 @@ def _walk(kind: Any, path: str, tag: str) -> Iterator[SettingPath]:
         yield SettingPath(f"{path}.{union[0]}", "")
     names = [set(_types_of(struct)) for struct in structs]
     for struct in structs:
-        own = str(struct.__struct_config__.tag) if union else tag
+        struct_tag = str(struct.__struct_config__.tag) if union else tag
         for name, inner in _types_of(struct).items():
             # A setting that every variant has needs no tag.
-            of = "" if all(name in some for some in names) and not tag else own
-            yield SettingPath(f"{path}.{name}" if path else name, of)
-            yield from _walk(inner, f"{path}.{name}" if path else name, of)
+            required_tag = "" if all(name in some for some in names) and not tag else struct_tag
+            yield SettingPath(f"{path}.{name}" if path else name, required_tag)
+            yield from _walk(inner, f"{path}.{name}" if path else name, required_tag)
 
 
 # --- msgspec's messages -----------------------------------------------------------------------------

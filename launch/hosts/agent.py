@@ -140,7 +140,7 @@ def look(folder: str, workers: list[int], known: dict[str, Sequence[int]]) -> di
             creates a new file, which begins with its earlier lines.
     """
     home = Path(folder)
-    room = MOST_BYTES
+    remaining_bytes = MOST_BYTES
     # Read the states first: a worker that has exited by now has written all its lines.
     states = {str(number): _state(home, number) for number in workers}
     news: dict[str, dict[str, Any]] = {}
@@ -149,23 +149,23 @@ def look(folder: str, workers: list[int], known: dict[str, Sequence[int]]) -> di
             inode, (before, size) = os.fstat(file.fileno()).st_ino, known.get(name, (0, 0))
             start = file.seek(size if before == inode else 0)
             # Send only complete lines, because several hosts' lines are merged into one file.
-            data = file.read(room)
+            data = file.read(remaining_bytes)
             if data := data[: data.rfind(b"\n") + 1]:
-                room -= len(data)
+                remaining_bytes -= len(data)
                 news[name] = {"file": inode, "start": start, "data": base64.b64encode(data).decode()}
     has_redis = holder(home / "redis" / "pid") is not None
-    said = None if has_redis else processes.last_lines(home / "redis" / "log.txt", 3)
-    return {"states": states, "redis": said, "news": news}
+    redis_log = None if has_redis else processes.last_lines(home / "redis" / "log.txt", 3)
+    return {"states": states, "redis": redis_log, "news": news}
 
 
 def _state(home: Path, number: int) -> dict[str, Any]:
     code = None
     with contextlib.suppress(OSError, ValueError):
         code = int((home / f"w{number}.exit").read_text())
-    said = processes.last_lines(home / f"w{number}.txt") if code else []
+    last_output = processes.last_lines(home / f"w{number}.txt") if code else []
     pid = holder(home / "run" / f"w{number}" / "pid")
     # Convert to Python's convention: a shell's 137 is signal 9, or -9.
-    return {"code": 128 - code if code and code > 128 else code, "pid": pid, "said": said}
+    return {"code": 128 - code if code and code > 128 else code, "pid": pid, "said": last_output}
 
 
 def send(folder: str, number: int, signal_number: int) -> dict[str, Any]:

@@ -27,11 +27,11 @@ HERE = ("localhost", "127.", "::1")
 def on_all(hosts: Sequence[Host], do: Callable[[Host], T], is_over: Callable[[], bool] = lambda: False) -> list[T]:
     """Call `do` for all hosts in parallel. Once `is_over` is true, the connections are cut, which raises LostError."""
     with ThreadPoolExecutor(len(hosts)) as pool:
-        asked = [pool.submit(do, host) for host in hosts]
-        while wait(asked, processes.POLL_S).not_done:
+        futures = [pool.submit(do, host) for host in hosts]
+        while wait(futures, processes.POLL_S).not_done:
             for host in hosts if is_over() else ():
                 host.cut()
-        return [answer.result() for answer in asked]
+        return [answer.result() for answer in futures]
 
 
 # --- on a host ------------------------------------------------------------------------------------
@@ -95,16 +95,16 @@ def address_of(host: Host, hosts: Sequence[Host], facts: Mapping[str, Any], port
 
     problems = []
     for address in _candidates(host, hosts, facts):
-        seen = on_all(hosts, partial(problem_of, address=address))
-        failing = [(one, problem) for one, problem in zip(hosts, seen, strict=True) if problem]
+        results = on_all(hosts, partial(problem_of, address=address))
+        failing = [(one, problem) for one, problem in zip(hosts, results, strict=True) if problem]
         if not failing:
             return address
         problems.append((*failing[0], address))
-    asking, problem, address = max(problems, key=lambda one: list(CAUSES).index(one[1]))
+    client, problem, address = max(problems, key=lambda one: list(CAUSES).index(one[1]))
     cause, fix = CAUSES[problem]
-    whose = "its own Redis" if asking is host else f"the Redis of {host.target}"
+    whose = "its own Redis" if client is host else f"the Redis of {host.target}"
     raise UsageError(
-        f"{asking.target} cannot reach {whose} at {address}, port {port}: {cause}; {fix.format(target=host.target)}"
+        f"{client.target} cannot reach {whose} at {address}, port {port}: {cause}; {fix.format(target=host.target)}"
     )
 
 

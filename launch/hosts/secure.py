@@ -68,7 +68,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
                 PASSWORD: f"{passwords[worker]}\n",
                 RUN_KEY: f"{run_key}\n",
             }
-            if _leads(places, worker):
+            if _is_first_on_server(places, worker):
                 files[nodes.CONF] = nodes.conf(node, is_local(node.host))
                 files[nodes.USERS] = nodes.users(experiment.name, places, node.place, passwords)
             nodes.write_secrets(folder / f"w{worker}", files)
@@ -79,7 +79,7 @@ def run(file: str, out: str, days: int, hosts: str, log: Log) -> int:
     return 0
 
 
-def _leads(places: Sequence[nodes.NodeAddress], worker: int) -> bool:
+def _is_first_on_server(places: Sequence[nodes.NodeAddress], worker: int) -> bool:
     """Whether a worker is the first worker that uses its Redis, so that its folder gets the server's files."""
     return places[worker].place not in [node.place for node in places[:worker]]
 
@@ -107,7 +107,7 @@ def _instructions(folder: Path, places: Sequence[nodes.NodeAddress], until: date
     for worker, _ in enumerate(places):
         server = (
             f"cd {at}/w{worker} && redis-server {nodes.CONF}"
-            if _leads(places, worker)
+            if _is_first_on_server(places, worker)
             else "(its Redis is started already)"
         )
         lines.append(f"  {server}")

@@ -210,9 +210,9 @@ class Host:
             if not is_late.is_set():
                 raise
             words = str(error).removeprefix(f"{self.target}: ")
-            said = "" if words == SILENT else f"; its last output: {words}"
+            last_output = "" if words == SILENT else f"; its last output: {words}"
             fix = "check that its ~/.bashrc does not start another shell or wait for input"
-            raise LostError(f"{self.target}: no answer within {timeout_s:.0f} s; {fix}{said}") from None
+            raise LostError(f"{self.target}: no answer within {timeout_s:.0f} s; {fix}{last_output}") from None
         except ValueError:
             self.cut()
             raise LostError(f"{self.target}: its answer cannot be read ({self._why()})") from None

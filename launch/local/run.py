@@ -133,11 +133,11 @@ def _prepare(plan: LocalPlan, folder: RunFolder, fleet: Fleet, log: Log, interru
     """Prepare the data and the metrics' classifier, once for all workers, before the first worker starts."""
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         process = fleet.prepare(output, errors)
-        said = 0
+        offset = 0
 
         def tick() -> bool:
-            nonlocal said
-            said = _log_new(output, said, log)
+            nonlocal offset
+            offset = _log_new(output, offset, log)
             return interrupts.count > 0
 
         ended = processes.wait(process, plan.limits.prepare_s, tick)
@@ -163,14 +163,14 @@ def _log_new(output: IO[bytes], said: int, log: Log) -> int:
 
 def _log_warnings(folder: Path, workers: list[int], log: Log, most: int = 20) -> None:
     """Show each recorded warning once, with the workers that issued it."""
-    found: dict[str, list[str]] = {}
+    workers_by_warning: dict[str, list[str]] = {}
     for worker in workers:
         for text in events.warnings_of(folder / f"w{worker}"):
-            found.setdefault(text.removeprefix("warning: "), []).append(f"w{worker}")
-    for text, names in list(found.items())[:most]:
+            workers_by_warning.setdefault(text.removeprefix("warning: "), []).append(f"w{worker}")
+    for text, names in list(workers_by_warning.items())[:most]:
         log.warn(f"warning of {', '.join(names)}: {text}")
-    if len(found) > most:
-        log.warn(f"{len(found) - most} more warnings are in {folder}/w*/{LOG}")
+    if len(workers_by_warning) > most:
+        log.warn(f"{len(workers_by_warning) - most} more warnings are in {folder}/w*/{LOG}")
 
 
 def conclude(
@@ -213,10 +213,10 @@ def conclude(
             log.log(line)
     for worker in ending.alone:
         end = events.end_of_worker(worker.log.parent)
-        said = end.why if end and end.why else undated("".join(worker.last_lines()[-1:]))
-        log.error(f"worker {worker.number} ended without its peers (exit code {ending.exit_code}): {said}")
+        reason = end.why if end and end.why else undated("".join(worker.last_lines()[-1:]))
+        log.error(f"worker {worker.number} ended without its peers (exit code {ending.exit_code}): {reason}")
     failed = ending.failed
     if failed is not None:
-        said = "".join(f"\n  {text}" for text in failed.last_lines())
+        reason = "".join(f"\n  {text}" for text in failed.last_lines())
         how = processes.how_it_ended(ending.exit_code)
-        log.error(f"worker {failed.number} failed ({how}); the end of its log {failed.log}:{said}")
+        log.error(f"worker {failed.number} failed ({how}); the end of its log {failed.log}:{reason}")

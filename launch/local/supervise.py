@@ -117,8 +117,8 @@ class Supervisor:
     def _log_left_out(self, worker: WorkerProcess) -> None:
         self._failed.append(worker)
         others = "; the others continue" if self._fleet.running else ""
-        said = undated("".join(worker.last_lines()[-1:]))
-        self._log.log(f"worker {worker.number} has failed{others}: {said}")
+        last_line = undated("".join(worker.last_lines()[-1:]))
+        self._log.log(f"worker {worker.number} has failed{others}: {last_line}")
 
     def _log_failed(self, worker: WorkerProcess, how: str, more: str = "") -> None:
         why = f"worker {worker.number} {how}"

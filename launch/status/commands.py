@@ -91,16 +91,16 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
 
     with _as_experiment(target):
         settings = remote.settings_of(target)
-        for found in remote.looks(target, WATCH_S if is_watched else None):
-            states = {one["state"] for one in found["workers"]}
+        for snapshot in remote.looks(target, WATCH_S if is_watched else None):
+            states = {one["state"] for one in snapshot["workers"]}
             # If all workers are missing, the run has not started yet.
             is_over = states != {"missing"} and states <= remote.AWAY
             if settings.security.study is not None:
                 # The sites of a study may return, even after days.
                 is_over = is_over and not states.isdisjoint({"finished", sites.OTHER_MODEL})
-            yield Snapshot(remote_table.as_text(found, settings, WIDTH), found, is_over)
-            if not is_watched and remote.is_dark(found) and (settings.security.study or settings.seats):
-                raise UsageError(f"the relay does not answer: {found['workers'][0]['why']}")
+            yield Snapshot(remote_table.as_text(snapshot, settings, WIDTH), snapshot, is_over)
+            if not is_watched and remote.is_dark(snapshot) and (settings.security.study or settings.seats):
+                raise UsageError(f"the relay does not answer: {snapshot['workers'][0]['why']}")
 
 
 def _has_queue(file: str) -> bool:

@@ -64,18 +64,18 @@ class Mirror:
         before = sites.read(self.folder)
         # A newly created relay has no reports, and a new seat overwrites the report in its slot.
         known = {site.name: site for site in before.sites if site.report} if before else {}
-        found = remote.sites_of(look)
-        recalled = [site.name in known and _is_lost(known[site.name], site) for site in found]
-        found = [
+        site_records = remote.sites_of(look)
+        recalled = [site.name in known and _is_lost(known[site.name], site) for site in site_records]
+        site_records = [
             msgspec.structs.replace(known[site.name], worker=site.worker) if is_recalled else site
-            for site, is_recalled in zip(found, recalled, strict=True)
+            for site, is_recalled in zip(site_records, recalled, strict=True)
         ]
-        found = remote.with_service_states(sites.compared(found, self._settings), look)
-        for site in itertools.compress(found, recalled):
+        site_records = remote.with_service_states(sites.compared(site_records, self._settings), look)
+        for site in itertools.compress(site_records, recalled):
             for name, line in site.report.metrics.items() if site.report else ():
                 self._note_metric(site.worker, name, line | {"worker": site.worker})
 
-        if (study := sites.Study(found, self._digests, provenance.experiment_of(self._settings))) != before:
+        if (study := sites.Study(site_records, self._digests, provenance.experiment_of(self._settings))) != before:
             sites.write(self.folder, study)
 
     def _note_metric(self, worker: int, name: str, line: dict[str, Any]) -> None:

@@ -69,11 +69,11 @@ def looks(
         UsageError: the file names no nodes, or they cannot be queried.
     """
     settings = settings or settings_of(file)
-    with contextlib.closing(_visitor_of(settings, file)) as visitor:
+    with contextlib.closing(_open_observer(settings, file)) as observer:
         while True:
             with in_degans_words(is_leader=settings.security.study is not None):
-                sights = visitor.look()
-            yield seen(settings, sights)
+                statuses = observer.look()
+            yield seen(settings, statuses)
             if every_s is None:
                 return
             time.sleep(every_s)
@@ -85,10 +85,10 @@ def ask_to_stop(file: str) -> list[int]:
     asked = set[int]()
     refused = ""
     # Sites do not forward the request, and a seat accepts it only from its own user. The organiser has all logins.
-    for visitor in _organiser_visitors(settings, file) or [_visitor_of(settings, file)]:
-        with contextlib.closing(visitor):
+    for observer in _organiser_observers(settings, file) or [_open_observer(settings, file)]:
+        with contextlib.closing(observer):
             try:
-                asked.update(visitor.ask_to_stop())
+                asked.update(observer.ask_to_stop())
             except BusError as error:
                 refused = str(error)
     if not asked and not refused and settings.security.study is not None:
@@ -99,7 +99,7 @@ def ask_to_stop(file: str) -> list[int]:
     return sorted(asked)
 
 
-def _organiser_visitors(settings: degan.settings.Experiment, file: str) -> list[RunObserver]:
+def _organiser_observers(settings: degan.settings.Experiment, file: str) -> list[RunObserver]:
     """Create an observer per site, if a study's folder is next to the file. Raises UsageError if it is damaged."""
     if isinstance(settings.peers, int) or settings.security.folder is not None:
         return []
@@ -109,7 +109,7 @@ def _organiser_visitors(settings: degan.settings.Experiment, file: str) -> list[
         raise UsageError(str(error)) from None
 
 
-def _visitor_of(settings: degan.settings.Experiment, file: str) -> RunObserver:
+def _open_observer(settings: degan.settings.Experiment, file: str) -> RunObserver:
     """Create an observer with the credentials of the first worker whose secrets this machine has.
 
     Raises:
@@ -117,8 +117,8 @@ def _visitor_of(settings: degan.settings.Experiment, file: str) -> RunObserver:
     """
     if isinstance(settings.peers, int):
         raise UsageError(f"{file}: peers is a number, not a list of Redis URLs; give the run folder instead")
-    for visitor in _organiser_visitors(settings, file):
-        return visitor
+    for observer in _organiser_observers(settings, file):
+        return observer
 
     refused: UsageError | None = None
     for worker in range(settings.places):
@@ -138,16 +138,16 @@ def seen(settings: degan.settings.Experiment, sights: Sequence[NodeStatus]) -> d
     is_study = settings.security.study is not None
     seated = seating.by_seat(settings, sights) if is_study else [seating.Seated(sight, None) for sight in sights]
     names = provenance.seats_of(settings)
-    found = [_site(settings, worker, names[worker], *one) for worker, one in enumerate(seated)]
-    found = sites.compared(found, settings) if is_study else found
+    site_records = [_site(settings, worker, names[worker], *one) for worker, one in enumerate(seated)]
+    site_records = sites.compared(site_records, settings) if is_study else site_records
 
     workers = []
-    furthest = max(site.step for site in found)
-    for site, (sight, _) in zip(found, seated, strict=True):
+    furthest = max(site.step for site in site_records)
+    for site, (sight, _) in zip(site_records, seated, strict=True):
         if site.state == sites.OTHER_SETTINGS:
             sight = dataclasses.replace(sight, news={})
-        of_study: dict[str, object] = {"site": site.name, "report": site.report, "provenance": site.provenance}
-        of_study |= {"history": site.history, "by_class": site.by_class}
+        study_fields: dict[str, object] = {"site": site.name, "report": site.report, "provenance": site.provenance}
+        study_fields |= {"history": site.history, "by_class": site.by_class}
         workers.append(
             {
                 "worker": site.worker,
@@ -160,7 +160,7 @@ def seen(settings: degan.settings.Experiment, sights: Sequence[NodeStatus]) -> d
                 "why": as_called(sight.why),
                 "stats": _part(sight, "stats"),
                 "metrics": _metrics(site.worker, sight, site.report),
-                **(msgspec.to_builtins(of_study) if is_study else {}),
+                **(msgspec.to_builtins(study_fields) if is_study else {}),
             }
         )
     return {"run": settings.name, "steps": steps, "workers": workers}

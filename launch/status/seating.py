@@ -31,41 +31,41 @@ class Seated(NamedTuple):
 def by_seat(settings: Experiment, sights: Sequence[NodeStatus]) -> list[Seated]:
     """The records of each current seat, given one `NodeStatus` for each slot."""
     marks = provenance.read_marks(settings, {slot: sight.mark for slot, sight in enumerate(sights) if sight.mark})
-    of_marks = {slot: mark.provenance for slot, mark in marks.items() if mark.provenance}
-    named = {"mark": of_marks, "report": dict[int, Provenance](), "news": dict[int, Provenance]()}
+    mark_origins = {slot: mark.provenance for slot, mark in marks.items() if mark.provenance}
+    origins = {"mark": mark_origins, "report": dict[int, Provenance](), "news": dict[int, Provenance]()}
     for slot, sight in enumerate(sights):
         for kind, record in (("report", sight.report), ("news", sight.news)):
-            if record and (origin := provenance.from_plain(record.get("provenance")) or of_marks.get(slot)):
-                named[kind][slot] = origin
+            if record and (origin := provenance.from_plain(record.get("provenance")) or mark_origins.get(slot)):
+                origins[kind][slot] = origin
 
     ours = provenance.of(settings, 0)
-    slots = {kind: _newest(settings, ours, found) for kind, found in named.items()}
+    slots = {kind: _newest(settings, ours, by_kind) for kind, by_kind in origins.items()}
     seated = []
     for number, (seat, sight) in enumerate(zip(provenance.seats_of(settings), sights, strict=True)):
-        found = {kind: slots[kind][seat] for kind in named if seat in slots[kind]}
-        best = max((_rank(ours, named[kind][slot]) for kind, slot in found.items()), default=None)
-        found = {kind: slot for kind, slot in found.items() if _rank(ours, named[kind][slot]) == best}
-        origin = next((named[kind][slot] for kind, slot in found.items()), None)
+        by_kind = {kind: slots[kind][seat] for kind in origins if seat in slots[kind]}
+        best = max((_rank(ours, origins[kind][slot]) for kind, slot in by_kind.items()), default=None)
+        by_kind = {kind: slot for kind, slot in by_kind.items() if _rank(ours, origins[kind][slot]) == best}
+        origin = next((origins[kind][slot] for kind, slot in by_kind.items()), None)
 
         lease = sight.lease
         is_signed = lease is not None and sight.news.get("incarnation") == lease.incarnation
-        holder = named["news"].get(number) if is_signed else None
+        holder = origins["news"].get(number) if is_signed else None
         if holder is not None and holder.seat != seat:
             lease = None
         elif lease is not None and best != _rank(ours, holder or ours):
             # The site has reconnected, and its earlier records belong to another experiment.
-            found = {"news": number} if holder else {}
+            by_kind = {"news": number} if holder else {}
             origin = holder
 
-        report = sights[found["report"]].report if "report" in found else {}
-        news = sights[found["news"]].news if "news" in found else {}
+        report = sights[by_kind["report"]].report if "report" in by_kind else {}
+        news = sights[by_kind["news"]].news if "news" in by_kind else {}
         # A mismatching mark of degan 0.2.0 shows that the study has changed since these records were written.
-        is_unnamed = number not in marks and len(of_marks) == len(marks)
+        is_unnamed = number not in marks and len(mark_origins) == len(marks)
         if is_unnamed:
-            report = report or ({} if number in named["report"] or origin else sight.report)
+            report = report or ({} if number in origins["report"] or origin else sight.report)
         if is_unnamed or lease is not None:
-            news = news or ({} if number in named["news"] else sight.news)
-        mark = sights[found["mark"]].mark if "mark" in found else b""
+            news = news or ({} if number in origins["news"] else sight.news)
+        mark = sights[by_kind["mark"]].mark if "mark" in by_kind else b""
         seated.append(Seated(dataclasses.replace(sight, lease=lease, news=news, report=report, mark=mark), origin))
     return seated
 

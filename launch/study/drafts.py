@@ -71,7 +71,7 @@ def drafts_of(
     """
     if code is not None and sum(map(len, code.files.values())) > invitation.MOST_BYTES:
         raise UsageError(f"{code.option}: expected at most 4 MB; keep data and weights out of the Python files")
-    of_study = allowed.of_site(study)
+    study_site_settings = allowed.of_site(study)
     resets = _resets_for_script(study, [*overrides, *points[0].settings]) if code and code.is_script else []
     if resets:
         log.log(
@@ -80,7 +80,7 @@ def drafts_of(
     drafts = []
     for point in points:
         experiment = _with_defaults(study_folder.load(file, code, [*resets, *overrides, *point.settings]))
-        _check(experiment, study, of_study)
+        _check(experiment, study, study_site_settings)
         check_model_given(experiment)
         weights = None
         # Settings with `run.evaluate_only` are invalid without their model.
@@ -89,8 +89,8 @@ def drafts_of(
             invitation.check_weights_complete(experiment.init_from)
         drafts.append(Draft(kind, experiment, point.settings, tuple(overrides), code, weights))
 
-    if left := [key for key in of_study if key not in ("data.root", "init_from")]:
-        log.log(f"not submitted, because each site has its own: {', '.join(left)}")
+    if omitted := [key for key in study_site_settings if key not in ("data.root", "init_from")]:
+        log.log(f"not submitted, because each site has its own: {', '.join(omitted)}")
     first = drafts[0].experiment
     if kind == TRAIN and _needed(first):
         log.log(f"training needs {_needed(first)} of the {first.workers} sites, and includes all that are ready")

@@ -76,11 +76,11 @@ def run(
         nodes.write_secrets(Path(secrets), files)
         settings = Path(secrets) / FILE
         code, unread = _resolve_code(invited, code, log)
-        given = seat.study_overrides(invited, Path(secrets), root)
-        own = [*overrides, *seat.label_overrides(labels), *_weights_override(invited, init_from, overrides)]
-        mine = [*given, *own]
+        study_overrides = seat.study_overrides(invited, Path(secrets), root)
+        site_overrides = [*overrides, *seat.label_overrides(labels), *_weights_override(invited, init_from, overrides)]
+        all_overrides = [*study_overrides, *site_overrides]
         try:
-            experiment = degan.settings.load(settings, mine, code=code)
+            experiment = degan.settings.load(settings, all_overrides, code=code)
         except UsageError as error:
             cause = str(error).replace(str(settings), file)
             if invited.version != (installed := version_of("degan")):
@@ -96,9 +96,9 @@ def run(
             if is_shared and not invited.collects(key):
                 raise UsageError(f"run.{key}: this study does not collect {what}; leave it out")
         if kept := _keep_isolation(experiment, invited, log):
-            mine += kept
-            experiment = degan.settings.load(settings, mine, code=code)
-        as_invited = _as_invited(settings, given, code) if own else None
+            all_overrides += kept
+            experiment = degan.settings.load(settings, all_overrides, code=code)
+        as_invited = _as_invited(settings, study_overrides, code) if site_overrides else None
         changed = _changed_keys(experiment, as_invited) if as_invited else []
         _check_own_settings(experiment, invited)
         _check_folder(folder, invited)
@@ -117,7 +117,7 @@ def run(
             log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
         if experiment.is_script and invited.code is not None:
             _describe_script(invited.code, experiment, script_words, log)
-        words = seat.worker_arguments(invited.worker, settings, folder, mine, code, experiment)
+        words = seat.worker_arguments(invited.worker, settings, folder, all_overrides, code, experiment)
         command = [sys.executable, "-m", "degan.worker", *words]
         own_words = ["--", *script_words] if script_words else []
         if is_check:

@@ -267,20 +267,20 @@ def progress(
     for seat, site in sites.items():
         if seat not in online and site.state in ("unseen", "accepted", "running"):
             sites[seat] = SiteState("unseen" if site.state == "unseen" else "accepted", "offline")
-    found = {site.state for site in sites.values()}
+    site_states = {site.state for site in sites.values()}
     trainers = one.seats[: one.trainers] if one.needed else one.seats
     out = [seat for seat in trainers if sites[seat].state in OUT]
 
-    if "running" in found:
+    if "running" in site_states:
         return ExperimentProgress(one, "running", "", sites)
-    if "finished" in found:
+    if "finished" in site_states:
         # An idle site is about to fetch or test the result.
         idle = [seat for seat in online if all(site.state != "running" for site in states.get(seat, {}).values())]
         is_pending = any(site.state in ("unseen", "accepted") for seat, site in sites.items() if seat in idle)
         return ExperimentProgress(one, "running" if is_pending and not is_stopped else "finished", "", sites)
     if is_stopped:
         return ExperimentProgress(one, "stopped", "", sites)
-    if now >= one.expires or "expired" in found and len(out) == len(trainers):
+    if now >= one.expires or "expired" in site_states and len(out) == len(trainers):
         return ExperimentProgress(one, "expired", "submit it again", sites)
 
     needed = max(1, one.needed)
@@ -289,7 +289,7 @@ def progress(
         others = [seat for seat in one.seats if seat not in out]
         fix = f"; to run it without them, submit it with --set 'peers.seats=[{', '.join(others)}]'"
         detail = f"needs {needed} of {len(trainers)} sites; {causes}{fix if len(others) > 1 else ''}"
-        return ExperimentProgress(one, "failed" if "failed" in found else "blocked", detail, sites)
+        return ExperimentProgress(one, "failed" if "failed" in site_states else "blocked", detail, sites)
     ready = sum(sites[seat].state == "accepted" and seat in online for seat in trainers)
     return ExperimentProgress(
         one, "queued", f"{ready} of the {needed} needed sites are ready" if ready < needed else "", sites

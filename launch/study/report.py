@@ -78,7 +78,7 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
     parent = run_folder(None, settings.name).parent if out is None else run_folder(out, settings.name)
     if (parent / SETTINGS).exists():
         raise UsageError(f"{parent} holds one run, but the study has several experiments; choose another --out")
-    found = experiments.selected(file, list(numbers))
+    selected = experiments.selected(file, list(numbers))
     code = 0
     if not numbers and experiments.has_records(next(remote.looks(file))):
         log.show("the experiment that sites have trained with degan join:")
@@ -88,7 +88,7 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
             log.error(f"error: {error}")
             code = console.FIX
 
-    begun = [one for one in found if experiments.has_begun(one)]
+    begun = [one for one in selected if experiments.has_begun(one)]
     # Each attempt to fetch a model starts a process, and the relay keeps only the newest models.
     evicted = [one for one in begun if one.state == "finished"][:-KEPT_MODELS]
     reported = []
@@ -109,7 +109,7 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
         comparison = StudyComparison(settings.name, reported)
         page = comparison.write(parent / f"{settings.name}-experiments")
         log.show(f"\n{comparison.markdown()}\n\ncomparison: {page}, with its tables beside it")
-    if waiting := [one.submission.number for one in found if one not in begun]:
+    if waiting := [one.submission.number for one in selected if one not in begun]:
         log.show(f"not begun at any site: {number_ranges(waiting)}; python -m launch status {file} says why")
     if lacking:
         log.show(
@@ -163,17 +163,17 @@ def update(
     if earlier.holds_another_experiment(folder, settings, digests):
         log.log(f"the settings or the code have changed; the earlier results are in {earlier.put_all_aside(folder)}")
     Mirror(folder, settings, digests).note(look)
-    found = (sites.read(folder) or sites.Study([])).sites
-    votes = sites.vote(found)
+    site_records = (sites.read(folder) or sites.Study([])).sites
+    votes = sites.vote(site_records)
 
-    model = folder / "w0" / "checkpoints" / f"{sites.final_step(found, settings):06d}"
-    of_best = sites.vote(found, provenance.BEST)
-    best = model.with_name(f"{of_best.step:06d}") if of_best.step else None
-    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in found)
-    has_begun_again = not is_finished and any(site.provenance for site in found)
+    model = folder / "w0" / "checkpoints" / f"{sites.final_step(site_records, settings):06d}"
+    best_votes = sites.vote(site_records, provenance.BEST)
+    best = model.with_name(f"{best_votes.step:06d}") if best_votes.step else None
+    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in site_records)
+    has_begun_again = not is_finished and any(site.provenance for site in site_records)
     for stored in earlier.models_in(folder):
         weights = _weights_of(stored)
-        its_votes = votes if stored == model else of_best
+        its_votes = votes if stored == model else best_votes
         is_rejected = stored not in (model, best) or bool(weights) and not its_votes.accepts(settings, weights)
         if has_begun_again or votes.seats and is_rejected:
             log.log(
@@ -184,8 +184,8 @@ def update(
     is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
     # Without a majority the choice may change with each site that finishes, and a mixture grows.
     is_settled = votes.agreed is not None and _weights_of(model) == votes.agreed[0].weights
-    named = choice.of_checkpoint(earlier.manifest_of(model).get("values", {})).best
-    is_settled = is_settled and named == of_best.step and (best is None or best.exists())
+    stored_best_step = choice.of_checkpoint(earlier.manifest_of(model).get("values", {})).best
+    is_settled = is_settled and stored_best_step == best_votes.step and (best is None or best.exists())
     if is_finished and has_model and not is_disputed and not is_settled:
         fetch_model()
 
@@ -210,7 +210,7 @@ def update(
     if model.exists():
         log.show(f"final model: {model}; python -m degan.export {folder} and similar commands use it")
         if best is not None and best.exists():
-            which = f"{settings.unit} {of_best.step:,}"
+            which = f"{settings.unit} {best_votes.step:,}"
             log.show(f"best model on the sites' validation data: that of {which}; add --best to use it")
     elif not has_model:
         log.show(f"no final model: {_why_no_model(settings)}; ask a site for its run folder, or take a seat")

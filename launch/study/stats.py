@@ -64,10 +64,10 @@ def run(
 
     with in_degans_words(is_leader=True):
         states = _wait(file, request.number, wait_s, log)
-        found = Statistics.of(request.name, request.seats, _answers(file, settings, request.seats), states)
+        summary = Statistics.of(request.name, request.seats, _answers(file, settings, request.seats), states)
     again = f"python -m launch stats {file} --experiment {request.number} adds later answers"
-    if not found.columns:
-        reasons = "; ".join(f"{seat}: {reason}" for seat, reason in found.missing.items())
+    if not summary.columns:
+        reasons = "; ".join(f"{seat}: {reason}" for seat, reason in summary.missing.items())
         raise UsageError(f"no site has sent statistics ({reasons}); {again}")
 
     folder = run_folder(out, f"{settings.name}-study")
@@ -75,10 +75,10 @@ def run(
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(f"cannot create {folder}: {error.strerror or error}; choose another --out") from None
-    write_page(folder / FIGURES, msgspec.json.format(msgspec.json.encode(found)).decode())
-    write_page(folder / PAGE, statistics_page.page(found))
-    log.show(statistics_page.text(found))
-    log.show(f"page: {folder / PAGE}" + f"; {again}" * bool(found.missing))
+    write_page(folder / FIGURES, msgspec.json.format(msgspec.json.encode(summary)).decode())
+    write_page(folder / PAGE, statistics_page.page(summary))
+    log.show(statistics_page.text(summary))
+    log.show(f"page: {folder / PAGE}" + f"; {again}" * bool(summary.missing))
     return 0
 
 
@@ -117,9 +117,9 @@ def _answers(file: str, settings: Experiment, seats: Sequence[str]) -> dict[str,
     """Read the sites' answers, by seat. Raises UsageError: the relay does not answer."""
     assert isinstance(settings.peers, list), "a study has a relay"
     access, run_key = study_folder.logins(file, settings)[0]
-    with contextlib.closing(RunObserver(settings.name, settings.peers, access, run_key)) as visitor:
-        sights = visitor.look()
-    if all(sight.why for sight in sights):
-        raise UsageError(f"the relay does not answer: {sights[0].why}")
-    answers = {seat: statistics.decode(sight.mark) for seat, sight in zip(seats, sights, strict=True)}
+    with contextlib.closing(RunObserver(settings.name, settings.peers, access, run_key)) as observer:
+        statuses = observer.look()
+    if all(sight.why for sight in statuses):
+        raise UsageError(f"the relay does not answer: {statuses[0].why}")
+    answers = {seat: statistics.decode(sight.mark) for seat, sight in zip(seats, statuses, strict=True)}
     return {seat: answer for seat, answer in answers.items() if answer is not None}

@@ -108,16 +108,16 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
     write_atomically(file, submission.settings)
     overrides = _overrides(site, policy, submission, submitted, code)
     try:
-        given = code.unpack(site.folder.files, "code") if code else None
-        experiment = degan.settings.load(file, overrides, code=given).at_site(worker)
+        code_value = code.unpack(site.folder.files, "code") if code else None
+        experiment = degan.settings.load(file, overrides, code=code_value).at_site(worker)
     except UsageError as error:
         raise DeclinedError(
             "it does not fit the site's own settings; the site's log has the cause", str(error)
         ) from None
 
     is_training = kind.objection is None
-    if is_training and (found := list(objections(policy, experiment))):
-        raise DeclinedError(f"its policy: {'; '.join(found)}")
+    if is_training and (violations := list(objections(policy, experiment))):
+        raise DeclinedError(f"its policy: {'; '.join(violations)}")
     if code is not None and (missing := missing_packages(code)):
         raise DeclinedError(f"the site lacks the package {', '.join(missing)}", "install it", may_pass=True)
 
@@ -130,7 +130,9 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
         _attachment(site.folder.weights(submission), submission.weights, fetch)
     if submission.manifest:
         _attachment(site.folder.weights(submission).with_name(drafts.MANIFEST), submission.manifest, fetch)
-    arguments = seat.worker_arguments(worker, file, site.folder.run(submission.number), overrides, given, experiment)
+    arguments = seat.worker_arguments(
+        worker, file, site.folder.run(submission.number), overrides, code_value, experiment
+    )
     # A masked sum of statistics checks identities too, also in a study without a secure sum.
     for key, _, value in (one.partition("=") for one in site.overrides):
         arguments += ["--identities", value] if key.strip() == "privacy.identities" and not is_training else []
@@ -221,12 +223,12 @@ def _attachment(path: Path, digest: str, fetch: Fetch) -> Path:
     """The site's copy of an attached file, which is fetched once."""
 
     def download(target: Path) -> None:
-        found = hashlib.sha256()
+        hasher = hashlib.sha256()
         with open(target, "wb") as file:
             for part in fetch(digest):
-                found.update(part)
+                hasher.update(part)
                 file.write(part)
-        if found.hexdigest() != digest:
+        if hasher.hexdigest() != digest:
             raise DeclinedError("an attached file is missing or altered at the relay", may_pass=True)
 
     if not path.exists():

@@ -67,11 +67,11 @@ def _number_of(which: str, records: dict[int, ExperimentRecord]) -> int:
     if which.isdecimal() and len(which) < MIN_DIGEST and int(which) in records:
         return int(which)
     waiting = {number: record.request for number, record in records.items() if record.request is not None}
-    found = [number for number, request in waiting.items() if request.digest.startswith(which.lower())]
-    if found and len(which) >= MIN_DIGEST:
-        if any(waiting[number] != waiting[found[0]] for number in found):
-            raise UsageError(f"{which}: {_named(found)} have this code, and send different data; name one by number")
-        return found[0]
+    matches = [number for number, request in waiting.items() if request.digest.startswith(which.lower())]
+    if matches and len(which) >= MIN_DIGEST:
+        if any(waiting[number] != waiting[matches[0]] for number in matches):
+            raise UsageError(f"{which}: {_named(matches)} have this code, and send different data; name one by number")
+        return matches[0]
     known = f"waiting: {_named(list(waiting))}" if waiting else "none is waiting"
     raise UsageError(f"{which}: expected an experiment's number, or {MIN_DIGEST} or more digits of its digest; {known}")
 

@@ -30,9 +30,9 @@ def check_leaders(leaders: Leaders, leader_trains: bool, deadline: Deadline, wor
     if isinstance(leaders, int) and leaders > workers:
         raise SettingsError(f"mode.leaders: {leaders} leaders, but there are only {workers} workers; lower it")
     if isinstance(leaders, list):
-        strangers = [leader for leader in leaders if leader >= workers]
-        if strangers:
-            raise SettingsError(f"mode.leaders: {strangers[0]} is not a worker number; expected 0 to {workers - 1}")
+        unknown = [leader for leader in leaders if leader >= workers]
+        if unknown:
+            raise SettingsError(f"mode.leaders: {unknown[0]} is not a worker number; expected 0 to {workers - 1}")
         if not leaders or len(set(leaders)) < len(leaders):
             raise SettingsError("mode.leaders: name at least one worker, and each only once")
     if not leader_trains and workers == 1:
