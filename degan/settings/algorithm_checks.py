@@ -1,11 +1,11 @@
-"""Static checks of an algorithm's source. Only certain mistakes are reported: a false alarm is worse than none.
+"""Static checks of an algorithm's source. Only definite mistakes are reported, to avoid false alarms.
 
-| mistake | certain where |
+| mistake | definite if |
 | --- | --- |
 | `self.exchagne(...)` | no class of the algorithm, no line of its files and no setting has the name |
-| `class Mine:` | its methods use the contract, and no other class derives from it |
-| `def share(self)`, `self.weights = ...` | a setting has the name, which hides a method, and is in no checkpoint |
-| `def anwser(self, asked)`, `local_step = 100` | nothing reads the name, and one of the base is nearly the same |
+| `class Mine:` | its methods use the interface of `degan.algorithms`, and no other class derives from it |
+| `def share(self)`, `self.weights = ...` | a setting has that name; it would hide the method, or not be checkpointed |
+| `def anwser(self, asked)`, `local_step = 100` | nothing reads the name, and the base class has a very similar one |
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ALIKE = 0.81
 
 
 def check(one: ClassSource, settings: set[str], inherited: set[str]) -> None:
-    """Refuse an algorithm with such a mistake.
+    """Refuse an algorithm with one of the mistakes in the module docstring.
 
     Args:
         settings: the names of all its settings.
@@ -48,7 +48,7 @@ def check(one: ClassSource, settings: set[str], inherited: set[str]) -> None:
     for each in family:
         if each is None or each.is_of_degan:
             continue
-        for attribute in _of_self(each):
+        for attribute in _self_attributes(each):
             if attribute.attr not in known:
                 right = near(attribute.attr, {name for name in known if not name.startswith("_")})
                 hint = f"; did you mean {right}?" if right else ""
@@ -63,7 +63,7 @@ def _check_settings(family: Iterable[ClassSource | None], settings: set[str]) ->
         for name, line in each.members():
             if name in settings and isinstance(line, ast.FunctionDef):
                 raise each.error_at(line, "a setting has this name; choose another one for the method", name)
-        for attribute in _of_self(each):
+        for attribute in _self_attributes(each):
             if attribute.attr in settings and isinstance(attribute.ctx, ast.Store):
                 problem = "this is a setting, which is read-only; keep changing state under another name"
                 raise each.error_at(attribute, problem, attribute.attr)
@@ -73,7 +73,7 @@ def check_base(one: ClassSource) -> None:
     """Refuse a class that uses the algorithm interface but has no base class. Raises UsageError."""
     contract = {name for each in ALGORITHMS if (base := find(CONTRACT, each)) for name, _ in base.members()}
     own = {name for node in ast.walk(one.tree) for name in _bound(node)}
-    if not one.node.bases and any(attribute.attr in contract - own for attribute in _of_self(one)):
+    if not one.node.bases and any(attribute.attr in contract - own for attribute in _self_attributes(one)):
         raise one.error_at(
             one.node,
             f"derives from nothing; write class {one.node.name}(OnGraph), or another one of "
@@ -81,7 +81,7 @@ def check_base(one: ClassSource) -> None:
         )
 
 
-def _of_self(one: ClassSource) -> Iterator[ast.Attribute]:
+def _self_attributes(one: ClassSource) -> Iterator[ast.Attribute]:
     """The accesses to attributes of `self` in the methods of a class."""
     for method in one.node.body:
         if isinstance(method, ast.FunctionDef) and method.args.args and not method.decorator_list:

@@ -18,15 +18,15 @@ _WORKERS = re.compile(r"\bworkers? (\d+(?:, \d+)*(?: and \d+)?)\b")
 
 
 def listed(peers: Any) -> Any:
-    """The URL of each worker, where `peers` names a relay; everything else as it is.
+    """Expand a `{relay, seats}` block to one URL per worker. Any other value is returned unchanged.
 
     Raises:
         SettingsError: a key is missing or unknown, or the seats are neither a number nor names.
     """
     if not isinstance(peers, dict):
         return peers
-    if strange := sorted(map(str, peers.keys() - {"relay", "seats"})):
-        raise SettingsError(f"peers.{strange[0]}: unknown key; a relay has relay: URL and seats: a number, or names")
+    if unknown := sorted(map(str, peers.keys() - {"relay", "seats"})):
+        raise SettingsError(f"peers.{unknown[0]}: unknown key; a relay has relay: URL and seats: a number, or names")
     url, seats = peers.get("relay"), peers.get("seats")
     if not isinstance(url, str):
         raise SettingsError("peers.relay: expected the URL of the Redis that all workers reach, as rediss://host:6379")

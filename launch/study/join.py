@@ -56,17 +56,18 @@ def run(
 
     Args:
         root: the folder with the site's own data; None if the experiment needs none.
-        out: the run folder; None for one with the names of the study and the site.
+        out: the run folder; None for runs/STUDY-SITE.
         overrides: more settings of this site, as `a.b=c`.
         code: the file with the networks or the data, if the experiment needs one.
         is_check: only check that the site could take part.
         init_from: the study's initial weights, if it has any.
         labels: the site's names of classes, as `SPELLING=CLASS`.
-        script_words: this site's arguments of the study's script, which follow the study's own.
-        page: a file for the page of the site's approver.
+        script_words: this site's arguments of the study's script, appended to the study's arguments.
+        page: a file in which to describe what the study sends, for the person who approves it at the site.
 
     Raises:
-        UsageError: the invitation or a setting cannot be used, or the site has not named the study's code.
+        UsageError: the invitation or a setting cannot be used, or the site has not accepted the study's code by passing
+            it.
     """
     invited = invitation.read(Path(file))
     folder = run_folder(out, f"{invited.study}-{invited.site}")
@@ -75,11 +76,11 @@ def run(
         nodes.write_secrets(Path(secrets), files)
         settings = Path(secrets) / FILE
         code, unread = _resolve_code(invited, code, log)
-        given = seat.study_overrides(invited, Path(secrets), root)
-        own = [*overrides, *seat.label_overrides(labels), *_weights_override(invited, init_from, overrides)]
-        mine = [*given, *own]
+        study_overrides = seat.study_overrides(invited, Path(secrets), root)
+        site_overrides = [*overrides, *seat.label_overrides(labels), *_weights_override(invited, init_from, overrides)]
+        all_overrides = [*study_overrides, *site_overrides]
         try:
-            experiment = degan.settings.load(settings, mine, code=code)
+            experiment = degan.settings.load(settings, all_overrides, code=code)
         except UsageError as error:
             cause = str(error).replace(str(settings), file)
             if invited.version != (installed := version_of("degan")):
@@ -95,9 +96,9 @@ def run(
             if is_shared and not invited.collects(key):
                 raise UsageError(f"run.{key}: this study does not collect {what}; leave it out")
         if kept := _keep_isolation(experiment, invited, log):
-            mine += kept
-            experiment = degan.settings.load(settings, mine, code=code)
-        as_invited = _as_invited(settings, given, code) if own else None
+            all_overrides += kept
+            experiment = degan.settings.load(settings, all_overrides, code=code)
+        as_invited = _as_invited(settings, study_overrides, code) if site_overrides else None
         changed = _changed_keys(experiment, as_invited) if as_invited else []
         _check_own_settings(experiment, invited)
         _check_folder(folder, invited)
@@ -116,7 +117,7 @@ def run(
             log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
         if experiment.is_script and invited.code is not None:
             _describe_script(invited.code, experiment, script_words, log)
-        words = seat.worker_arguments(invited.worker, settings, folder, mine, code, experiment)
+        words = seat.worker_arguments(invited.worker, settings, folder, all_overrides, code, experiment)
         command = [sys.executable, "-m", "degan.worker", *words]
         own_words = ["--", *script_words] if script_words else []
         if is_check:
@@ -146,19 +147,19 @@ def run(
 
 
 def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
-    """Raises UsageError: it cannot be written."""
+    """Write the page for the study's approver. Raises UsageError."""
     try:
         write_atomically(path, protection.page(experiment))
     except OSError as error:
         raise UsageError(f"--page: cannot write {path}: {error.strerror or error}; name a file in a folder") from None
-    log.log(f"{path} has all this as a page for whoever approves the study.")
+    log.log(f"{path} has this summary, for whoever approves the study.")
 
 
 def _resolve_code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[str | None, str]:
     """The value of `--code`, and what the site must do before the study's code may run ("" if nothing).
 
     Raises:
-        UsageError: the site has named other code than the study's.
+        UsageError: the code that the site passed differs from the study's.
     """
     if code_option.is_script(given) and not (invited.code and invited.code.is_script):
         raise UsageError("--script: this study has no script; leave it out")
@@ -201,14 +202,14 @@ def _weights_override(invited: invitation.Invitation, given: str | None, overrid
         raise UsageError(f"--init-from {given}: this study has no initial weights; leave it out")
     if (found := invitation.weights_sha256(given)) != expected:
         raise UsageError(
-            f"--init-from {given}: its sha256 is {found}, and that of the study's initial weights {expected}; ask the "
+            f"--init-from {given}: its sha256 is {found}, but the study's initial weights have {expected}; ask the "
             "organiser for the file"
         )
     return [seat.override("init_from", str(Path(given).expanduser().absolute()))]
 
 
 def _as_invited(settings: Path, given: Sequence[str], code: str | None) -> Experiment | None:
-    """The experiment without the site's own settings; None if it is incomplete without them."""
+    """Load the experiment without the site's overrides; None if it is incomplete without them."""
     try:
         return degan.settings.load(settings, given, code=code)
     except UsageError:
@@ -243,7 +244,7 @@ def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) 
 def _keep_isolation(experiment: Experiment, invited: invitation.Invitation, log: Log) -> list[str]:
     """The override that restores the study's `bus.on_isolation`, if the site's would let it train alone longer.
 
-    This is no error, because a site that never loses its peers trains the same with either value.
+    This is not an error, because a site that never loses its peers trains the same with either value.
     """
     theirs = _bus_of(invited)
     mine = experiment.bus.on_isolation
@@ -264,7 +265,13 @@ def _bus_of(invited: invitation.Invitation) -> Bus:
 
 
 def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Experiment, log: Log) -> None:
-    """A checkpoint records neither code nor initial weights. Raises UsageError: the folder's result had others."""
+    """Check that the folder's checkpoints come from this invitation's code, initial weights and batch size.
+
+    A checkpoint records neither code nor initial weights, so the stored `security.inputs` is compared.
+
+    Raises:
+        UsageError: the folder holds a finished run with different inputs. An unfinished run only gets a warning.
+    """
     steps = [int(path.name) for path in folder.glob("w[0-9]*/checkpoints/*") if path.name.isdecimal()]
     if not steps or invitation.stored_setting(folder / FILE, "security", "inputs") in (None, invited.inputs):
         return
@@ -277,7 +284,7 @@ def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Expe
 def _check_folder(folder: Path, invited: invitation.Invitation) -> None:
     """Refuse the run folder of another study. Raises UsageError."""
     found = invitation.study_of(folder / FILE)
-    # A site's folder that predates identities has none.
+    # A folder from before study identities existed stores no identity.
     is_older = found is None and not invited.identity
     if (folder / FILE).exists() and found != invited.study_identity and not is_older:
         raise UsageError(f"{folder} holds a run of a different study; choose another --out")

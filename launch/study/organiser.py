@@ -84,7 +84,7 @@ def submit_command(
 
 
 def stop_command(target: str, numbers: Sequence[int], log: Log) -> int:
-    """`degan stop`: these experiments of a study, else its running ones, else the workers of a run.
+    """`degan stop`: stop the given experiments of a study, else its running ones, else the workers of a run.
 
     Raises:
         UsageError: there is no such experiment, or nothing to stop.
@@ -120,14 +120,14 @@ def submit(
     days: int = 30,
     kind: str = TRAIN,
 ) -> list[Submission]:
-    """Sign an experiment for each point of the grid, and append all of them or none to the queue.
+    """Sign an experiment for each point of the grid, and append them to the queue atomically.
 
     Args:
         code: as given to `--code`; None for the code of the invitations, if any.
         days: for how long sites may begin them.
 
     Raises:
-        UsageError: an experiment is invalid or names something at a site, or the relay does not answer.
+        UsageError: an experiment is invalid or has a setting that no site would accept, or the relay does not answer.
     """
     if not 1 <= days <= study_folder.DAYS:
         raise UsageError(f"--days {days}: expected 1 to {study_folder.DAYS}")
@@ -156,7 +156,7 @@ def submit(
 
 
 def stop(file: str, number: int) -> None:
-    """End an experiment at all sites, also at those that are away. Raises UsageError."""
+    """End an experiment at all sites, including sites that are offline. Raises UsageError."""
     submission(file, number)
     study = _Study(file)
     with study.queue.locked(), study.connected() as relay:
@@ -181,7 +181,7 @@ def request_model(file: str, number: int) -> None:
 
 
 def submissions(file: str) -> list[Submission]:
-    """The experiments of the study beside this file, by number; [] if there is no study. Raises UsageError."""
+    """The experiments of this file's study, in order; [] if there is no study. Raises UsageError."""
     if not Path(file).is_file():
         return []
     folder = study_folder.folder_of(file, None)
@@ -190,7 +190,7 @@ def submissions(file: str) -> list[Submission]:
 
 
 def submission(file: str, number: int) -> Submission:
-    """Raises UsageError: there is no such experiment."""
+    """Return the submitted experiment with this number. Raises UsageError: there is none."""
     known = submissions(file)
     if not 1 <= number <= len(known):
         found = f"expected 1 to {len(known)}" if known else f"{file} is not a study with submitted experiments"
@@ -213,7 +213,7 @@ def _inputs(file: str, one: Submission) -> ExperimentInputs:
 
 
 def settings_of(file: str, number: int) -> Experiment:
-    """An experiment as the sites have it, at the study's present relay. Raises UsageError."""
+    """Load an experiment's settings as the sites do, with the study's current relay. Raises UsageError."""
     one = submission(file, number)
     inputs = _inputs(file, one)
     plain = invitation.parsed(one.settings)
@@ -262,25 +262,25 @@ def overview(file: str) -> Overview:
 def progress(
     one: Submission, states: States, online: Collection[str], is_stopped: bool, now: float
 ) -> ExperimentProgress:
-    """An experiment's state, from those of its sites."""
+    """Derive an experiment's state from its sites' states."""
     sites = {seat: states.get(seat, {}).get(one.number, SiteState()) for seat in one.seats}
     for seat, site in sites.items():
         if seat not in online and site.state in ("unseen", "accepted", "running"):
             sites[seat] = SiteState("unseen" if site.state == "unseen" else "accepted", "offline")
-    found = {site.state for site in sites.values()}
+    site_states = {site.state for site in sites.values()}
     trainers = one.seats[: one.trainers] if one.needed else one.seats
     out = [seat for seat in trainers if sites[seat].state in OUT]
 
-    if "running" in found:
+    if "running" in site_states:
         return ExperimentProgress(one, "running", "", sites)
-    if "finished" in found:
+    if "finished" in site_states:
         # An idle site is about to fetch or test the result.
         idle = [seat for seat in online if all(site.state != "running" for site in states.get(seat, {}).values())]
         is_pending = any(site.state in ("unseen", "accepted") for seat, site in sites.items() if seat in idle)
         return ExperimentProgress(one, "running" if is_pending and not is_stopped else "finished", "", sites)
     if is_stopped:
         return ExperimentProgress(one, "stopped", "", sites)
-    if now >= one.expires or "expired" in found and len(out) == len(trainers):
+    if now >= one.expires or "expired" in site_states and len(out) == len(trainers):
         return ExperimentProgress(one, "expired", "submit it again", sites)
 
     needed = max(1, one.needed)
@@ -289,7 +289,7 @@ def progress(
         others = [seat for seat in one.seats if seat not in out]
         fix = f"; to run it without them, submit it with --set 'peers.seats=[{', '.join(others)}]'"
         detail = f"needs {needed} of {len(trainers)} sites; {causes}{fix if len(others) > 1 else ''}"
-        return ExperimentProgress(one, "failed" if "failed" in found else "blocked", detail, sites)
+        return ExperimentProgress(one, "failed" if "failed" in site_states else "blocked", detail, sites)
     ready = sum(sites[seat].state == "accepted" and seat in online for seat in trainers)
     return ExperimentProgress(
         one, "queued", f"{ready} of the {needed} needed sites are ready" if ready < needed else "", sites
@@ -313,7 +313,7 @@ class _Study:
 
     @contextlib.contextmanager
     def connected(self) -> Iterator[RelayQueue]:
-        """Raises UsageError: the relay does not answer."""
+        """Yield a connection to the relay's queue. Raises UsageError: the relay does not answer."""
         with using(self.folder):
             relay = RelayQueue(self.relay_url, *study_folder.organiser_login(self._file))
         try:
@@ -362,7 +362,7 @@ class _Study:
             try:
                 relay.publish(signed_index, signed, [self.queue.file(digest) for digest in sorted(digests)])
             except redis.RedisError as error:
-                raise UsageError(f"the relay has not taken the queue: {relay.explain(error)}; {later}") from None
+                raise UsageError(f"the relay did not accept the queue: {relay.explain(error)}; {later}") from None
 
     def _update_users(self, log: Log) -> None:
         passwords = study_folder.read_passwords(self.folder, self._file)

@@ -32,14 +32,14 @@ from launch.study.study_code import StudyCode
 
 
 def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> int:
-    """Write or update the folders from what the sites have left at the relay; returns the exit code.
+    """Write or update the folders from the sites' records at the relay; returns the exit code.
 
     Args:
-        out: the folder of the one experiment; for several, the folder that gets theirs.
+        out: the output folder of a single experiment; for several experiments, the parent of their folders.
         numbers: the submitted experiments to report; by default all.
 
     Raises:
-        UsageError: the study's folder is not beside the file, the relay does not answer, `out` holds something else,
+        UsageError: the study's folder is not next to the file, the relay does not answer, `out` holds something else,
             or the sites disagree on the final model.
     """
     study = study_folder.folder_of(file, None)
@@ -56,7 +56,7 @@ def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> 
 
 
 def _write_joined(file: str, settings: Experiment, folder: Path, log: Log) -> int:
-    """The experiment of the study's file, which sites train with `degan join`."""
+    """Report on the experiment in the study's file, which sites train with `degan join`."""
     _check_folder(folder, settings)
     (look,) = remote.looks(file)
     inputs = study_folder.inputs_of(study_folder.folder_of(file, None), file)
@@ -74,11 +74,11 @@ def _write_one(file: str, number: int, out: str | None, log: Log) -> int:
 
 
 def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: str | None, log: Log) -> int:
-    """A folder for each experiment that has begun, and one with their comparison."""
+    """Write a folder for each experiment that has begun, and a folder with their comparison."""
     parent = run_folder(None, settings.name).parent if out is None else run_folder(out, settings.name)
     if (parent / SETTINGS).exists():
         raise UsageError(f"{parent} holds one run, but the study has several experiments; choose another --out")
-    found = experiments.selected(file, list(numbers))
+    selected = experiments.selected(file, list(numbers))
     code = 0
     if not numbers and experiments.has_records(next(remote.looks(file))):
         log.show("the experiment that sites have trained with degan join:")
@@ -88,7 +88,7 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
             log.error(f"error: {error}")
             code = console.FIX
 
-    begun = [one for one in found if experiments.has_begun(one)]
+    begun = [one for one in selected if experiments.has_begun(one)]
     # Each attempt to fetch a model starts a process, and the relay keeps only the newest models.
     evicted = [one for one in begun if one.state == "finished"][:-KEPT_MODELS]
     reported = []
@@ -109,10 +109,12 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
         comparison = StudyComparison(settings.name, reported)
         page = comparison.write(parent / f"{settings.name}-experiments")
         log.show(f"\n{comparison.markdown()}\n\ncomparison: {page}, with its tables beside it")
-    if waiting := [one.submission.number for one in found if one not in begun]:
+    if waiting := [one.submission.number for one in selected if one not in begun]:
         log.show(f"not begun at any site: {number_ranges(waiting)}; python -m launch status {file} says why")
     if lacking:
-        log.show(f"no final model here of {number_ranges(lacking)}; add --experiment N to ask the sites for one")
+        log.show(
+            f"no final model was fetched for {number_ranges(lacking)}; add --experiment N to ask the sites for one"
+        )
     return code
 
 
@@ -161,29 +163,29 @@ def update(
     if earlier.holds_another_experiment(folder, settings, digests):
         log.log(f"the settings or the code have changed; the earlier results are in {earlier.put_all_aside(folder)}")
     Mirror(folder, settings, digests).note(look)
-    found = (sites.read(folder) or sites.Study([])).sites
-    votes = sites.vote(found)
+    site_records = (sites.read(folder) or sites.Study([])).sites
+    votes = sites.vote(site_records)
 
-    model = folder / "w0" / "checkpoints" / f"{sites.final_step(found, settings):06d}"
-    of_best = sites.vote(found, provenance.BEST)
-    best = model.with_name(f"{of_best.step:06d}") if of_best.step else None
-    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in found)
-    has_begun_again = not is_finished and any(site.provenance for site in found)
+    model = folder / "w0" / "checkpoints" / f"{sites.final_step(site_records, settings):06d}"
+    best_votes = sites.vote(site_records, provenance.BEST)
+    best = model.with_name(f"{best_votes.step:06d}") if best_votes.step else None
+    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in site_records)
+    has_begun_again = not is_finished and any(site.provenance for site in site_records)
     for stored in earlier.models_in(folder):
         weights = _weights_of(stored)
-        its_votes = votes if stored == model else of_best
+        its_votes = votes if stored == model else best_votes
         is_rejected = stored not in (model, best) or bool(weights) and not its_votes.accepts(settings, weights)
         if has_begun_again or votes.seats and is_rejected:
             log.log(
-                f"the model so far is no longer the sites' result; it is in {earlier.put_model_aside(folder, stored)}"
+                f"the stored model is no longer the sites' result; it is in {earlier.put_model_aside(folder, stored)}"
             )
 
     has_model = sites.is_mixed_by_organiser(settings) or outgoing.is_sent(settings, "final")
     is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
     # Without a majority the choice may change with each site that finishes, and a mixture grows.
     is_settled = votes.agreed is not None and _weights_of(model) == votes.agreed[0].weights
-    named = choice.of_checkpoint(earlier.manifest_of(model).get("values", {})).best
-    is_settled = is_settled and named == of_best.step and (best is None or best.exists())
+    stored_best_step = choice.of_checkpoint(earlier.manifest_of(model).get("values", {})).best
+    is_settled = is_settled and stored_best_step == best_votes.step and (best is None or best.exists())
     if is_finished and has_model and not is_disputed and not is_settled:
         fetch_model()
 
@@ -201,14 +203,14 @@ def update(
             "move its last checkpoint away and repeat its command, or remove it from peers.seats"
         )
     if provenance.has_one_model(settings) and len(votes.seats) > 1:
-        log.warn(f"warning: the sites' final models differ ({votes}); that of the majority counts")
+        log.warn(f"warning: the sites' final models differ ({votes}); the majority's model counts")
     code = console.FIX if is_finished and has_model and not model.exists() else 0
     if is_brief or settings.run.evaluate_only:
         return code
     if model.exists():
-        log.show(f"final model: {model}; python -m degan.export {folder} and the like use it")
+        log.show(f"final model: {model}; python -m degan.export {folder} and similar commands use it")
         if best is not None and best.exists():
-            which = f"{settings.unit} {of_best.step:,}"
+            which = f"{settings.unit} {best_votes.step:,}"
             log.show(f"best model on the sites' validation data: that of {which}; add --best to use it")
     elif not has_model:
         log.show(f"no final model: {_why_no_model(settings)}; ask a site for its run folder, or take a seat")

@@ -25,7 +25,7 @@ from peers.bus.redis.observer import RunObserver
 KIND = "stats"
 PAGE, FIGURES = "statistics.html", "statistics.json"
 POLL_S = 0.5
-# The states of a site that may still answer without its operator.
+# The states of a site that may still answer without action by its operator.
 PENDING = ("unseen", "accepted", "running")
 
 
@@ -42,8 +42,8 @@ def run(
     Args:
         experiment: the number of an earlier request, to show with all answers so far; None for a new one.
         wait_s: how long to wait for sites that are online.
-        code: custom code that reads the data; None for that of the invitations, if any.
-        out: the folder for the page; None for that of the experiment.
+        code: custom code that reads the data; None for the code of the invitations, if any.
+        out: the folder for the page; None for runs/STUDY-NUMBER-study.
 
     Raises:
         UsageError: the request cannot be submitted, the relay does not answer, or no site has sent statistics.
@@ -57,15 +57,17 @@ def run(
         statistics.check(study_folder.load(file, custom))
         (request,) = organiser.submit(file, log, code=code, kind=KIND)
     elif (request := organiser.submission(file, experiment)).kind != KIND:
-        raise UsageError(f"--experiment {experiment}: that one trains; leave the option out for new statistics")
+        raise UsageError(
+            f"--experiment {experiment}: this is a training experiment; leave the option out for new statistics"
+        )
     settings = organiser.settings_of(file, request.number)
 
     with in_degans_words(is_leader=True):
         states = _wait(file, request.number, wait_s, log)
-        found = Statistics.of(request.name, request.seats, _answers(file, settings, request.seats), states)
+        summary = Statistics.of(request.name, request.seats, _answers(file, settings, request.seats), states)
     again = f"python -m launch stats {file} --experiment {request.number} adds later answers"
-    if not found.columns:
-        reasons = "; ".join(f"{seat}: {reason}" for seat, reason in found.missing.items())
+    if not summary.columns:
+        reasons = "; ".join(f"{seat}: {reason}" for seat, reason in summary.missing.items())
         raise UsageError(f"no site has sent statistics ({reasons}); {again}")
 
     folder = run_folder(out, f"{settings.name}-study")
@@ -73,10 +75,10 @@ def run(
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(f"cannot create {folder}: {error.strerror or error}; choose another --out") from None
-    write_page(folder / FIGURES, msgspec.json.format(msgspec.json.encode(found)).decode())
-    write_page(folder / PAGE, statistics_page.page(found))
-    log.show(statistics_page.text(found))
-    log.show(f"page: {folder / PAGE}" + f"; {again}" * bool(found.missing))
+    write_page(folder / FIGURES, msgspec.json.format(msgspec.json.encode(summary)).decode())
+    write_page(folder / PAGE, statistics_page.page(summary))
+    log.show(statistics_page.text(summary))
+    log.show(f"page: {folder / PAGE}" + f"; {again}" * bool(summary.missing))
     return 0
 
 
@@ -112,12 +114,12 @@ def _in_words(site: SiteState, is_online: bool) -> str:
 
 
 def _answers(file: str, settings: Experiment, seats: Sequence[str]) -> dict[str, StatsAnswer]:
-    """Raises UsageError: the relay does not answer."""
+    """Read the sites' answers, by seat. Raises UsageError: the relay does not answer."""
     assert isinstance(settings.peers, list), "a study has a relay"
     access, run_key = study_folder.logins(file, settings)[0]
-    with contextlib.closing(RunObserver(settings.name, settings.peers, access, run_key)) as visitor:
-        sights = visitor.look()
-    if all(sight.why for sight in sights):
-        raise UsageError(f"the relay does not answer: {sights[0].why}")
-    answers = {seat: statistics.decode(sight.mark) for seat, sight in zip(seats, sights, strict=True)}
+    with contextlib.closing(RunObserver(settings.name, settings.peers, access, run_key)) as observer:
+        statuses = observer.look()
+    if all(sight.why for sight in statuses):
+        raise UsageError(f"the relay does not answer: {statuses[0].why}")
+    answers = {seat: statistics.decode(sight.mark) for seat, sight in zip(seats, statuses, strict=True)}
     return {seat: answer for seat, answer in answers.items() if answer is not None}

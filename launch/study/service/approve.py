@@ -22,7 +22,7 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
 
     Args:
         target: the service's folder, or its invitation if the service has no `--out`.
-        which: an experiment's number, or the beginning of a digest of code. None only shows.
+        which: an experiment's number, or the beginning of a code digest; None only shows the open requests.
 
     Raises:
         UsageError: there is no such service or request, or the policy cannot be read or written.
@@ -38,7 +38,7 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
 
     number = _number_of(which, records)
     record = records[number]
-    # A grid's experiments ask for the same, so one answer holds for all.
+    # A grid's experiments make the same request, so one answer applies to all of them.
     is_shared = record.request not in (None, ApprovalRequest())
     alike = [other for other, one in records.items() if is_shared and one.request == record.request] or [number]
     before = policy.read(folder.policy)
@@ -67,11 +67,11 @@ def _number_of(which: str, records: dict[int, ExperimentRecord]) -> int:
     if which.isdecimal() and len(which) < MIN_DIGEST and int(which) in records:
         return int(which)
     waiting = {number: record.request for number, record in records.items() if record.request is not None}
-    found = [number for number, request in waiting.items() if request.digest.startswith(which.lower())]
-    if found and len(which) >= MIN_DIGEST:
-        if any(waiting[number] != waiting[found[0]] for number in found):
-            raise UsageError(f"{which}: {_named(found)} have this code, and send different data; name one by number")
-        return found[0]
+    matches = [number for number, request in waiting.items() if request.digest.startswith(which.lower())]
+    if matches and len(which) >= MIN_DIGEST:
+        if any(waiting[number] != waiting[matches[0]] for number in matches):
+            raise UsageError(f"{which}: {_named(matches)} have this code, and send different data; name one by number")
+        return matches[0]
     known = f"waiting: {_named(list(waiting))}" if waiting else "none is waiting"
     raise UsageError(f"{which}: expected an experiment's number, or {MIN_DIGEST} or more digits of its digest; {known}")
 
@@ -117,7 +117,7 @@ def _show_code(folder: ServiceFolder, request: ApprovalRequest, log: Log) -> Non
         raise UsageError(f"cannot read the code in {folder.files}: {error}; restart the service") from None
     study_code.show(code, log)
     if code.names and not code.is_script:
-        log.show(f"degan uses these names of it: {code.names[1:]}")
+        log.show(f"degan uses these names from the code: {code.names[1:]}")
     for key, value in request.arguments.items():
         log.show(f"It gets {key}: {value}")
     log.show(f"Its digest for the policy is {request.digest}.")
