@@ -7,7 +7,7 @@
     zurich    has no route to the relay, only an HTTP proxy with a password
 
 The relay listens on port 443, and the leader has no seat. Each of them has a namespace and a folder of its own. The
-study runs once for each task, and ends with the leader's table. It needs root, iproute2, pydicom, the weights of the
+study runs once for each task, and ends with the organiser's table. It needs root, iproute2, pydicom, the weights of the
 projected GAN in the cache, and the blood cells of Acevedo et al. as DIR/train/CLASS/*.jpg and DIR/test/CLASS/*.jpg.
 """
 
@@ -181,7 +181,7 @@ class Machines(contextlib.ExitStack):
 
 
 def study(machines: Machines, task: str, steps: int, options: argparse.Namespace) -> list[dict[str, str]]:
-    """One study from the relay to the report; returns the rows of the leader's table."""
+    """One study from the relay to the report; returns the rows of the organiser's table."""
     folder, data = machines.folder, machines.folder / "data"
     deal(options.cells, data, options.per_class or TASKS[task].per_class)
     (folder / "leader").mkdir(parents=True)

@@ -48,7 +48,8 @@ def reachable(root: object) -> list[Any]:
             generators.append(one)
         elif type(one) is FunctionType:
             near += [one.__closure__, one.__defaults__, one.__kwdefaults__]
-            if not one.__code__.co_filename.startswith(_LIBRARIES):
+            # A generated function, such as a dataclass's `__init__`, has no file of its own.
+            if not str(one.__globals__.get("__file__") or one.__code__.co_filename).startswith(_LIBRARIES):
                 namespaces.append(one.__globals__)
         elif issubclass(type(one), ModuleType):
             if not str(vars(one).get("__file__") or "<frozen").startswith(_LIBRARIES):

@@ -108,7 +108,7 @@ def _tensors(settings: Experiment, path: Path) -> dict[str, torch.Tensor]:
         isinstance(name, str) and isinstance(tensor, torch.Tensor) for name, tensor in state.items()
     ):
         raise UsageError(
-            f"{path} is not a PyTorch state dict, or is damaged; save it with torch.save(net.state_dict())"
+            f"{path} is not a PyTorch state dict, or is damaged; save it with torch.save(net.state_dict(), FILE)"
         )
     network, _ = models.build(settings.gan, SAMPLE_SHAPE)
     try:
