@@ -29,7 +29,7 @@ from degan.metrics.custom import LONGEST_NAME
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases, PerCase, Rows, WholeSet, mean_of
 from degan.metrics.task_evaluator import answers_of
-from degan.storage.runs.metrics import Better, custom_name, kind_of
+from degan.storage.runs.metrics import VALIDATION, Better, custom_name, kind_of
 from degan.training.task import is_stateful
 from degan.utils.atomic import write_atomically
 
@@ -103,7 +103,7 @@ class Scores:
         for name, one in self.statistics.items():
             kind = kind_of(name)
             left_out = {"left_out": one.left_out} if isinstance(one, PerCase) and one.left_out else {}
-            shown = name if is_test else custom_name(f"validation {kind.word}", kind.better, ranks=False)
+            shown = name if is_test else custom_name(VALIDATION + kind.word, kind.better, ranks=False)
             records.append(Metric(shown, one.value, 0.0, details=counts | left_out))
         return records
 

@@ -55,12 +55,17 @@ def sentence(verdicts: Verdicts) -> str:
     choices = [verdict.personal for verdict in with_personal.values() if verdict.personal]
     whose, option = ("this site's", "") if list(with_personal) == [verdict_text.ME] else ("a site's", " --worker N")
     own = f"On {whose} own data, use its personal model (--model personal{option}): {_describe_choices(choices)}."
+    if behind := [name for name, verdict in with_personal.items() if _is_behind_joint(verdict)]:
+        own += (
+            f" But on the test data of {listed(behind)} the joint model was better than that lone model; prefer it "
+            "if the test cases represent the use better than the validation cases do."
+        )
 
     beyond = [one for verdict in with_personal.values() if (one := verdict.elsewhere or verdict.unseen)]
     if not beyond:
         return (
-            f"{own} The joint model (--model joint) is meant for other classes and sites; there is no test data of "
-            "such here, so that gain is not measured."
+            f"{own} The joint model (--model joint) is meant for other classes and sites; that gain is not measured "
+            "separately here."
         )
     what = (
         "other sites"
@@ -102,6 +107,12 @@ def for_terminal(verdicts: Verdicts) -> str:
 
 def _personal(verdicts: Verdicts) -> dict[str, Verdict]:
     return {name: verdict for name, verdict in verdicts.items() if verdict.personal}
+
+
+def _is_behind_joint(verdict: Verdict) -> bool:
+    """Whether the lone model was chosen on validation data, but lost against the joint one on the test data."""
+    personal = verdict.personal
+    return bool(personal and personal.chosen == ALONE and personal.of_joint and personal.of_joint.outcome == "gain")
 
 
 def _has_own_mix(verdict: Verdict) -> bool:

@@ -147,6 +147,9 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         "Each is tested on its own data, whose classes may differ from the others'." if names or comparisons else "",
         f"The study ended after {unit} {last:,} (run.patience)." if last < settings.run.steps else "",
         f"The best {unit} on the sites' validation data is {best:,}." if best else "",
+        "A validation value is of the model that the site's script scored in its last pass, not of the final model."
+        if settings.is_script and any(map(metrics.is_validation, names))
+        else "",
         verdict_text.method(verdicts, "site"),
         "In the row of a personal model, together is that model, on the site's own data."
         if any(one.personal and one.personal.gain for one in verdicts.values())
@@ -179,7 +182,7 @@ def _cautions(study: Study) -> list[str]:
     """One sentence for each reason why sites have no results, or results that could not be verified."""
     reasons: dict[str, Callable[[SiteRecord], bool]] = {
         "An error has ended {}; the site's own log has the cause.": lambda site: site.state == "failed",
-        "The records of {} are of other settings, code or seats, and are left out; send new invitations.": (
+        "The records of {} are of other settings, code or seats, and are left out; join with a current invitation.": (
             lambda site: site.state == OTHER_SETTINGS
         ),
         "The final model of {} differs from that of most sites, or has other classes; its figures are left out.": (
@@ -222,7 +225,8 @@ def _site_cells(site: SiteRecord, unit: str, last: int, sends_report: bool) -> d
 
 def _metric_cells(records: Records, names: Sequence[str], site: SiteRecord) -> dict[str, TableCell]:
     row = {}
-    line = records.details.get(names[0], {}).get(site.worker, {}) if names else {}
+    tests = [name for name in names if not metrics.is_validation(name)]
+    line = records.details.get(tests[0], {}).get(site.worker, {}) if tests else {}
     if line.get("step") and (cases := as_count(line.get("cases"))):
         row["test samples"] = TableCell(text.count(cases), {"test_samples": cases})
     for name in names:

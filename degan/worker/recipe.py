@@ -226,7 +226,7 @@ def recipe(
 def _data_of(plain: dict[str, Any], epsilon: float | None) -> Data:
     """The data as the run reads it: differential privacy changes which patients are held out."""
     data = degan.settings.build(plain, False).data
-    return data if epsilon is None else RunData(**msgspec.structs.asdict(data) | {"private": True})
+    return data if epsilon is None else RunData(**msgspec.structs.asdict(data), private=True)
 
 
 def _side(found: DatasetSummary) -> float:

@@ -75,7 +75,7 @@ def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[NodeAddr
         given = [_node(f"redis://{host}", f"--hosts {host}") for host in hosts]
         if given and len(given) == len(nodes):
             nodes = [
-                replace(node, host=one.host, port=one.port if ":" in host else node.port)
+                replace(node, host=one.host, port=one.port if ":" in host.rpartition("]")[2] else node.port)
                 for node, one, host in zip(nodes, given, hosts, strict=True)
             ]
     if hosts and len(hosts) != experiment.places:

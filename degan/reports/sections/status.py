@@ -8,17 +8,32 @@ from degan.reports.assessment import status_of
 from degan.reports.blocks import Alert, Block, Code, Fold
 from degan.reports.sections import attendance, faults
 from degan.reports.text import many
-from degan.storage.runs import state, symptoms
+from degan.storage.runs import events, state, symptoms
 from degan.storage.runs.folder import Run
+from degan.storage.runs.verdict import listed
+
+MAX_WARNINGS = 5
 
 
 def line(run: Run) -> list[Block]:
-    """The status line, advice for each symptom, and each site's attendance."""
+    """The status line, advice for each symptom, the workers' warnings, and each site's attendance."""
     sentences = [symptom.sentence for symptom in symptoms.of_run(run, run.experiment)]
+    sentences += _warnings(run)
     status = status_of(run, state.of_run(run))
     if number := len(list(faults.of_the_workers(run))):
         status = replace(status, faults=many(number, "fault"))
     return [status, Alert(sentences) if sentences else None, *attendance.sentences(run)]
+
+
+def _warnings(run: Run) -> list[str]:
+    """Each recorded warning once, with the workers that issued it."""
+    workers: dict[str, list[str]] = {}
+    for worker in run.workers:
+        for text in events.warnings_of(run.folder / f"w{worker}"):
+            workers.setdefault(text.removeprefix("warning: "), []).append(run.name_of(worker))
+    lines = [f"Warning of {listed(names)}: {text}" for text, names in workers.items()]
+    more = len(lines) - MAX_WARNINGS
+    return lines[:MAX_WARNINGS] + [f"The workers' logs have {many(more, 'more warning')}."] * (more > 0)
 
 
 def log(run: Run) -> list[Block]:

@@ -372,7 +372,7 @@ def _missing(run: Path, settings: Experiment, worker: int | None, name: Name | N
 
 def _why_no_own(run: Path, settings: Experiment, worker: int | None, name: Name) -> str:
     if sites.read(run) is not None:
-        return "it never leaves its site; use --model joint"
+        return "only its site has it; use --model joint"
     if settings.model is not None:
         return "a GAN has none; train one with mode.name: local"
     record = verdict.read(run / f"w{worker or 0}")

@@ -66,6 +66,8 @@ class Feed:
                 beginnings = self._metrics.beginnings
                 self.records.measures.clear()
                 self.records.lists.clear()
+                self.records.best_steps.clear()
+                self.records.details.clear()
             self._metrics.unreadable += sum(not self.records.add_metric(line) for line in lines)
 
     @property

@@ -24,6 +24,8 @@ FLOOR, BY_CLASS = "_floor", "_by_class"
 CLASSES, SEARCHED = "classes", "searched_dinov2"
 # Followed by a feature network's name: the number of test samples, logged if there are too few for a distance.
 TEST_SAMPLES = "test_samples_"
+# The prefix of a metric that a script has measured inside its loop.
+VALIDATION = "validation "
 
 Better = Literal["lower", "higher"]
 _CUSTOM = re.compile(r"(.+)([↓↑])(\*?)")
@@ -203,6 +205,11 @@ class Name(NamedTuple):
     samples: int | None
     source: str
     is_floor: bool
+
+
+def is_validation(name: str) -> bool:
+    """Whether a script has measured this metric inside its loop."""
+    return kind_of(name).word.startswith(VALIDATION)
 
 
 def custom_name(word: str, better: Better, ranks: bool) -> str:

@@ -22,6 +22,7 @@ NOT_FINAL = (
     "the script has changed the model between its loop and degan.score, so that is no test of the final model; score "
     "before you load other weights"
 )
+TESTED_TWICE = "the script has scored the final model twice; pass all test cases in one call of degan.score"
 OF_COPY = (
     "after its loop the script has run a copy of the model with other weights, such as its best one, so that is no "
     "test of the final model; score the model that you gave to degan.rounds"
@@ -129,6 +130,9 @@ class ScoreTracker:
             self.why_no_test = OF_COPY
             return digest
         if self._newest == (digest, self.is_closed):
+            if digest == self._final:
+                self.test = None
+                self.why_no_test = TESTED_TWICE
             raise UsageError(
                 "degan.score is called twice for the same model; pass all cases and metrics in one call, with the "
                 "validation cases inside the loop and the test cases after it"

@@ -114,13 +114,21 @@ class Rounds:
 
     def take(self, scores: Scores) -> None:
         """Record a result of `degan.score`. Raises UsageError: the model was scored before."""
-        self.evidence.add(scores)
+        try:
+            self.evidence.add(scores)
+        except UsageError:
+            # The first call had only some of the test cases, such as one batch.
+            if self.site is not None and self.evidence.test is None:
+                self.site.test = []
+            raise
         if self.site is None:
             return
         if self.evidence.is_closed and self.evidence.test is not scores:
             self.site.console.warn(f"degan.score is not recorded: {self.evidence.why_no_test}")
+        elif self.evidence.is_closed:
+            self.site.test = scores.metrics(is_test=True)
         else:
-            self.site.record(scores.metrics(is_test=self.evidence.is_closed))
+            self.site.record(scores.metrics(is_test=False))
 
     def _advance(self, has_trained: bool) -> None:
         """Make the next pass ready, or finish."""

@@ -57,6 +57,7 @@ class ScriptSite:
         is_restored: whether `kept` comes from a checkpoint, and the script has yet to load it.
         passes: the number of passes that the script has run, including any before a resume.
         next_step: the step that the worker has begun.
+        test: the final model's metrics. They are recorded when the script ends, because a second test voids them.
     """
 
     learner: ScriptLearner
@@ -68,6 +69,7 @@ class ScriptSite:
         self.began_s = time.time()
         self.step = self.next_step = self.passes = 0
         self.kept: list[Kept] = []
+        self.test: list[Metric] = []
         self.is_restored = False
         self.failure: UsageError | None = None
         self._first, self._starting, self._is_dry = first, starting, is_dry
@@ -145,6 +147,8 @@ class ScriptSite:
 
     def exit(self, error: BaseException | None) -> int:
         """Let the worker finish after the script; returns its exit code. Raises the worker's or script's error."""
+        if self.test:
+            self.record(self.test)
         self.leave()
         while self._newest is not None and not isinstance(self._newest, Ended):
             self.answer(Exited(error))

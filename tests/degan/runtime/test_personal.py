@@ -95,6 +95,13 @@ def test_without_validation_data_it_is_the_lone_model(tmp_path):
     assert "data.validation" in model_advice.for_terminal({"first": found})
 
 
+@pytest.mark.parametrize(("low", "is_named"), [(0.1, True), (-0.1, False)])
+def test_the_advice_names_a_joint_model_that_beats_the_chosen_lone_one(low, is_named):
+    same, joint = verdict.Comparison(160, 0.3, 0.3, 0, 0), verdict.Comparison(160, 0.3, 0.6, low, 0.5)
+    found = verdict.Verdict(step=6, overall=joint, personal=verdict.Personal("alone", gain=same, of_joint=joint))
+    assert ("test data of porto" in model_advice.sentence({"porto": found})) == is_named
+
+
 def test_a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host(tmp_path, capsys):
     run = study(tmp_path / "run", "1:50:7")
     with pytest.raises(degan.UsageError, match="--worker"):

@@ -53,7 +53,7 @@ class Task:
 
 @pytest.fixture
 def task(tmp_path, monkeypatch):
-    before = {number: signal.getsignal(number) for number in batch.TOGETHER}
+    before = {number: signal.getsignal(number) for number in batch.STOP_SIGNALS}
     yield Task(tmp_path / "run", monkeypatch)
     for number, handler in before.items():
         signal.signal(number, handler)

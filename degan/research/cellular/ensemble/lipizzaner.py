@@ -88,6 +88,8 @@ def _read_weights(folder: Path) -> dict[str, float]:
         for name, weight in weights.items()
     ):
         raise UsageError(f"{path}: expected a line FILE.pkl: WEIGHT for each generator, with weights of 0 or more")
+    if weights and not any(weights.values()):
+        raise UsageError(f"{path}: expected a weight above 0, but all are 0; give at least one generator a weight")
     for name in weights:
         if Path(name).name != name:
             raise UsageError(f"{path}: {name} is not in the folder; copy the generator there, and give its name alone")

@@ -102,6 +102,9 @@ def test_only_the_final_model_is_tested_and_only_once():
     model.bias.data.copy_(final)
     degan.score(values)
     assert loop.evidence.test.values == {"dice": 0.75}
+    with pytest.raises(UsageError, match="twice"):
+        degan.score(values)
+    assert (loop.evidence.test, loop.evidence.why_no_test) == (None, evidence.TESTED_TWICE)
 
 
 def test_a_copy_with_other_weights_and_a_trainers_validation_are_no_test():

@@ -9,6 +9,9 @@ from safetensors.torch import load_file
 
 import degan
 from degan.cli import export
+from degan.reports.run_page import write_report
+from degan.storage.runs.folder import read_run
+from degan.storage.runs.metrics import kind_of
 from tests.degan.worker.script.scripts import Sites, assert_equal
 from tests.support.workers import wait_for
 
@@ -109,6 +112,15 @@ def test_a_stop_ends_the_script_before_the_code_after_its_loop(sites):
     run = sites(1, inside="if epoch == 1: os.kill(os.getpid(), signal.SIGTERM)")
     assert run.train() == [0]
     assert run.has_saved("end1", 0) and not run.has_saved("top2", 0) and not run.has_saved("final", 0)
+
+
+def test_a_test_in_batches_leaves_no_result_and_the_page_has_the_warnings(sites):
+    doubtful = "degan.score(torch.rand(4, 1), torch.ones(4), 'accuracy')"
+    run = sites(1, inside=doubtful, after="for value in (0.25, 0.75): degan.score({'dice': [value]})")
+    assert run.train() == [2]
+
+    assert [kind_of(name).word for name in read_run(run.run).measures] == ["validation accuracy"]
+    assert "probabilities" in write_report(run.run).read_text()
 
 
 MISTAKES = {
