@@ -6,8 +6,8 @@ import gc
 import logging
 import random
 import sysconfig
-from collections import deque
-from types import FunctionType, ModuleType
+from collections.abc import Iterator
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -24,38 +24,48 @@ _LIBRARIES = (
 
 
 def reachable(root: object) -> list[Any]:
-    """Find the generators in an object's attributes, classes and closures, and in the globals of the user's modules.
+    """Find the generators in an object's attributes, classes and closures, and in the globals that user code names.
 
     The order follows the references, so it is the same in every process that builds the object in the same way.
     """
     generators = []
     seen = set[int]()
-    near: list[object] = [root]
-    namespaces = deque[dict[str, Any]]()
-    while near or namespaces:
-        # Visit globals last, because a notebook's globals depend on which cells have run.
-        is_namespace = not near
-        one: Any = namespaces.popleft() if is_namespace else near.pop()
+    # The globals of the user's modules by their IDs, and the names that the user's functions mention.
+    namespaces: dict[int, dict[str, Any]] = {}
+    names = set[str]()
+
+    def named_globals() -> list[object]:
+        items = [item for namespace in namespaces.values() for item in list(namespace.items())]
+        return [value for name, value in reversed(items) if name in names and id(value) not in seen]
+
+    # Globals come last, because those of a notebook depend on which cells have run.
+    stack: list[object] = [root]
+    while stack := stack or named_globals():
+        one = stack.pop()
         if id(one) in seen:
             continue
         seen.add(id(one))
-        if is_namespace:
-            # `__loader__` and the like lead to the whole interpreter, and so does a logger.
-            near += [value for name, value in reversed(list(one.items())) if not str(name).endswith("__")]
-        elif issubclass(type(one), logging.Logger):
-            continue
-        elif issubclass(type(one), _KINDS):
+        if issubclass(type(one), _KINDS):
             generators.append(one)
         elif type(one) is FunctionType:
-            near += [one.__closure__, one.__defaults__, one.__kwdefaults__]
+            stack += [one.__closure__, one.__defaults__, one.__kwdefaults__]
             # A generated function, such as a dataclass's `__init__`, has no file of its own.
             if not str(one.__globals__.get("__file__") or one.__code__.co_filename).startswith(_LIBRARIES):
-                namespaces.append(one.__globals__)
+                namespaces[id(one.__globals__)] = one.__globals__
+                names.update(_names_in(one.__code__))
         elif issubclass(type(one), ModuleType):
             if not str(vars(one).get("__file__") or "<frozen").startswith(_LIBRARIES):
-                namespaces.append(vars(one))
-        else:
+                namespaces[id(vars(one))] = vars(one)
+        # A logger leads to every handler of the process.
+        elif not issubclass(type(one), logging.Logger):
             referents = [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
             # Push so that they pop in order; the garbage collector lists a sequence backwards.
-            near += referents if issubclass(type(one), list | tuple) else referents[::-1]
+            stack += referents if issubclass(type(one), list | tuple) else referents[::-1]
     return generators
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names_in(constant)

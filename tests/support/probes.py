@@ -16,7 +16,7 @@ ALTERNATING = {(G, G + D), (0, G)}
 
 
 def sees(*places: str) -> Callable[[World], Any]:
-    """The same value in every call of each place: `Screen.factor`, `RedisBus.run`."""
+    """The same value in every call of each place: `UpdateFilter.factor`, `RedisBus.run`."""
 
     def found(world: World) -> Any:
         values = [world.calls.only(*place.rsplit(".", 1)) for place in places]
@@ -104,7 +104,7 @@ def has_moments(world: World) -> set[bool]:
 
 def states(world: World) -> set[int]:
     """The rounds after which the leader has posted its generator."""
-    posted = world.calls.all("Rounds.post", "round", "vectors")
+    posted = world.calls.all("LeaderRounds.post", "round", "vectors")
     return {round for round, vectors in posted if "model" in vectors}
 
 

@@ -60,8 +60,8 @@ def test_every_setting_of_bus_and_mode_reaches_its_place(monkeypatch, mode):
     made, own_info = new_runner(settings, pair, buses[1], peer_info(1), facts={"fact": 9}), peer_info(1)
     made.close()
     wanted = Options(timeout_s=55.0, norm_gate=6.5, offences=7, **numbers)
-    assert seen["Rounds"]["options"] == seen["Rendezvous"]["options"] == wanted
-    assert (seen["Deadline"]["floor_s"], seen["Deadline"]["ceiling_s"]) == (3.5, 41.0)
+    assert seen["LeaderRounds"]["options"] == seen["Rendezvous"]["options"] == wanted
+    assert (seen["AdaptiveDeadline"]["floor_s"], seen["AdaptiveDeadline"]["ceiling_s"]) == (3.5, 41.0)
     assert made.meeting.pattern.leadership.leaders == (2, 0)
     met = seen["Rendezvous"]
     assert met["may_replay"] is False

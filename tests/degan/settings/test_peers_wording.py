@@ -66,7 +66,7 @@ def test_each_argument_in_a_message_has_a_setting_and_none_is_spelled_out():
                 asked.add(node.args[0].value)
             elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings:
                 asked.update(
-                    re.findall(r"\{(\w+)\}", node.value) if file.name in ("complaints.py", "errors.py") else ()
+                    re.findall(r"\{(\w+)\}", node.value) if file.name in ("diagnosis.py", "errors.py") else ()
                 )
                 spelled += [(file.name, name) for name in re.findall(r"`(\w+)`", node.value) if name in TERMS]
     assert not spelled and asked == TERMS.keys()

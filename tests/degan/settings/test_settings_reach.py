@@ -271,8 +271,8 @@ WIRE = (
     Row("bus.keep_result_h", lambda w: set(w.hub.kept.values()), {7200.0}),
     Row("bus.finish_timeout_s", lambda w: 37.0 in timeouts(w), True),
     Row("bus.stall_timeout_s", sees("RedisBus.full_patience_s")),
-    Row("bus.norm_gate", sees("Screen.factor")),
-    Row("bus.offences", sees("Screen.most_offences")),
+    Row("bus.norm_gate", sees("UpdateFilter.factor")),
+    Row("bus.offences", sees("UpdateFilter.most_offences")),
     Row("bus.threads", sees("Cores.pool_threads")),
     Row("security.study", lambda w: w.calls.all("Rendezvous", "changed"), [[]] * 5),
     Row("security.folder", sees("read_secrets.folder")),
@@ -288,7 +288,7 @@ ISOLATION = Row(
 )
 EXCHANGED = (
     Row("peers", sees("Rendezvous.may_replay"), True),
-    Row("bus.lease_s", sees("Shelf.lease_s")),
+    Row("bus.lease_s", sees("JoinStates.lease_s")),
     Row("bus.stall_timeout_s", limits("stall_timeout_s", "Roster")),
     Row("bus.stall_timeout_s", lambda w: 39.0 in w.calls.all("Sender.submit", "timeout_s"), True),
     Row("bus.min_peers", limits("min_peers", "Roster")),
@@ -297,9 +297,9 @@ EXCHANGED = (
 LEADERS = (
     # A restarted worker joins in these modes; in the exchange it may read again the entries that it missed.
     Row("peers", sees("Rendezvous.may_replay"), False),
-    Row("bus.lease_s", limits("lease_s", "Rendezvous", "Rounds")),
-    Row("bus.stall_timeout_s", limits("stall_timeout_s", "Rounds", "Roster")),
-    Row("bus.finish_timeout_s", limits("finish_timeout_s", "Rounds")),
+    Row("bus.lease_s", limits("lease_s", "Rendezvous", "LeaderRounds")),
+    Row("bus.stall_timeout_s", limits("stall_timeout_s", "LeaderRounds", "Roster")),
+    Row("bus.finish_timeout_s", limits("finish_timeout_s", "LeaderRounds")),
     Row("bus.min_peers", limits("min_peers", "Roster")),
     ISOLATION,
 )
@@ -314,8 +314,8 @@ def leader_rows(mode: str) -> tuple[Row, ...]:
             lambda w: {all(answer.incarnation for answer in w.calls.all("PlainAggregator.add", "answer"))},
             {True},
         ),
-        Row(f"mode[{mode}].deadline.floor_s", sees("Deadline.floor_s")),
-        Row(f"mode[{mode}].deadline.ceiling_s", sees("Deadline.ceiling_s")),
+        Row(f"mode[{mode}].deadline.floor_s", sees("AdaptiveDeadline.floor_s")),
+        Row(f"mode[{mode}].deadline.ceiling_s", sees("AdaptiveDeadline.ceiling_s")),
     )
 
 
@@ -355,7 +355,7 @@ ROWS: dict[tuple[str, str], tuple[Row, ...]] = {
         ),
         Row("mode[partial_exchange].exchange", is_called("GradientRule", "ParameterRule"), [True, False]),
         Row("mode[partial_exchange].own", sees("GradientRule.is_published"), True),
-        Row("mode[partial_exchange].own", sees("Screen.is_alike"), True),
+        Row("mode[partial_exchange].own", sees("UpdateFilter.is_alike"), True),
         Row("mode[partial_exchange].reduce", sees("GradientRule.is_mean"), False),
         # The least number is 8 rounds, and a checkpoint needs 2 more, as far as they fit. A part sends 81 of its
         # values, with 42 bytes of positions.

@@ -521,7 +521,7 @@ def test_a_classifier_is_trained_in_every_mode_that_exchanges_vectors(name):
     found = classified(mode={"name": name})
     assert found.model is None and found.image_size == 28
     text = config.dump(found)
-    assert "model:" not in text and config.build(config.parse(text)) == found
+    assert "\nmodel:" not in text and config.build(config.parse(text)) == found
     agreed = config.agreed(found)
     assert agreed["classifier.name"] == "mlp" and agreed["optimiser.lr"] == 1e-3
     assert not any(key.startswith(("model", "loss", "regularisation")) for key in agreed)

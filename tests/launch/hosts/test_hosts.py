@@ -104,7 +104,7 @@ def test_a_run_that_cannot_begin_or_go_on(tmp_path):
 @pytest.mark.parametrize(
     ("seen", "line"),
     [
-        ({"degan": "0.0.1"}, "a has degan 0.0.1, and this machine"),
+        ({"degan": "0.0.1"}, "a has degan 0.0.1, but this machine"),
         ({"redis": None}, "a has no redis-server"),
         ({"free_bytes": 9e6}, "a has only 9 MB of free memory"),
     ],

@@ -182,7 +182,7 @@ def test_the_hosts_and_ports_of_the_nodes():
         (["redis://a:99999"], [], r"peers\[0\]: "),
         (1, ["a b"], "--hosts a b: a URL must not contain spaces"),
         (1, ["*"], "the host is missing or invalid"),
-        (['redis://a?socket=/x"%0Aport%201'], [], "the option socket is the whole path"),
+        (['redis://a?socket=/x"%0Aport%201'], [], "socket must be an absolute path"),
     ],
 )
 def test_invalid_nodes(peers, hosts, message):
