@@ -185,7 +185,10 @@ def use(given: str | None) -> None:
     declared -= left_out.keys()
     for name in declared - parts.keys():
         if name in defined:
-            raise UsageError(f"--code {file}: {names[name]} is a module; import it under another name")
+            raise UsageError(
+                f"--code {file}: {names[name]} is a module; import it under another name, because degan "
+                "expects your function or class there"
+            )
         if given != file:
             raise UsageError(f"--code {given}: the file has no {names[name]}")
     classes = {name: one for name, one in vars(module).items() if isinstance(one, type)}

@@ -48,7 +48,7 @@ class CustomMetrics:
     """Evaluates the networks of one experiment with the user's functions.
 
     Args:
-        train: returns the training set, whose case size is what the loss is designed for.
+        train: returns the training set; the loss is skipped on samples much larger than its samples.
     """
 
     def __init__(self, settings: Experiment, train: Callable[[], Source]) -> None:

@@ -82,7 +82,9 @@ class Predictor:
                 "with the model of a site"
             )
         if described.kind == "classifier" and described.outputs == "values":
-            raise UsageError(f"{path}: its last activation gives no probabilities; name the run folder")
+            raise UsageError(
+                f"{path}: this model's final activation does not output probabilities; pass its run folder instead"
+            )
         return cls(described, network, device)
 
     def use_window(self, window: tuple[float, float]) -> None:

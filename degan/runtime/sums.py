@@ -95,7 +95,7 @@ class SumOverSites:
 
     def _await(self, begins_together: bool, check: Callable[[], None]) -> Total:
         context, settings = self._context, self._context.settings
-        # A run that may begin without a site, or waits for each, waits for its term for as long as it takes.
+        # If bus.begin_with is in effect, wait for every contribution without a timeout.
         timeout_s = settings.connect_timeout_s if begin_with(settings) is None else math.inf
         began_s, poll_s, line_s = time.monotonic(), FIRST_POLL_S, FIRST_LINE_S
         while True:

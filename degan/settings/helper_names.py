@@ -27,7 +27,7 @@ def helpers(file: str, bound: Collection[str], algorithms: Collection[str]) -> s
     """The names of `TASK` that are helpers rather than parts.
 
     Args:
-        bound: the names of parts that the file binds.
+        bound: the hook names that the file defines or imports.
         algorithms: the names of its algorithms' classes.
     """
     statements = list(syntax_trees.statements(syntax_trees.parsed(file)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-# The backbone has no normalisation layers, and the discriminant's weights are large.
+# Small, because the backbone has no normalisation layers and the linear discriminant head has large weights.
 FINE_TUNING_LR = 1e-5
 # A worker connects to its peers only after it has extracted its features.
 CONNECT_TIMEOUT_S = 600

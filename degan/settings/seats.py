@@ -14,7 +14,7 @@ from degan.errors import SettingsError
 
 MOST = 100_000
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-_WORKERS = re.compile(r"\bworkers? (\d+(?:, \d+)*(?: and \d+)?)\b")
+_WORKERS = re.compile(r"\bworkers? (\d+(?:, \d+)*(?: (?:and|or) \d+)?)\b")
 
 
 def listed(peers: Any) -> Any:
@@ -33,10 +33,13 @@ def listed(peers: Any) -> Any:
     if isinstance(seats, int) and not isinstance(seats, bool) and 1 <= seats <= MOST:
         return [url] * seats
     if not isinstance(seats, list) or not seats or not all(isinstance(seat, str) for seat in seats):
-        raise SettingsError("peers.seats: expected the number of seats, or a list of their names")
+        raise SettingsError(f"peers.seats: expected the number of seats, or a list of their names, from 1 to {MOST:,}")
     for index, seat in enumerate(seats):
         if not NAME.fullmatch(seat):
-            raise SettingsError(f"peers.seats[{index}]: a name may only have letters, digits, '.', '_' and '-'")
+            raise SettingsError(
+                f"peers.seats[{index}]: a name may only have letters, digits, '.', '_' and '-', "
+                "at most 64, and must begin with a letter or digit"
+            )
         if seat in seats[:index]:
             raise SettingsError(f"peers.seats[{index}]: the name {seat} is listed twice; rename one seat")
     return [f"{url}#{seat}" for seat in seats]
@@ -49,6 +52,6 @@ def named(text: str, seats: list[str]) -> str:
         numbers = [int(number) for number in re.findall(r"\d+", found[1])]
         if any(number >= len(seats) for number in numbers):
             return found[0]
-        return ", ".join(seats[number] for number in numbers)
+        return (" or " if " or " in found[1] else ", ").join(seats[number] for number in numbers)
 
     return _WORKERS.sub(name, text) if seats else text

@@ -206,7 +206,9 @@ class Flat(Group):
 
     def _check_trained(self, path: str, parameter: nn.Parameter) -> None:
         if is_lazy(parameter):
-            raise self._refusal(path, "has no shape yet; use its layer in every pass, or give it the number of inputs")
+            raise self._refusal(
+                path, "has no shape yet; call its lazy layer in every forward pass, or use a layer with an input size"
+            )
         if not parameter.is_leaf:
             # As in a copy that torch has made of a ScriptModule.
             parameter.detach_().requires_grad_()

@@ -1,7 +1,8 @@
 """A task: the loss that a network learns, the metrics that judge it, and its optimiser.
 
 Classification and ratings are the built-in tasks. The user's `loss`, `metrics` and `optimiser` replace the built-in
-ones, and take `(model, batch)` or, in the short form, `(outputs, targets)` for batches of `(inputs, targets)`.
+ones. `loss` and `metrics` take `(model, batch)` or, in the short form, `(outputs, targets)` for batches of
+`(inputs, targets)`.
 """
 
 from __future__ import annotations

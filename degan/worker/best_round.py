@@ -124,7 +124,7 @@ class BestRound:
             choices.write(self._home, ValidationRecord(self.choice, self._curve))
 
     def holders(self) -> frozenset[int]:
-        """The workers that evaluated the best round, and so have its model, and are still present."""
+        """The live workers that have the best round's model, because they evaluated it."""
         return frozenset(one.worker for one in self.choice.figures) & (self._board.present() if self._board else set())
 
     def learn(self, bus: Bus, last_step: int) -> None:

@@ -40,7 +40,7 @@ from peers.session.lease import LeaseKeeper
 
 # A key in `Checkpoint.values`: `run.steps` of the run that ended with this model; None for the best model.
 OF_STEPS = "final_of_steps"
-# The interval between attempts to fetch a model that the finish marks announce.
+# The retry interval for fetching the final model once workers have reported completion.
 RETRY_S = 30.0
 NO_HELLO = msgpack.packb({"agreed": {}, "checkpoints": [], "peer_info": {}})
 
@@ -128,7 +128,7 @@ class EvaluatingSite:
             stored: the result of `_stored_final`; that model is tested again if the others no longer offer one.
         """
         settings = self.setup.settings
-        # Unless workers may join and leave, they start together, and do not return once all are gone.
+        # With fixed membership, stop waiting if no worker appears in time, or once all leases have expired.
         deadline = time.monotonic() + settings.connect_timeout_s + settings.bus.stall_timeout_s
         poll_s = FIRST_POLL_S
         retry_at = 0.0

@@ -240,4 +240,6 @@ def _signals_restored() -> Iterator[None]:
         yield
     finally:
         for name, handler in before.items():
-            signal.signal(name, handler)
+            # Outside the main thread nothing was replaced, and `signal.signal` would fail.
+            if handler is not None and signal.getsignal(name) != handler:
+                signal.signal(name, handler)

@@ -85,7 +85,7 @@ class States(Mailbox):
         self._silent: set[int] = set()
         self._states: dict[int, NeighbourState] = {}
         self._replaced: list[NeighbourState] = []
-        # By peer: the incarnation that has requested this worker's state, and the incarnation that was sent it.
+        # By peer: the incarnation that requested this worker's state, and the one to which the state was sent.
         self._requests: dict[int, str] = {}
         self._granted: dict[int, str] = {}
 

@@ -51,6 +51,13 @@ def _names(dataset: Any, key: str) -> list[str]:
     column = getattr(dataset, key, None) if column is None else column
     if column is None or not hasattr(column, "__len__") or isinstance(column, str):
         column = [_patient_of_item(dataset, number, key) for number in range(len(dataset))]
+    if isinstance(column, Mapping):
+        if column.keys() != set(range(len(dataset))):
+            raise DataError(
+                f"data.group_by: your dataset's {key} is a dict whose keys are not the indices of its items; make it a "
+                "list with the patient of each item"
+            )
+        column = [column[number] for number in range(len(dataset))]
     if len(column) != len(dataset):
         raise DataError(
             f"data.group_by: your dataset has {len(dataset):,} items but {len(column):,} values of {key}; give each "
@@ -58,7 +65,7 @@ def _names(dataset: Any, key: str) -> list[str]:
         )
 
     values = [one.tolist() if isinstance(one, torch.Tensor | np.ndarray | np.generic) else one for one in column]
-    if any(value is None or value != value or value == "" for value in values):
+    if any(value is None or str(value) in ("", "<NA>") or value != value for value in values):
         raise DataError(f"data.group_by: some items of your dataset have no {key}; give each item its patient")
     return [str(value) for value in values]
 

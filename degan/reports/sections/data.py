@@ -40,7 +40,7 @@ def section(run: Run) -> list[Block]:
 
 def _shards(shards: Shards, labels: Labels) -> Table | None:
     names = [labels.short(worker) + f" ({count(sum(row))})" * bool(row) for worker, row in enumerate(shards.counts)]
-    aside = f"Training samples of each class in each {labels.worker}'s shard; in brackets: of all classes."
+    aside = f"Training samples of each class in each {labels.worker}'s shard; the total is in brackets."
     if not all(shards.counts):
         aside += f" An empty row's counts are on that {labels.worker}'s host."
     matrix = Matrix(names, shards.classes, by_place(shards.counts), count, merge=sum)

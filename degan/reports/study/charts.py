@@ -24,6 +24,7 @@ STYLE = (
     "text{font:11px Helvetica,Arial,sans-serif;fill:#1b2430}.grid{stroke:#e9edf1;fill:none}"
     ".axis{stroke:#5c6875;fill:none}.floor{stroke:#1b2430;stroke-dasharray:6 4;fill:none}"
     ".line{fill:none;stroke:currentColor;stroke-width:1.9;stroke-linecap:round}.dot{fill:currentColor}"
+    ".absent{fill:#e9edf1}"
     ".d1{stroke-dasharray:7 4}.d2{stroke-dasharray:1.5 4}.good{color:#087a55}.bad{color:#b42318}.soft{color:#5c6875}"
     + "".join(f".c{index}{{color:{colour}}}" for index, colour in enumerate(COLOURS))
 )

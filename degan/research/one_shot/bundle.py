@@ -73,7 +73,7 @@ class Bundle(NamedTuple):
             BundleError: it has different networks or classes, or has values that are not finite.
         """
         if {name: vector.size for name, vector in vectors.items()} != dict(sizes):
-            raise BundleError("layout", "it has other networks")
+            raise BundleError("layout", "its networks differ from those of this experiment")
         if not all(map(is_finite, vectors.values())):
             raise BundleError("not_finite", "it has weights that are not finite")
         try:

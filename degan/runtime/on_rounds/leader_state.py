@@ -1,4 +1,4 @@
-"""The state of a leader, and every change of it. No I/O.
+"""The leader's state and its transitions. No I/O.
 
 Each announcement has the state of the whole run: term, cohort, deadline, void rounds, the round after which all stop.
 Every worker keeps it, so any worker that may lead can continue in the leader's place.
@@ -58,7 +58,7 @@ class LeaderState:
         self._wants_stop = False
         # Whether this worker has discarded its newest round, and nobody has led since.
         self._has_discarded = False
-        # The workers whose newest answer was left out, until they are told.
+        # The workers whose latest answer was dropped and that have not been notified yet.
         self._left_out: list[int] = []
 
     @property
@@ -104,13 +104,13 @@ class LeaderState:
             self._deadline.suggest(deadline_s)
 
     def note_start(self, message: PeerMessage) -> list[int]:
-        """Adopt the start of a round; returns its cohort. Raises MessageError."""
+        """Validate and record a round_start message; returns its cohort. Raises MessageError."""
         cohort, sampled = message.fields.get("cohort"), message.fields.get("sampled")
         if not isinstance(cohort, list) or not all(isinstance(worker, int) for worker in cohort):
             raise MessageError("malformed", f"round {message.round} has no cohort")
         if len(set(cohort)) < len(cohort):
             raise MessageError("malformed", f"round {message.round} names a worker twice")
-        # Checked here, because a successor relies on both.
+        # Validate the version and the step count now, because the next leader relies on them.
         version_of(message), whole(message.fields, "steps")
         self.asked = len(cohort)
         self.newest = message
@@ -197,5 +197,5 @@ class LeaderState:
         self._deadline.load_plain(values.get("answers_s", []))
         if sampled := values.get("sampled"):
             self._choices.load_plain(sampled)
-        # Earlier versions of MD-GAN kept a term beside the version.
+        # Older MD-GAN checkpoints stored the term separately from the vectors' version.
         self._leadership.raise_term(max(term, int(values.get("term", 0))))

@@ -109,7 +109,7 @@ def recorder_of(
             f"mode.record: worker {worker} would write {total / 1e9:,.1f} GB, and the disk of {home} has "
             f"{free / 1e9:,.1f} GB; raise mode.record.every, or lower mode.record.workers"
         )
-    log(f"records what it receives in every {wanted.every:,}th step: {total / 1e6:,.1f} MB in {home / FOLDER} in all")
+    log(f"records what it receives at intervals of {wanted.every:,} steps: {total / 1e6:,.1f} MB in {home / FOLDER}")
     return Recorder(home, wanted.every, rounds_a_step, log)
 
 

@@ -65,8 +65,6 @@ def test_each_argument_in_a_message_has_a_setting_and_none_is_spelled_out():
             if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "term":
                 asked.add(node.args[0].value)
             elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings:
-                asked.update(
-                    re.findall(r"\{(\w+)\}", node.value) if file.name in ("diagnosis.py", "errors.py") else ()
-                )
+                asked.update(re.findall(r"\{(\w+)\}", node.value) if file.name in ("diagnosis.py", "errors.py") else ())
                 spelled += [(file.name, name) for name in re.findall(r"`(\w+)`", node.value) if name in TERMS]
     assert not spelled and asked == TERMS.keys()
