@@ -52,7 +52,7 @@ WAYS = {
 }
 # Workers that exchange nothing have the most images a second that the machine allows. Where that is too little for
 # `LEAST_IMAGES`, this share of it is the bar.
-ALONE, LEAST_SHARE = "no exchange", 0.95
+ALONE, MIN_SHARE = "no exchange", 0.95
 
 
 def parser() -> argparse.ArgumentParser:
@@ -261,7 +261,7 @@ def main() -> int:
         trainings = pairs(words.data, turns, words.steps)
         show(f"A DCGAN on MNIST, {words.steps:,} steps", trainings)
         _, alone, *ours = trainings
-        best, least = max(ours, key=lambda row: row["ratio"]), min(LEAST_IMAGES, LEAST_SHARE * alone["ratio"])
+        best, least = max(ours, key=lambda row: row["ratio"]), min(LEAST_IMAGES, MIN_SHARE * alone["ratio"])
         label = f"images a second of DistributedDataParallel: {best['two workers']}"
         bars.append((label, round(best["ratio"], 3), round(least, 3), best["ratio"] >= least))
     elif "pair" in chosen:

@@ -26,7 +26,7 @@ from degan.data.sources import prepare
 from degan.errors import UsageError
 from degan.metrics import intervals
 from degan.metrics.intervals import Bounds
-from degan.metrics.paired import LEAST_PATIENTS
+from degan.metrics.paired import MIN_PATIENTS
 from degan.metrics.rows import BatchMean, Rows, Statistic, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.standardise import Standardise
@@ -244,7 +244,7 @@ def _measured(saved: Saved) -> list[str]:
         paragraphs.append(f"Always answering the commonest class would have an accuracy of {commonest:.1%}.")
     if any(row.endswith("| none |") for row in table):
         paragraphs.append(
-            f"An interval needs {LEAST_PATIENTS} or more patients, a figure that varies among them, and at most a "
+            f"An interval needs {MIN_PATIENTS} or more patients, a figure that varies among them, and at most a "
             "minute of resampling."
         )
     return paragraphs

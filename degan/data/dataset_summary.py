@@ -9,8 +9,8 @@ import msgspec
 from degan.data.names import shown
 
 # Beyond these counts, classes are summarised as a range, and reasons as a total.
-_MOST_NAMES = 20
-_MOST_REASONS = 8
+_MAX_NAMES = 20
+_MAX_REASONS = 8
 # The only class of a dataset whose labels are not read.
 UNLABELLED = "all samples"
 
@@ -127,15 +127,15 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     def _classes(self) -> str:
         counts = list(zip(self.classes, self.train, self.test, strict=True))
-        if len(counts) <= _MOST_NAMES:
+        if len(counts) <= _MAX_NAMES:
             return "classes (training + test): " + ", ".join(f"{name} {a} + {b}" for name, a, b in counts)
         few, most = (f"{function(self.train)} + {function(self.test)}" for function in (min, max))
         return f"classes (training + test): {len(counts)}, of {few} to {most} samples each"
 
     def _left_out(self) -> str:
         reasons = sorted(self.left_out.items(), key=lambda item: -item[1][0])
-        entries = [f"{count:,} {reason} ({example})" for reason, (count, example) in reasons[:_MOST_REASONS]]
-        rest = sum(count for _, (count, _) in reasons[_MOST_REASONS:])
+        entries = [f"{count:,} {reason} ({example})" for reason, (count, example) in reasons[:_MAX_REASONS]]
+        rest = sum(count for _, (count, _) in reasons[_MAX_REASONS:])
         return ", ".join([*entries, *([f"{rest:,} for other reasons"] if rest else [])])
 
 

@@ -13,9 +13,9 @@ from degan.settings import yaml_text
 from degan.settings.schema.data import NONE
 
 # A column with fewer values holds categories, such as sex or scanner.
-LEAST_PATIENTS = 5
+MIN_PATIENTS = 5
 # A longer value is truncated in a warning; `data.json` has it in full.
-_MOST_CHARACTERS = 300
+_MAX_CHARACTERS = 300
 
 
 class Guesses:
@@ -70,7 +70,7 @@ def name_repeating(columns: Mapping[str, Sequence[str]], labels: Sequence[int], 
         pairs = {(value, label) for value, label in zip(values, labels, strict=True) if value}
         repeats_labels = len(pairs) == len({label for _, label in pairs})
         repeated = sum(count for count in counts.values() if count > 1)
-        if len(counts) >= LEAST_PATIENTS and 10 * repeated >= len(values) and not repeats_labels:
+        if len(counts) >= MIN_PATIENTS and 10 * repeated >= len(values) and not repeats_labels:
             repeating.append(title)
             if 10 * (len(pairs) - len(counts)) <= sum(count > 1 for count in counts.values()):
                 pure[title] = len(counts)
@@ -89,7 +89,7 @@ def name_repeating(columns: Mapping[str, Sequence[str]], labels: Sequence[int], 
 def line(key: str, value: Any) -> str:
     """Format a data setting as the user would write it."""
     text = as_yaml(value)
-    return f"data.{key}: {text if len(text) <= _MOST_CHARACTERS else f'{text[:_MOST_CHARACTERS]}...'}"
+    return f"data.{key}: {text if len(text) <= _MAX_CHARACTERS else f'{text[:_MAX_CHARACTERS]}...'}"
 
 
 def as_yaml(value: Any) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 _UNPRINTABLE = ("Cc", "Cs", "Zl", "Zp")
-_MOST_NAMES = 5
+_MAX_NAMES = 5
 
 
 def normal(name: str) -> bytes:
@@ -32,8 +32,8 @@ def shown(name: str | Path) -> str:
 
 def few(names: Sequence[str]) -> str:
     """Format the first few names, and the number of the others."""
-    more = f" and {len(names) - _MOST_NAMES:,} more" if len(names) > _MOST_NAMES else ""
-    return ", ".join(map(shown, names[:_MOST_NAMES])) + more
+    more = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
+    return ", ".join(map(shown, names[:_MAX_NAMES])) + more
 
 
 def reason_of(error: Exception) -> str:

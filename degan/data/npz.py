@@ -32,7 +32,7 @@ from degan.settings.schema.data import NONE, Data, Own
 _NOTES = re.compile(
     r"\..*|.*\.(txt|md|csv|json|ya?ml|pdf|py|ipynb)|license|readme|thumbs\.db|desktop\.ini|__macosx", re.IGNORECASE
 )
-_MOST_CLASSES = 100_000
+_MAX_CLASSES = 100_000
 
 
 def find(root: Path) -> Path | None:
@@ -64,7 +64,7 @@ def find(root: Path) -> Path | None:
 def _classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules: Rules) -> ClassMap:
     """Map the labels onto the classes. Raises DataError."""
     counts = dict(zip(*(one.tolist() for one in np.unique(labels, return_counts=True)), strict=True))
-    are_indices = all(label.isdecimal() and int(label) < _MOST_CLASSES for label in counts)
+    are_indices = all(label.isdecimal() and int(label) < _MAX_CLASSES for label in counts)
     if are_indices:
         counts = {str(number): counts.get(str(number), 0) for number in range(max(map(int, counts)) + 1)}
         declared = data.class_names

@@ -17,7 +17,7 @@ from degan.data.names import shown
 COPY = "copy of an image in another part"
 
 # An image shared by more patients than this is a blank slice or a logo, and would merge all patients into one group.
-_MOST_PATIENTS = 3
+_MAX_PATIENTS = 3
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ def joined(groups: Sequence[bytes], contents: Sequence[str], patients: Collectio
         return group
 
     for together in holders.values():
-        if len(together) > 1 and sum(group in patients for group in together) <= _MOST_PATIENTS:
+        if len(together) > 1 and sum(group in patients for group in together) <= _MAX_PATIENTS:
             kept, *rest = sorted(set(map(name_of, together)))
             first |= dict.fromkeys(rest, kept)
     return list(map(name_of, groups))

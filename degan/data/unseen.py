@@ -26,7 +26,7 @@ SEEN = "samples of patients that the model was trained or validated on"
 
 # A custom dataset must still contain this fraction of a run's training samples. Otherwise its preprocessing has
 # probably changed, and the digests no longer identify the remaining samples.
-_LEAST_RECOGNISED = 0.9
+_MIN_RECOGNISED = 0.9
 _DECLARE = "if the model has never seen this site's data, list the site in run.test_sites"
 
 
@@ -80,7 +80,7 @@ def _is_recognised(pool: SamplePool, earlier: History, data: Data) -> bool:
     matched = sum(one.content in present or earlier.pixels.get(one.content) in present for one in entries)
     if data.name != "own" or matched == len(entries):
         return matched > 0
-    return matched >= _LEAST_RECOGNISED * len(entries) and not pool.has_rare_randomness()
+    return matched >= _MIN_RECOGNISED * len(entries) and not pool.has_rare_randomness()
 
 
 def _check_recognised(pool: SamplePool, runs: lineage.Lineage, data: Data) -> None:

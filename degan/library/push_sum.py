@@ -16,7 +16,7 @@ import numpy as np
 from degan.algorithms import OnGraph
 
 # Noise on the exchange must not make a share negative.
-LEAST_SHARE = 1e-9
+MIN_SHARE = 1e-9
 
 
 class PushSum(OnGraph):
@@ -34,7 +34,7 @@ class PushSum(OnGraph):
 
         senders = self.in_degree
         received = dict(self.exchange(model=model, share=np.array([self.mass / (1 + self.out_degree)], np.float32)))
-        shares = {worker: max(float(vectors["share"][0]), LEAST_SHARE) for worker, vectors in received.items()}
+        shares = {worker: max(float(vectors["share"][0]), MIN_SHARE) for worker, vectors in received.items()}
         shares[self.worker] *= 1 + senders - (len(received) - 1)
         self.mass = sum(shares.values())
         self.model = np.sum([share / self.mass * received[worker]["model"] for worker, share in shares.items()], axis=0)

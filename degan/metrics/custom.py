@@ -58,14 +58,14 @@ class CustomMetrics:
         self._skips_metrics = self._skips_loss = False
 
     def statistics(
-        self, network: nn.Module, cases: Cases, batch_size: int, for_interval: bool, may_pass_over: bool
+        self, network: nn.Module, cases: Cases, batch_size: int, for_interval: bool, may_skip: bool
     ) -> dict[str, Statistic]:
         """Return each statistic under its name in `degan.storage.runs.metrics`, with the primary metric first.
 
         Args:
             network: in evaluation mode; it is not modified.
             for_interval: whether only the primary metric is needed, and it will be resampled.
-            may_pass_over: whether a classifier may skip custom metrics that fail here and have never worked.
+            may_skip: whether a classifier may skip custom metrics that fail here and have never worked.
 
         Raises:
             UsageError: a function fails, or returns an invalid result.
@@ -87,9 +87,9 @@ class CustomMetrics:
             try:
                 statistics = measured("metrics", custom.metrics)
             except UsageError as error:
-                if self._keys or not has_classes or not may_pass_over:
+                if self._keys or not has_classes or not may_skip:
                     raise
-                self._pass_over(error)
+                self._skip_metrics(error)
             else:
                 results = self._named(statistics, custom.metrics, network)
 
@@ -107,7 +107,7 @@ class CustomMetrics:
         _warn_of(LOSS, loss)
         return results | {LOSS if is_ranked else custom_name(LOSS, "lower", ranks=True): loss}
 
-    def _pass_over(self, error: UsageError) -> None:
+    def _skip_metrics(self, error: UsageError) -> None:
         """Continue with a classifier's built-in metrics. Re-raises if the user passed the function explicitly."""
         if user_code.optional("metrics") is None:
             user_code.warn(f"{str(error).splitlines()[0]}. Your classifier is evaluated without it")

@@ -17,12 +17,12 @@ import math
 import numpy as np
 from scipy.special import ndtri, stdtrit
 
-from degan.metrics.paired import LEAST_PATIENTS, RESAMPLES
+from degan.metrics.paired import MIN_PATIENTS, RESAMPLES
 from degan.metrics.rows import PerCase, Statistic, WholeSet
 from degan.storage.runs.verdict import CONFIDENCE
 
 _UPPER = (1 + CONFIDENCE) / 2
-_MOST_UNDEFINED = 0.05
+_MAX_UNDEFINED = 0.05
 _SEED = 1031
 
 Bounds = tuple[float, float]
@@ -48,7 +48,7 @@ def of_mean(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
     """Return the interval of the mean of float64 (n,) values; None in the same cases as `of`."""
     _, patient = np.unique(patients, return_inverse=True)
     sums, sizes = np.bincount(patient, values), np.bincount(patient)
-    if len(sizes) < LEAST_PATIENTS or not np.isfinite(values).all():
+    if len(sizes) < MIN_PATIENTS or not np.isfinite(values).all():
         return None
     mean = float(values.mean())
     count = len(sizes)
@@ -70,12 +70,12 @@ def _of_whole(statistic: WholeSet, patients: np.ndarray) -> Bounds | None:
     count = int(patient.max()) + 1
     everybody = np.arange(len(patient))
     random = np.random.default_rng(_SEED)
-    if count < LEAST_PATIENTS or not math.isfinite(statistic.value):
+    if count < MIN_PATIENTS or not math.isfinite(statistic.value):
         return None
     weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))
     resampled = np.array([statistic.on(np.repeat(everybody, times[patient])) for times in weights])
     finite = resampled[np.isfinite(resampled)]
-    if len(finite) < (1 - _MOST_UNDEFINED) * RESAMPLES or finite.min() == finite.max():
+    if len(finite) < (1 - _MAX_UNDEFINED) * RESAMPLES or finite.min() == finite.max():
         return None
     low, high = np.quantile(finite, [1 - _UPPER, _UPPER]).tolist()
     margin = float(stdtrit(count - 1, _UPPER) * finite.std()) * math.sqrt(count / (count - 1))

@@ -23,13 +23,13 @@ from degan.metrics.rows import WholeSet
 from degan.storage.runs.verdict import CONFIDENCE
 
 # With fewer patients even a difference in the same direction for all of them has a probability above 5%.
-LEAST_PATIENTS = 6
+MIN_PATIENTS = 6
 RESAMPLES = 200
 # With more patients than this, the jackknife leaves out groups of patients.
-_MOST_GROUPS = 50
+_MAX_GROUPS = 50
 # With fewer than five patients who have an event, a metric that needs events is undefined in a larger fraction of
 # resamples.
-_MOST_UNDEFINED = 0.01
+_MAX_UNDEFINED = 0.01
 _SEED = 1021
 
 
@@ -98,7 +98,7 @@ def of_wholes(
     freedom = max(1.0, count - 1)
 
     if not (alone.is_random or together.is_random):
-        group = (random.permutation(count) % _MOST_GROUPS)[patient]
+        group = (random.permutation(count) % _MAX_GROUPS)[patient]
         left_out = np.array([difference_on(everybody[group != number]) for number in range(group.max() + 1)])
         left_out = left_out[~np.isnan(left_out)]
         squares = np.square(left_out - left_out.mean()) if len(left_out) else left_out
@@ -114,7 +114,7 @@ def of_wholes(
     tails = np.quantile(resampled, [(1 - CONFIDENCE) / 2, (1 + CONFIDENCE) / 2]) if len(resampled) else [0.0, 0.0]
 
     doubt = _too_few(count)
-    if not doubt and undefined > _MOST_UNDEFINED:
+    if not doubt and undefined > _MAX_UNDEFINED:
         doubt = f"too few patients have an event; the metric is undefined in {undefined:.0%} of the resamples"
     return _doubted(min(centre - margin, tails[0]), max(centre + margin, tails[1]), doubt)
 
@@ -132,9 +132,9 @@ def _margin(variance: float, freedom: float) -> float:
 
 
 def _too_few(patients: int) -> str:
-    if patients >= LEAST_PATIENTS:
+    if patients >= MIN_PATIENTS:
         return ""
-    return f"too few test patients ({patients}); a difference needs at least {LEAST_PATIENTS} to show"
+    return f"too few test patients ({patients}); a difference needs at least {MIN_PATIENTS} to show"
 
 
 def _doubted(low: float, high: float, doubt: str) -> Interval:

@@ -26,7 +26,7 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_unflat
 from degan.errors import UsageError
 
 # Test-time augmentation calls the model a few times; a sliding window calls it too often to cache every call.
-_MOST_CALLS = 4
+_MAX_CALLS = 4
 # A pass over all cases at once needs about this multiple of the memory of its inputs.
 _ACTIVATIONS = 32
 _CPU = torch.device("cpu")
@@ -199,7 +199,7 @@ class BatchPass:
         return BatchPass(self.function, self.network, self.collate, items, calls)
 
     def _record(self, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
-        if len(self.calls) == _MOST_CALLS:
+        if len(self.calls) == _MAX_CALLS:
             return forward()
         kept = RowTree.of(inputs, self.count)
         attributes = _attributes(module)

@@ -137,7 +137,7 @@ class TaskEvaluator:
                 built_in = _classifier_statistics(answers)
             if isinstance(model, nn.Module):
                 is_test = cases is self.test
-                custom = self._custom.statistics(model, cases, size, for_interval, may_pass_over=is_test)
+                custom = self._custom.statistics(model, cases, size, for_interval, may_skip=is_test)
         taken = {table.plain(name) for name in custom}
         statistics = custom | {name: one for name, one in built_in.items() if name not in taken}
         ranking = table.deciding(statistics)

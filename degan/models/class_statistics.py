@@ -36,7 +36,7 @@ CALIBRATED = "class_means", "class_scales", "class_image_shifts"
 MEAN_SIDE = 16
 MOMENTUM = 1e-3
 # Below this count of a class, half precision on the wire underflows its mean image.
-LEAST_COUNT = 1e-5
+MIN_COUNT = 1e-5
 # Samples in the pass that calibrates one class. Changing this would change the samples of existing runs.
 CALIBRATED_ON = 256
 
@@ -135,7 +135,7 @@ def _calibrate_means(network: nn.Module, latent: int) -> None:
     sums, counts = network.get_buffer(SUMS), network.get_buffer(COUNTS)
     latents = _latents(latent).to(sums.device)
     shifts = torch.zeros_like(sums)
-    for label in torch.where(counts > LEAST_COUNT)[0].tolist():
+    for label in torch.where(counts > MIN_COUNT)[0].tolist():
         samples = in_passes(network, latents, torch.full((len(latents),), label, device=sums.device), 64)
         drawn = F.adaptive_avg_pool2d(samples.mean(dim=0), (sums.shape[2], sums.shape[3]))
         shifts[label] = sums[label] / counts[label] - drawn

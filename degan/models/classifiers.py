@@ -61,7 +61,7 @@ RESNET_GROUPS = 8
 # The blocks in each of the four stages, by depth; the other depths have three equal stages.
 FOUR_STAGES = {10: (1, 1, 1, 1), 18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
 # Pooling would reduce smaller images to zero pixels.
-LEAST_SIDE = {"gn_lenet": 8, "cnn": 4}
+MIN_SIDE = {"gn_lenet": 8, "cnn": 4}
 # The middle of the scale from half a star to five, where the mean starts.
 MIDDLE = 2.75
 
@@ -249,7 +249,7 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
         )
     if len(shape) == 1 and name not in ("mlp", "logistic"):
         raise SettingsError(f"classifier.name: {name} needs images; for points, use mlp")
-    least = LEAST_SIDE.get(name, 1)
+    least = MIN_SIDE.get(name, 1)
     if len(shape) == 3 and min(shape[1:]) < least:
         samples = f"the samples are {shape[1]} x {shape[2]}"
         raise SettingsError(f"classifier.name: {name} needs images of at least {least} x {least}, but {samples}")

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 # Frozen parameters beyond this total size are not backed up during an evaluation.
-_MOST_FROZEN_BYTES = 2**29
+_MAX_FROZEN_BYTES = 2**29
 _BUILT_ON = "_degan_built_on"
 
 
@@ -75,7 +75,7 @@ def restored(network: nn.Module) -> Iterator[None]:
 def unchanged(network: nn.Module) -> Iterator[None]:
     """Like `restored`, but also restore the values of parameters and buffers."""
     frozen_bytes = sum(one.nbytes for one in network.parameters() if not one.requires_grad)
-    copied = [one for one in network.parameters() if one.requires_grad or frozen_bytes <= _MOST_FROZEN_BYTES]
+    copied = [one for one in network.parameters() if one.requires_grad or frozen_bytes <= _MAX_FROZEN_BYTES]
     values = [(one, one.data, one.detach().clone()) for one in (*copied, *network.buffers())]
     # A module may replace a buffer or a parameter instead of writing into it.
     owners = [(owned, dict(owned.items())) for one in network.modules() for owned in (one._buffers, one._parameters)]

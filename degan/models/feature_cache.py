@@ -25,7 +25,7 @@ FOLDER, KEY = "features", "features"
 # How long a worker waits for another worker that is computing the same batch, before it computes the batch itself.
 LOCK_TIMEOUT_S = 120.0
 # The number of images whose features stay in memory: about 300 MB for a ResNet-18.
-MOST_REMEMBERED = 2**16
+MAX_REMEMBERED = 2**16
 
 
 class FeatureCache:
@@ -46,7 +46,7 @@ class FeatureCache:
 
         self._digest = self._digest or _digest_of(backbone)
         features = _from_folder(images, backbone, self._digest)
-        if len(self._rows) < MOST_REMEMBERED:
+        if len(self._rows) < MAX_REMEMBERED:
             self._rows |= zip(keys, features.cpu().clone(), strict=True)
         return features
 

@@ -35,7 +35,7 @@ from degan.storage.artifacts.description import Description
 BY_DATASET = "give your function dataset a parameter root, and name its file with --code"
 _WINDOW = "give the values that are black and white, as --window LOW HIGH"
 # Narrower slices are channels that were mistaken for a side.
-_LEAST_WIDTH = 8
+_MIN_WIDTH = 8
 
 # Pairs of a name suffix ("" if the file or row has only one sample) and a float32 sample of `sample_shape`.
 Samples = Iterator[tuple[str, torch.Tensor]]
@@ -94,7 +94,7 @@ class Preprocessor:
             *_, height, width, _ = as_volumes(np.zeros((1, *array.shape[1:]), array.dtype), "").shape
         except DataError:
             raise DataError(f"{summary}; {forms}") from None
-        if width < min(_LEAST_WIDTH, height):
+        if width < min(_MIN_WIDTH, height):
             raise DataError(f"{summary}; {forms}")
 
     def of_row(self, row: np.ndarray, name: str) -> Samples:

@@ -25,7 +25,7 @@ MIN_SIZE_RATIO = 1.1
 # The minimum number of omitted samples, as a fraction of the used samples.
 MIN_LOSS = 0.1
 LOSSES = (Omission.OTHER_LABEL, Omission.NO_LABEL, Omission.UNREADABLE)
-MOST_NAMES = 8
+MAX_NAMES = 8
 # For a lower and for a higher value of each feature.
 WORDS = {
     "brightness": ("darker images", "brighter images"),
@@ -96,8 +96,8 @@ def size_bin(number: int) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
-    if len(names) > MOST_NAMES:
-        names = [*names[: MOST_NAMES - 1], f"{len(names) - MOST_NAMES + 1} more"]
+    if len(names) > MAX_NAMES:
+        names = [*names[: MAX_NAMES - 1], f"{len(names) - MAX_NAMES + 1} more"]
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 

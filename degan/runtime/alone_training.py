@@ -31,7 +31,7 @@ from degan.training.task_learner import TaskLearner
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
 # The lone model is validated whenever the run is, and at least this many times.
-LEAST_VALIDATIONS = 10
+MIN_VALIDATIONS = 10
 # Fine-tuning uses these fractions of the batches and of the learning rate.
 TUNED_BATCHES, TUNED_RATE = 0.2, 0.25
 
@@ -173,8 +173,8 @@ def _validated(batches: int, steps: int, every: int) -> set[int]:
     """The batches after which the model is validated."""
     every = min(every or steps, steps)
     due = {round(batches * step / steps) for step in range(every, steps, every)} | {batches}
-    if len(due) < LEAST_VALIDATIONS:
-        due |= {math.ceil(batches * number / LEAST_VALIDATIONS) for number in range(1, LEAST_VALIDATIONS)}
+    if len(due) < MIN_VALIDATIONS:
+        due |= {math.ceil(batches * number / MIN_VALIDATIONS) for number in range(1, MIN_VALIDATIONS)}
     return due
 
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from degan.runtime.on_rounds.selection import CohortPolicy
 
 # How often an algorithm may call an exchange again after the step has been interrupted.
-MOST_REFUSED = 1000
+MAX_REFUSED = 1000
 
 Contract = TypeVar("Contract", bound=Algorithm)
 
@@ -232,7 +232,7 @@ class Driver:
             except (PeersError, UsageError) as error:
                 self._failure = error
         self._refused += 1
-        if self._refused > MOST_REFUSED:
+        if self._refused > MAX_REFUSED:
             self._end_process()
         raise InterruptedStep(str(self._failure)) from None
 

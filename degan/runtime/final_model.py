@@ -42,7 +42,7 @@ STUDY_MARK_S = 10 * 365 * 86_400
 # The poll interval for the marks.
 POLL_S = 1.0
 # The medoid is computed from at most this many models, on about this many values of each vector.
-MOST_OFFERS, COMPARED = 15, 2**16
+MAX_OFFERS, COMPARED = 15, 2**16
 # The exceptions that decoding a state from another machine may raise.
 MALFORMED = (MessageError, KeyError, TypeError, ValueError, AttributeError)
 
@@ -368,7 +368,7 @@ def _chosen(
     offer = None
     for slot, one in found.items():
         named = one.provenance.models.get(board) if one.provenance else None
-        if named is not None and not votes.accepts(settings, named.weights) or len(sketches) == MOST_OFFERS:
+        if named is not None and not votes.accepts(settings, named.weights) or len(sketches) == MAX_OFFERS:
             continue
         candidate = read(slot)
         if candidate is None or not (named is None and is_open or votes.accepts(settings, candidate.weights)):

@@ -30,11 +30,11 @@ class PeerRunner(Runner, Generic[Pattern]):
     Attributes:
         meeting: the lease, the rendezvous and the pattern; a subclass creates it.
         attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
-        rounds_a_step: the number of rounds of the pattern in one step of the algorithm.
+        rounds_per_step: the number of rounds of the pattern in one step of the algorithm.
     """
 
     ends_alike = True
-    rounds_a_step = 1
+    rounds_per_step = 1
     meeting: Meeting[Pattern]
 
     def __init__(self, context: Context, bus: Bus):
@@ -60,7 +60,7 @@ class PeerRunner(Runner, Generic[Pattern]):
         return stop_at is not None and step >= stop_at
 
     def company(self) -> MembershipView:
-        return self.meeting.pattern.roster.company(self._settings.run.steps * self.rounds_a_step)
+        return self.meeting.pattern.roster.company(self._settings.run.steps * self.rounds_per_step)
 
     def close(self) -> None:
         self.meeting.close()

@@ -65,9 +65,9 @@ def record_of(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None)
         return Personal(ALONE, why_not=NO_VALIDATION)
     values = {candidate: number(comparison.ranking(one)[1].value) for candidate, one in rows.items()}
     reason = comparison.unfit(rows[ALONE], "alone", "validation")
-    if not reason and (patients := rows[ALONE].cases.counts["patients"]) < paired.LEAST_PATIENTS:
+    if not reason and (patients := rows[ALONE].cases.counts["patients"]) < paired.MIN_PATIENTS:
         reason = (
-            f"a choice needs {paired.LEAST_PATIENTS} validation patients, and there are {patients}; raise "
+            f"a choice needs {paired.MIN_PATIENTS} validation patients, and there are {patients}; raise "
             "data.validation, or use the joint model if the verdict shows a gain"
         )
     return Personal(ALONE if reason else choose(rows, tick), values, len(rows[ALONE].cases), reason)

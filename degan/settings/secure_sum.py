@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from degan.errors import SettingsError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
-from degan.settings.schema.privacy import MOST_SITES, Privacy
+from degan.settings.schema.privacy import MAX_SITES, Privacy
 
 
 def filled(experiment: Experiment, given: Mapping[str, Any]) -> Experiment:
@@ -60,8 +60,8 @@ def _check_sites(privacy: Privacy, mode: Federated, workers: int) -> None:
     if least > training:
         available = f"there are only {workers}" + ("" if mode.leader_trains else ", and the leader does not train")
         raise SettingsError(f"privacy.secure_sum: a sum needs {least} sites, but {available}; add sites")
-    if workers > MOST_SITES:
-        raise SettingsError(f"privacy.secure_sum: supports at most {MOST_SITES} sites, but there are {workers}")
+    if workers > MAX_SITES:
+        raise SettingsError(f"privacy.secure_sum: supports at most {MAX_SITES} sites, but there are {workers}")
 
 
 def _conflicts(experiment: Experiment, mode: Federated) -> Iterator[tuple[str, object, str, str]]:

@@ -18,7 +18,7 @@ from degan.storage.runs.environment import version_of
 from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.guarantee import INHERITED, Guarantee
-from degan.synthetic.membership import LEAST_PAIRS, Membership
+from degan.synthetic.membership import MIN_PAIRS, Membership
 from degan.synthetic.reals import RealImages
 from degan.synthetic.usefulness import Utility
 
@@ -203,7 +203,7 @@ class DatasetCard:
     def _membership(self) -> Iterator[str]:
         result = self.membership
         if result is None:
-            needs = f"It needs {LEAST_PAIRS} or more held-out patients (or images that name none) of trained classes."
+            needs = f"It needs {MIN_PAIRS} or more held-out patients (or images that name none) of trained classes."
             yield f"**Not tested.** {_NO_DATA if self.reals is None else needs}"
             return
 

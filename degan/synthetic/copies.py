@@ -29,8 +29,8 @@ from degan.utils.seeds import spawn_seed
 
 FALSE_ALARMS, STRICT_FALSE_ALARMS = 0.01, 0.25
 # A class counts as memorised once this fraction of its samples, and at least this many, are near-copies.
-_MOSTLY, _LEAST_COPIES = 2 / 3, 5
-MOST_CALIBRATION_IMAGES = 500
+_MOSTLY, _MIN_COPIES = 2 / 3, 5
+MAX_CALIBRATION_IMAGES = 500
 # A lower score is always a copy. Held-out images below it are duplicates of training images, and calibrate nothing.
 SURE = 0.4
 # A few held-out images have no reliable first percentile, so the threshold is at most this fraction of their median
@@ -40,7 +40,7 @@ _BELOW_MEDIAN = 0.8
 _SAME_DISTANCE = 0.02
 
 # A class is given up if less than this fraction of its replacements passes, after at least this many tries.
-LEAST_NEW, TRIES = 0.01, 512
+MIN_NEW, TRIES = 0.01, 512
 _REPLACEMENTS = 64
 
 
@@ -63,7 +63,7 @@ class CopyCheck:
         self.flagged: Counter[int] = Counter()
         self.memorised: set[int] = set()
 
-        held_out = reals.held_out.samples[:MOST_CALIBRATION_IMAGES]
+        held_out = reals.held_out.samples[:MAX_CALIBRATION_IMAGES]
         distances = self._distances(held_out) if len(held_out) else torch.zeros(0, 1)
         # If the training data has an image eight times, the eighth nearest is no farther than the nearest.
         usual = distances[distances[:, 0] > _SAME_DISTANCE, -1]
@@ -87,7 +87,7 @@ class CopyCheck:
         scores, labels = self._scores(self._distances(batch.samples)), batch.labels.tolist()
         self.checked.update(labels)
         for label, count in Counter(batch.labels[scores < self.threshold].tolist()).items():
-            if self.flagged[label] + count >= max(_LEAST_COPIES, _MOSTLY * self.checked[label]):
+            if self.flagged[label] + count >= max(_MIN_COPIES, _MOSTLY * self.checked[label]):
                 self.memorised.add(label)
 
         is_copy = scores < torch.tensor(
@@ -144,7 +144,7 @@ class Replacer:
     def _new_samples(self, label: int) -> Iterator[torch.Tensor]:
         """Yield samples of a class that pass the check, until the class is given up."""
         tried = new = 0
-        while tried < TRIES or new >= LEAST_NEW * tried:
+        while tried < TRIES or new >= MIN_NEW * tried:
             seed = spawn_seed(self._seed, "replacements", label, tried)
             samples = torch.cat([batch.samples for batch in self._sampler.batches(_REPLACEMENTS, seed, [label])])
             # Shuffle, because a mixture's samples are ordered by member.

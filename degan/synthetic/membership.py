@@ -21,10 +21,10 @@ from degan.synthetic.reals import RealImages
 from degan.utils.seeds import spawn_seed
 
 # With fewer pairs of a training and a held-out image a bootstrap interval is too narrow.
-LEAST_PAIRS = 10
-_MOST_PAIRS = 500
+MIN_PAIRS = 10
+_MAX_PAIRS = 500
 # Two samples per training image, within these bounds: a memorised image is detected only if a sample reproduces it.
-_LEAST_SAMPLES, _MOST_SAMPLES = 1000, 10_000
+_MIN_SAMPLES, _MAX_SAMPLES = 1000, 10_000
 
 
 @dataclass(frozen=True)
@@ -51,17 +51,17 @@ class Membership:
 
 
 def measure(sampler: StoredGenerator, reals: RealImages, seed: int) -> Membership | None:
-    """Run the test; None if there are fewer than `LEAST_PAIRS` pairs."""
+    """Run the test; None if there are fewer than `MIN_PAIRS` pairs."""
     parts = reals.training.labels.numpy(), reals.held_out.labels.numpy()
     patients = reals.patients or [np.arange(len(labels)) for labels in parts]
     # The images are in random order.
     trained, held_out = (np.sort(np.unique(of_part, return_index=True)[1]) for of_part in patients)
     places, other_places = _matched(parts[0][trained], parts[1][held_out])
     members, others = trained[places], held_out[other_places]
-    if len(members) < LEAST_PAIRS:
+    if len(members) < MIN_PAIRS:
         return None
 
-    count = min(max(2 * len(reals.training.labels), _LEAST_SAMPLES), _MOST_SAMPLES)
+    count = min(max(2 * len(reals.training.labels), _MIN_SAMPLES), _MAX_SAMPLES)
     batches = sampler.batches(count, spawn_seed(seed, "membership"), sampler.drawn)
     index = NearestIndex(torch.cat([small(batch.samples) for batch in batches]))
 
@@ -78,5 +78,5 @@ def measure(sampler: StoredGenerator, reals: RealImages, seed: int) -> Membershi
 def _matched(training: np.ndarray, held_out: np.ndarray) -> tuple[list[int], list[int]]:
     """Pair up equal labels from two shuffled label arrays, and return the indices into each."""
     waiting = {label: np.flatnonzero(training == label).tolist() for label in np.unique(held_out)}
-    pairs = [(waiting[label].pop(), place) for place, label in enumerate(held_out) if waiting[label]][:_MOST_PAIRS]
+    pairs = [(waiting[label].pop(), place) for place, label in enumerate(held_out) if waiting[label]][:_MAX_PAIRS]
     return [member for member, _ in pairs], [other for _, other in pairs]

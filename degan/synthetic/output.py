@@ -23,7 +23,7 @@ from degan.synthetic.reals import RealImages
 
 _WRITERS = {"png": samples.write_grid, "npz": samples.write_array, "folder": samples.write_folder}
 # The utility classifier draws about this many samples in its whole training.
-_MOST_KEPT = 20_000
+_MAX_KEPT = 20_000
 
 Note = Callable[[str], None]
 
@@ -159,7 +159,7 @@ def _write_dataset(path: Path, made: SampleStream, card: DatasetCard) -> None:
 
     def noting() -> Iterator[Batch]:
         for batch in made.batches:
-            if card.reals is not None and card.counts.total() < _MOST_KEPT:
+            if card.reals is not None and card.counts.total() < _MAX_KEPT:
                 kept.append(Batch(small(batch.samples), batch.labels))
             card.counts.update(batch.labels.tolist())
             yield batch

@@ -17,7 +17,7 @@ from degan.settings.schema.data import Data
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import small
 
-_MOST_HELD_OUT = 5000
+_MAX_HELD_OUT = 5000
 _CHUNK = 256
 
 
@@ -68,7 +68,7 @@ class RealImages:
 
         random = np.random.default_rng(settings.seed)
         trained = random.permutation(np.unique(np.concatenate(shards)))
-        held_out = random.permutation(len(test))[:_MOST_HELD_OUT]
+        held_out = random.permutation(len(test))[:_MAX_HELD_OUT]
         return cls(
             training=_read(train, trained),
             held_out=_read(test, held_out),

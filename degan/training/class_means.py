@@ -4,7 +4,7 @@
 
 | a single image could be recovered from | countermeasure |
 | --- | --- |
-| the mean of one patient's slices, or of copies | a class needs `LEAST_PATIENTS`, who all weigh the same |
+| the mean of one patient's slices, or of copies | a class needs `MIN_PATIENTS`, who all weigh the same |
 | the difference of two messages or checkpoints | a mean covers the shard, not a batch, and is fixed for a run |
 | a resume with more data | the checkpoint has the means, and only missing means are computed |
 | two runs or sites whose data differs by an image | the noise, which in their difference is larger than that image |
@@ -25,7 +25,7 @@ import torch.nn.functional as F
 from degan.data.base import batch_size_for, sha256_of
 from degan.data.shard import Shard
 
-LEAST_PATIENTS = 10
+MIN_PATIENTS = 10
 # The standard deviation of the noise on the sum over the patients; a pixel is in [-1, 1].
 NOISE = 1.0
 # The maximum number of images read per class, and the batch size for reading them.
@@ -96,7 +96,7 @@ def _noised_mean(images: torch.Tensor, groups: np.ndarray) -> torch.Tensor | Non
     patients: dict[int, list[str]] = defaultdict(list)
     for digest in sorted(distinct):
         patients[int(groups[distinct[digest]])].append(digest)
-    if len(patients) < LEAST_PATIENTS:
+    if len(patients) < MIN_PATIENTS:
         return None
 
     # Sorted by content, so that the mean depends on neither the order of the files nor the patients' numbers.

@@ -28,7 +28,7 @@ from degan.models.colour import with_strong_chroma
 # The number of images that estimate a class's mean and covariance, and the batch size for reading them.
 ESTIMATED_ON, READ_AT_ONCE = 512, 64
 # The noise, as a fraction of the mean standard deviation within a class; and its minimum, for classes of one image.
-NOISE, LEAST_NOISE = 0.3, 1e-3
+NOISE, MIN_NOISE = 0.3, 1e-3
 # The cost of a squared frequency in a colour channel, relative to brightness.
 CHROMA_COST = 5
 
@@ -53,7 +53,7 @@ class Encoder:
             covariances[label] = coefficients.T.cov(correction=0)
 
         variances, axes = torch.linalg.eigh(covariances)
-        noise = (NOISE * variances.clamp(min=0).mean(dim=1).sqrt()).clamp(min=LEAST_NOISE)
+        noise = (NOISE * variances.clamp(min=0).mean(dim=1).sqrt()).clamp(min=MIN_NOISE)
         whitening = axes * (variances.clamp(min=0) + noise[:, None] ** 2).rsqrt()[:, None, :] @ axes.mT
         self._means, self._noise, self._whitening = (one.float().to(device) for one in (means, noise, whitening))
 

@@ -24,7 +24,7 @@ from peers.vectors.reduce import is_finite, norm
 
 # The square of a smaller number is a finite float32.
 LARGEST = 1e19
-MOST_IN_A_ROW = 100
+MAX_IN_A_ROW = 100
 LOG_EVERY = 100
 SMALL_VALUES = 1 << 16
 
@@ -123,7 +123,7 @@ class NonFiniteGuard:
         skipped = self.counts["own_not_finite"]
         if skipped == 1 or skipped % LOG_EVERY == 0:
             self._log(f"the gradient of this worker is not finite; the step is skipped ({skipped} so far)")
-        if self._in_a_row > MOST_IN_A_ROW:
+        if self._in_a_row > MAX_IN_A_ROW:
             raise DivergedError(
                 f"the training has diverged: the gradients of {self._in_a_row} steps in a row were not "
                 "finite; check the data, lower the learning rates (optimiser), and resume from an earlier "

@@ -42,11 +42,11 @@ WRAPPERS = {
 }
 BATCH_COUNT = "num_batches_tracked"
 # All counters are sent in one message header.
-MOST_COUNTERS = 200
+MAX_COUNTERS = 200
 # A buffer with larger values is a mask, whose mean may not be finite.
 LARGEST_STATISTIC = 1e19
 # Bounds of a layout that comes from another machine.
-MOST_LAYOUT_BYTES, MOST_VALUES = 2**24, 2**36
+MAX_LAYOUT_BYTES, MAX_VALUES = 2**24, 2**36
 
 
 class SharedTensor(NamedTuple):
@@ -84,7 +84,7 @@ class Layout(NamedTuple):
     def unpacked(cls, data: bytes) -> Layout:
         """The inverse of `packed`. Raises ValueError: the data is invalid."""
         try:
-            layout = msgspec.json.decode(zlib.decompressobj().decompress(data, MOST_LAYOUT_BYTES), type=cls)
+            layout = msgspec.json.decode(zlib.decompressobj().decompress(data, MAX_LAYOUT_BYTES), type=cls)
         except (zlib.error, msgspec.DecodeError) as error:
             raise ValueError(f"invalid layout of a script's tensors: {error}") from None
         entries = (*layout.trained, *layout.statistics)
@@ -92,7 +92,7 @@ class Layout(NamedTuple):
             one.names and min(one.shape, default=0) >= 0 and isinstance(vars(torch).get(one.dtype), torch.dtype)
             for one in entries
         )
-        if not are_tensors or sum(one.size for one in entries) > MOST_VALUES:
+        if not are_tensors or sum(one.size for one in entries) > MAX_VALUES:
             raise ValueError("invalid layout of a script's tensors")
         return layout
 
@@ -198,7 +198,7 @@ class ScriptTensors:
         self.layout = Layout(
             trained=_entries({name: one for name, one in weights.items() if one.requires_grad}),
             statistics=_entries({name: one for name, one in buffers.items() if _is_statistic(one)}),
-            counters=tuple(name for name in buffers if name.endswith(f".{BATCH_COUNT}"))[:MOST_COUNTERS],
+            counters=tuple(name for name in buffers if name.endswith(f".{BATCH_COUNT}"))[:MAX_COUNTERS],
             frozen=digest_of({name: tensors[name] for name in self.frozen}),
         )
         self._shapes = {name: tuple(one.shape) for name, one in tensors.items()}

@@ -16,9 +16,9 @@ from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 log = logging.getLogger(__name__)
 
 # On a CPU every worker holds weights, a gradient, and Adam's two moments.
-LEAST_VECTORS = 4
+MIN_VECTORS = 4
 # Including the EMA, the staleness window, messages in flight, and the copies for a checkpoint and the final model.
-MOST_VECTORS = 16
+MAX_VECTORS = 16
 # At or above this size, the memory of a run is logged even if there is enough.
 NOTABLE_BYTES = 2**32
 
@@ -36,8 +36,8 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
         return Finding("memory", WARN, "the free memory is unknown (no /proc/meminfo)")
 
     free += held_bytes
-    least = workers * LEAST_VECTORS * 4 * values
-    most = workers * (MOST_VECTORS * 4 * values + redis_bytes)
+    least = workers * MIN_VECTORS * 4 * values
+    most = workers * (MAX_VECTORS * 4 * values + redis_bytes)
     what = f"the vectors of {workers} worker{'' if workers == 1 else 's'}"
     fix = "use smaller networks" if workers == 1 else "use smaller networks, or fewer workers on this host"
     if redis_bytes:
@@ -67,5 +67,5 @@ def check(settings: Experiment, workers: int, values: int, held_bytes: int = 0) 
         raise UsageError(f"{line}; {result.fix}")
     if result.state == WARN:
         log.warning("%s, so the system may end a worker; %s", line, result.fix)
-    elif workers * MOST_VECTORS * 4 * values >= NOTABLE_BYTES:
+    elif workers * MAX_VECTORS * 4 * values >= NOTABLE_BYTES:
         log.info("%s", line)

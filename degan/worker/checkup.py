@@ -35,7 +35,7 @@ from peers.bus.redis.url import DatabaseAddress, RedisUrl
 from peers.doctor.checkup import look
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 
-MOST_AT_ONCE = 32
+MAX_AT_ONCE = 32
 # The channels to assume if the data is missing; 3 for any other dataset.
 CHANNELS = {"digits": 1, "mnist": 1, "fashion-mnist": 1, "femnist": 1}
 # Assumed for a dataset that is not downloaded yet. The numbers of users and films are MovieLens-small's.
@@ -99,7 +99,7 @@ def _check_nodes(settings: degan.settings.Experiment, needs: Requirements) -> li
         named = [finding._replace(seen=as_called(finding.seen), fix=as_called(finding.fix)) for finding in findings]
         return Section(str(RedisUrl.of(url)), nodes[url], is_own[url], named)
 
-    with ThreadPoolExecutor(max_workers=MOST_AT_ONCE) as pool:
+    with ThreadPoolExecutor(max_workers=MAX_AT_ONCE) as pool:
         return list(pool.map(check_node, nodes))
 
 

@@ -20,7 +20,7 @@ from peers.bus.redis.diagnosis import printable
 from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
 
 # The number of samples for `adapt_to`; the whole dataset would take minutes.
-MOST_SAMPLES = 256
+MAX_SAMPLES = 256
 
 
 def finding(settings: Experiment, source: Source | None) -> Finding:
@@ -75,7 +75,7 @@ def _step(settings: Experiment, source: Source, device: torch.device) -> tuple[f
     make_current(device)
     learner = build.of_source(settings, source, 0, device)
     size = settings.data.batch_size
-    indices = np.random.default_rng(settings.seed).permutation(len(source))[: max(size, MOST_SAMPLES)]
+    indices = np.random.default_rng(settings.seed).permutation(len(source))[: max(size, MAX_SAMPLES)]
     shard = Shard(source, indices, settings.seed, 0, size)
     learner.adapt_to(shard)
     batch = shard.next_batch()

@@ -41,7 +41,7 @@ TIMED_CALLS, TIMED_IMAGES = 3, 16
 # Fixed costs: importing torch, starting a worker and writing its report; and a step's exchange and bookkeeping.
 START_S, STEP_S = 6.0, 0.004
 # A run takes a snapshot about every minute, up to this limit, and evaluates at every fifth snapshot.
-MOST_SNAPSHOTS, SNAPSHOTS_AN_EVALUATION = 30, 5
+MAX_SNAPSHOTS, SNAPSHOTS_AN_EVALUATION = 30, 5
 # Generating a sample costs about this fraction of training on one.
 DRAWING = 0.15
 
@@ -176,7 +176,7 @@ def planned(
     # A classifier's verdict trains a second model.
     step_s += batches * costs.batch_s * (settings.classifier is not None and run.has_verdict)
 
-    snapshots = min(max(round(minutes / SNAPSHOTS_AN_EVALUATION), 1) * SNAPSHOTS_AN_EVALUATION, MOST_SNAPSHOTS)
+    snapshots = min(max(round(minutes / SNAPSHOTS_AN_EVALUATION), 1) * SNAPSHOTS_AN_EVALUATION, MAX_SNAPSHOTS)
     evaluations = snapshots // SNAPSHOTS_AN_EVALUATION if run.evaluate_every else 0
     rest_s = costs.once_s + evaluations * costs.evaluation_s
     steps = max(60 * minutes - rest_s, 30 * minutes) / step_s

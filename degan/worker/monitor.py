@@ -48,7 +48,7 @@ FIRST_GRID_S = 40.0
 # Skipped at step 0, where they would spend a long time on noise.
 SLOW_METRICS = frozenset({"fd_dinov2", "utility"})
 # At most this many workers evaluate the same model on the same test samples.
-MOST_REPLICAS = 16
+MAX_REPLICAS = 16
 # A mode's cumulative timers: waiting for peers, and the main thread's time in the exchange.
 SPENT = ("wait_s", "exchange_s")
 
@@ -213,7 +213,7 @@ class Monitor:
     def _evaluates(self) -> bool:
         """Whether this worker evaluates and saves samples. If many share a model and a test set, a few suffice."""
         is_replica = self._mode.is_shared and self._settings.deals_samples and not self._mode.is_first()
-        return not is_replica or self._setup.worker < MOST_REPLICAS
+        return not is_replica or self._setup.worker < MAX_REPLICAS
 
     def _is_due(self, step: int, every: int) -> bool:
         return every > 0 and (step % every == 0 or step == self._settings.run.steps)

@@ -45,7 +45,7 @@ MANY_CORES = 4
 # With fewer images the networks may memorise them.
 FEW = 1000
 # A conditional GAN needs this many images in the median class; a smaller class gets a warning.
-LEAST_OF_CLASS = 5
+MIN_OF_CLASS = 5
 # With fewer images of a class at each site, the mixture of lone generators did better than joint training.
 FEW_AT_A_SITE = 20
 # The observed quality of generated photos, by the number of batches.
@@ -58,10 +58,10 @@ STAGES_WITH_CLASSES = {
 # Smaller images are enlarged: the backbone halves them five times.
 CLASSIFIER_SIZES = 64, 96, 128, 160, 224
 # With more classes than this, their names are not written into the experiment file.
-MOST_DECLARED = 100
+MAX_DECLARED = 100
 # `new` warns if (patients of a class) * mu / sqrt(workers) is below this. A rule of thumb: 450 blood cells of a
 # class at four sites and epsilon 1 give 60, and there the classifier loses 11 points.
-LEAST_SIGNAL = {"classifier": 60, "generator": 120}
+MIN_SIGNAL = {"classifier": 60, "generator": 120}
 
 # Frozen features separate flat colours from generated ones at once, so a projected discriminator wins and the generator
 # does not learn. With class conditioning this DCGAN collapses to one image per class.
@@ -103,7 +103,7 @@ def blocks_for(
     blocks = {
         "data": {"batch_size": max(2, min(photos["data"]["batch_size"], images // workers))},
         "model": {"name": "projected", "image_size": size, **({"width": 64} if has_gpu else {})},
-        "conditional": len(found.classes) > 1 and statistics.median(found.train) >= LEAST_OF_CLASS,
+        "conditional": len(found.classes) > 1 and statistics.median(found.train) >= MIN_OF_CLASS,
         "loss": photos["loss"],
         "optimiser": photos["optimiser"],
         "run": {"evaluate_samples": 300, "metrics": ["fd_dinov2"]},
@@ -139,7 +139,7 @@ def are_sites_small(found: DatasetSummary, workers: int) -> bool:
 
 def _small_classes(found: DatasetSummary) -> list[str]:
     """A line that names the classes with too few images for a conditional generator, if there are any."""
-    small = [f"{name} ({n})" for name, n in zip(found.classes, found.train, strict=True) if n < LEAST_OF_CLASS]
+    small = [f"{name} ({n})" for name, n in zip(found.classes, found.train, strict=True) if n < MIN_OF_CLASS]
     if not small:
         return []
     named = ", ".join(small[:5]) + (f" and {len(small) - 5} more" if small[5:] else "")
@@ -149,7 +149,7 @@ def _small_classes(found: DatasetSummary) -> list[str]:
 def declaration(dataset: DataSet, found: DatasetSummary) -> dict[str, Any]:
     """The settings of `data` that let other sites map their images onto these."""
     declared: dict[str, Any] = {"channels": found.channels}
-    if 1 < len(found.classes) <= MOST_DECLARED:
+    if 1 < len(found.classes) <= MAX_DECLARED:
         declared["classes"] = list(found.classes)
     # Each site derives a standard range from its own bit depth, so only other ranges are declared.
     ranges = [(one.low, one.high) for one in dataset.scales.values() if not one.is_usual]
@@ -273,7 +273,7 @@ def _private(
             "--epsilon: these images have more than 8 bits, and their range must not follow from the data; declare it, "
             "such as --set data.window=[0,4095]"
         )
-    if classes > MOST_DECLARED and not data.classes:
+    if classes > MAX_DECLARED and not data.classes:
         raise UsageError(
             f"--epsilon: the names of {classes:,} classes would become public; if the folders are patients, add --set "
             "data.group_by=folder --set data.label_column=none, and else list them with --set data.classes=[A,B]"
@@ -283,7 +283,7 @@ def _private(
     groups = np.arange(len(source)) if source.groups is None else source.groups
     patients = statistics.median(len(np.unique(groups[source.labels == label])) for label in range(classes))
     signal = patients * mu_of(epsilon, Privacy().delta) / math.sqrt(workers)
-    if signal < (least := LEAST_SIGNAL["classifier" if classify else "generator"]):
+    if signal < (least := MIN_SIGNAL["classifier" if classify else "generator"]):
         warnings.append(
             f"a typical class has {patients:,.0f} patients (or images), so the noise will drown much of the model; at "
             f"epsilon {epsilon:g} with {workers} workers it needs about {round(patients * least / signal, -1):,.0f}"

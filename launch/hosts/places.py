@@ -18,7 +18,7 @@ from degan.utils.logs import Log
 from launch.hosts.ssh import Host, LostError
 
 FILE = "hosts.json"
-MOST_NAMED = 4
+MAX_NAMED = 4
 KEYS = {"folder", "address", "python", "ssh", "packages", "workers"}
 
 
@@ -82,7 +82,7 @@ def fetch(host: Host, folder: str, target: Path, log: Log) -> None:
     """Copy the run folder from a host's `folder`, and log the files that are withheld. Raises UsageError."""
     host.fetch(f"{folder}/run", target)
     if kept := host.kept_images:
-        files = ", ".join(kept[:MOST_NAMED]) + (f" and {len(kept) - MOST_NAMED} more" if kept[MOST_NAMED:] else "")
+        files = ", ".join(kept[:MAX_NAMED]) + (f" and {len(kept) - MAX_NAMED} more" if kept[MAX_NAMED:] else "")
         log.log(f"real images stay on {host.target} (no --real-images), in {folder}/run: {files}")
 
 

@@ -12,7 +12,7 @@ import msgspec
 from degan.errors import UsageError
 from degan.settings import Experiment, parse
 from degan.settings.schema.base import Natural, Positive, Settings, Weight
-from degan.settings.schema.privacy import LEAST_SITES, Epsilon
+from degan.settings.schema.privacy import MIN_SITES, Epsilon
 from degan.settings.validation import converted
 from degan.storage.runs import outgoing
 from degan.utils import text_files
@@ -40,7 +40,7 @@ class Policy(Settings, frozen=True):
     min_count: Annotated[int, msgspec.Meta(ge=3)] = 10
     min_patients: Natural = 0
     min_sites: Positive = 2
-    secure_sum: Annotated[int, msgspec.Meta(ge=LEAST_SITES)] | None = None
+    secure_sum: Annotated[int, msgspec.Meta(ge=MIN_SITES)] | None = None
     epsilon: Epsilon | None = None
     delta: Annotated[float, msgspec.Meta(gt=0, le=0.01)] = 1e-5
     colluders: Positive | None = None

@@ -31,9 +31,9 @@ READING = ("GET", "MGET", "XRANGE", "XREVRANGE", "XREAD", "HMGET")
 # The allocator's overhead factor, and the memory of an empty server.
 MARGIN, EMPTY_BYTES = 1.25, 16 * 2**20
 # An XREAD reply can be this large, so a reader's output buffer must hold as much.
-LEAST_BUFFER_BYTES = 8 * 2**20
+MIN_BUFFER_BYTES = 8 * 2**20
 TIMES, MAX_OFFSET_S = 5, 0.5
-PINGS, MOST_PINGS_S, FAR_S = 20, 2.0, 0.1
+PINGS, MAX_PINGS_S, FAR_S = 20, 2.0, 0.1
 
 
 # --- server and ACL user --------------------------------------------------------------------------
@@ -290,7 +290,7 @@ def output_buffer(node: InspectedNode) -> Finding:
     if 0 < hard < largest_bytes:
         seen = f"{mib(hard)}, but a reply in this run has up to {mib(largest_bytes)}: every reader is cut off"
         return Finding("output buffer", FAIL, seen, fix())
-    if 0 < hard < LEAST_BUFFER_BYTES:
+    if 0 < hard < MIN_BUFFER_BYTES:
         return Finding("output buffer", WARN, f"{mib(hard)}: readers that are a little behind are cut off", fix())
     return Finding("output buffer", OK, f"normal clients: {mib(hard)}, or {mib(soft)} for {seconds} s")
 
@@ -348,7 +348,7 @@ def clock(node: InspectedNode) -> Finding:
 def round_trip(node: InspectedNode) -> Finding:
     """Measure the round-trip time with PINGs."""
     times_s: list[float] = []
-    while len(times_s) < PINGS and sum(times_s) < MOST_PINGS_S:
+    while len(times_s) < PINGS and sum(times_s) < MAX_PINGS_S:
         began = time.perf_counter()
         node.ask("PING")
         times_s.append(time.perf_counter() - began)

@@ -20,8 +20,8 @@ from peers.wording import term
 
 # The limits per direction: enough bytes to measure a fast link, and a time limit for a slow one.
 TRANSFER_BYTES, TRANSFER_S = 4 * 2**20, 1.0
-# The batch size doubles, up to MOST_ENTRIES, while a batch takes less than QUICK_S.
-QUICK_S, MOST_ENTRIES = 0.2, 8
+# The batch size doubles, up to MAX_ENTRIES, while a batch takes less than QUICK_S.
+QUICK_S, MAX_ENTRIES = 0.2, 8
 
 # Warn if transferring one step's data takes longer than this.
 SLOW_S = 0.25
@@ -149,4 +149,4 @@ def _rate(move: Callable[[int], int]) -> float | None:
         if not moved or total >= TRANSFER_BYTES or now - began >= TRANSFER_S:
             return total / (ended - began) if total else None
         if now - before < QUICK_S:
-            count = min(MOST_ENTRIES, 2 * count)
+            count = min(MAX_ENTRIES, 2 * count)

@@ -24,7 +24,7 @@ from peers.session.mailbox import SESSION_MAPS
 from peers.types import Slice
 from peers.vectors.partition import Schedule, balanced
 from peers.wire.kinds import Kinds
-from peers.wire.layout import LEAST_PAYLOAD_BYTES, payloads_of
+from peers.wire.layout import MIN_PAYLOAD_BYTES, payloads_of
 
 EXCHANGE_MAPS = SESSION_MAPS | {"want", "admit", "stop"}
 
@@ -99,7 +99,7 @@ class ExchangeLayout:
     def largest_payload_bytes(self) -> int:
         """The largest payload of any entry, for sizing reads."""
         parts = payloads_of(self.largest.size, self.codec)
-        return max(LEAST_PAYLOAD_BYTES, *parts, *payloads_of(self.state_size, CODECS["raw"]))
+        return max(MIN_PAYLOAD_BYTES, *parts, *payloads_of(self.state_size, CODECS["raw"]))
 
     def outbox(self, options: Options) -> OutboxSize:
         """Compute the size of an outbox for these options."""

@@ -109,7 +109,7 @@ class Neighbours:
         self._absences = 0
         self._given: dict[int, NeighbourTotals] = {}
         self._distance: float | None = None
-        self._weighing = Weighing(bus.worker, graph, self._screen, options.rounds_a_step, self._buffers)
+        self._weighing = Weighing(bus.worker, graph, self._screen, options.rounds_per_step, self._buffers)
         self.mix = self._weighing.mix
         entries = layout.state_entries()
         bus.configure(entries, layout.largest_payload_bytes(), round_entries=entries)
@@ -142,11 +142,11 @@ class Neighbours:
         """
         self._round = round
         if start.kind == "join":
-            furthest = start.furthest * self._options.rounds_a_step
+            furthest = start.furthest * self._options.rounds_per_step
             if not round or furthest - round > (self._options.slack or 0):
                 self._round = self._take_over(start, sizes or {}, load)
             self.states.is_behind = True
-            self._lease.joined(self._round // self._options.rounds_a_step)
+            self._lease.joined(self._round // self._options.rounds_per_step)
         else:
             for peer, incarnation in start.incarnations.items():
                 self.roster.admit(peer, round, incarnation, clock=-1)
@@ -276,7 +276,7 @@ class Neighbours:
         if len(used) < len(expected):
             self._absences += len(expected) - len(used)
             self._absent_weight += weights[self._me] - self._graph.weights(self._me, round)[self._me]
-        if round % self._options.rounds_a_step == 1 % self._options.rounds_a_step:
+        if round % self._options.rounds_per_step == 1 % self._options.rounds_per_step:
             # Absent neighbours and stale states would make the distance too small.
             is_whole = len(used) == len(expected) and all(state.round == round for state in used.values())
             squares = (weights[peer] * distances[peer] ** 2 for peer in used)
@@ -313,7 +313,7 @@ class Neighbours:
         """Propose a common last step, late enough for the proposal to reach all workers along with the states."""
         options = self._options
         rounds = 2 * (1 + (options.slack or 0)) * max(1, self._graph.diameter)
-        self.roster.stop(step + 1 + -(-rounds // options.rounds_a_step))
+        self.roster.stop(step + 1 + -(-rounds // options.rounds_per_step))
 
     def finish(self, round: int) -> None:
         """Say goodbye after the last round. The last states stay readable for neighbours that still need them."""

@@ -14,11 +14,11 @@ class Options(options.Options):
     Attributes:
         slack: how many rounds old a neighbour's state may be; None for no bound.
         lead: how many rounds ahead a neighbour may be; None to derive it from the slack and the graph's diameter.
-        rounds_a_step: the number of averaging rounds per step.
+        rounds_per_step: the number of averaging rounds per step.
         is_direct: whether each neighbour is sent a different state.
     """
 
     slack: int | None = 0
     lead: int | None = None
-    rounds_a_step: int = 1
+    rounds_per_step: int = 1
     is_direct: bool = False

@@ -23,7 +23,7 @@ from peers.errors import BusError, MessageError
 from peers.session.states import Vectors, fetch_state, layout_of, post_state
 from peers.types import RoundQuery
 
-MOST_THREADS = 8
+MAX_THREADS = 8
 
 
 class ParcelVersion(NamedTuple):
@@ -86,7 +86,7 @@ class Parcels:
             new = [order for order in dict.fromkeys(orders) if order not in self._ordered]
             self._ordered |= set(new)
         if new and self._threads is None:
-            self._threads = ThreadPoolExecutor(MOST_THREADS, "degan-parcels")
+            self._threads = ThreadPoolExecutor(MAX_THREADS, "degan-parcels")
         for order in new:
             assert self._threads is not None
             self._threads.submit(self._read, order)

@@ -66,7 +66,7 @@ class States(Mailbox):
         self._slack = options.slack
         self._lead = lead
         self.board = str(worker) if options.is_direct else ""
-        self._rounds_a_step = options.rounds_a_step
+        self._rounds_per_step = options.rounds_per_step
         self.is_behind = False
         # Wakes the idle reader threads.
         self._sought_more = threading.Condition(roster.lock)
@@ -222,7 +222,7 @@ class States(Mailbox):
                 if lease.phase in ("training", "leaving"):
                     if peer.incarnation != lease.incarnation or peer.is_joining:
                         self._ahead.pop(number, None)
-                        self.roster.admit(number, lease.since * self._rounds_a_step, lease.incarnation, clock=-1)
+                        self.roster.admit(number, lease.since * self._rounds_per_step, lease.incarnation, clock=-1)
                 elif lease.phase == "joining":
                     self.roster.join(number, lease.incarnation)
                     if lease.helper == self._worker:

@@ -36,15 +36,15 @@ class Weighing:
     Args:
         worker, graph: this worker's number, and the communication graph.
         screen: the update filter.
-        rounds_a_step: how many rounds belong to one step.
+        rounds_per_step: how many rounds belong to one step.
         buffers: the buffer pool for sums.
     """
 
-    def __init__(self, worker: int, graph: Graph, screen: UpdateFilter, rounds_a_step: int, buffers: BufferPool):
+    def __init__(self, worker: int, graph: Graph, screen: UpdateFilter, rounds_per_step: int, buffers: BufferPool):
         self._me = worker
         self._graph = graph
         self._screen = screen
-        self._rounds_a_step = rounds_a_step
+        self._rounds_per_step = rounds_per_step
         self._buffers = buffers
         # By neighbour: the rounds for which it was absent, minus the rounds since its return.
         self._away: Counter[int] = Counter()
@@ -76,7 +76,7 @@ class Weighing:
         the usual limit, so that the two sides of a network partition can merge again.
         """
         # Each round of a step brings the states closer, so distances are compared only at the same position in a step.
-        place = round % self._rounds_a_step
+        place = round % self._rounds_per_step
         part = Slice(place, place + 1)
         vectors: dict[int, np.ndarray] = {}
         distances: dict[int, float] = {}
@@ -89,7 +89,7 @@ class Weighing:
                 self._screen.note_refused(peer, state.incarnation)
                 continue
             norm = distances[peer] = distance(vectors[peer], own)
-            steps_away = self._away[peer] / self._rounds_a_step
+            steps_away = self._away[peer] / self._rounds_per_step
             # The negation keeps the gate on if the product or the norm is NaN.
             is_gated = not (steps_away and norm <= steps_away * self._screen.limit(part, peer))
             terms[is_gated].append(PeerMessage("", peer, state.incarnation, state.round, norm=norm))

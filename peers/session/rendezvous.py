@@ -51,7 +51,7 @@ SEEN_S = 2.0
 # A worker that finishes within this time of starting waits for the peers that have not started yet.
 STAY_S = 10.0
 # The longest interval between log lines during an indefinite wait.
-MOST_PAUSE_S = 600.0
+MAX_PAUSE_S = 600.0
 
 
 @dataclass
@@ -238,7 +238,7 @@ class Rendezvous:
             if now >= next_line and (missing or self._unaware(leases) or self._unheard()):
                 until = self._until(deadline - now)
                 self._log("; ".join([f"waiting{self._awaited(missing)}, {until}", *self._signs(leases, missing)]))
-                next_line, pause_s = now + pause_s, min(2 * pause_s, MOST_PAUSE_S) if self._begin_with else pause_s
+                next_line, pause_s = now + pause_s, min(2 * pause_s, MAX_PAUSE_S) if self._begin_with else pause_s
             time.sleep(POLL_S)
 
     def _are_all_others_absent(self, leases: Mapping[int, Lease | None]) -> bool:

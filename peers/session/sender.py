@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from peers.errors import StalledError
 from peers.types import LOG_AFTER_S
 
-MOST_JOBS = 64
+MAX_JOBS = 64
 
 
 class Sender:
@@ -22,7 +22,7 @@ class Sender:
     def __init__(self, on_failure: Callable[[BaseException], None]):
         self._on_failure = on_failure
         self._pool = ThreadPoolExecutor(1, "degan-sender")
-        self._room = threading.Semaphore(MOST_JOBS)
+        self._room = threading.Semaphore(MAX_JOBS)
         self._turn = threading.Lock()
         self._newest: Future[None] = Future()
         self._newest.set_result(None)
@@ -36,7 +36,7 @@ class Sender:
         """
         if not self._room.acquire(timeout=timeout_s):
             raise StalledError(
-                f"the send queue has been full ({MOST_JOBS} messages) for {timeout_s:g} s; check this worker's Redis "
+                f"the send queue has been full ({MAX_JOBS} messages) for {timeout_s:g} s; check this worker's Redis "
                 "and network"
             )
         if not self._is_over:

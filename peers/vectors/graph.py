@@ -55,7 +55,7 @@ ROUNDS = 16
 # How many drawn rounds are cached: enough to span a worker and its neighbours under a small slack.
 KEPT = 16
 # A lower probability of drawing a connected graph is refused, because every round would need many draws.
-LEAST_CHANCE = 0.1
+MIN_CHANCE = 0.1
 # With more workers, the gap is omitted and a static graph's diameter is only bounded: both take cubic time.
 LARGE = 2048
 # How many rows of the adjacency matrix the digest holds in memory at once; a multiple of 8.
@@ -407,8 +407,8 @@ def _check(kind: str, workers: int, degree: int | None, p: float | None, is_dyna
         _check_degree(kind, workers, degree)
     if kind in ("small_world", "erdos_renyi") and (p is None or not 0 <= p <= 1):
         raise GraphError(f"graph: {kind} needs a probability p from 0 to 1")
-    if kind == "erdos_renyi" and p is not None and edges.chance_connected(workers, p) < LEAST_CHANCE:
-        least = next(k / 100 for k in range(1, 101) if edges.chance_connected(workers, k / 100) >= LEAST_CHANCE)
+    if kind == "erdos_renyi" and p is not None and edges.chance_connected(workers, p) < MIN_CHANCE:
+        least = next(k / 100 for k in range(1, 101) if edges.chance_connected(workers, k / 100) >= MIN_CHANCE)
         raise GraphError(
             f"graph: with p {p:g} hardly any random graph of {workers} workers is connected; p must be at least {least}"
         )

@@ -17,7 +17,7 @@ from peers.wire.fields import MAX_FIELDS_BYTES
 from peers.wire.kinds import Kinds
 
 # The minimum payload size that reads are sized for. Most maps are far smaller than their limit.
-LEAST_PAYLOAD_BYTES = MAX_FIELDS_BYTES // 16
+MIN_PAYLOAD_BYTES = MAX_FIELDS_BYTES // 16
 
 
 class Layout(Protocol):
@@ -79,4 +79,4 @@ class WholeVectors:
 
     def largest_payload_bytes(self) -> int:
         """The largest payload of any entry, for sizing reads."""
-        return max([LEAST_PAYLOAD_BYTES, *(max(payloads_of(*kind)) for kind in self.kinds.values())])
+        return max([MIN_PAYLOAD_BYTES, *(max(payloads_of(*kind)) for kind in self.kinds.values())])

@@ -99,7 +99,7 @@ MUTANTS = (
     Mutant(
         "all rounds of a step are compared with each other",
         "peers/neighbours/weighing.py",
-        "place = round % self._rounds_a_step",
+        "place = round % self._rounds_per_step",
         "place = 0",
         f"{TESTS}test_a_worker_with_one_neighbour_takes_its_state_in_every_round",
     ),

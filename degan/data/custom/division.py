@@ -17,7 +17,7 @@ from degan.data.holdout import hold_out
 from degan.settings.schema.data import Data
 
 # With more samples per distinct value, as in a table of a few categories, equal samples are not duplicates.
-MOST_COPIES = 10
+MAX_COPIES = 10
 
 
 class PartAssignment(NamedTuple):
@@ -81,7 +81,7 @@ def of_one_dataset(
 
 def can_have_copies(contents: Sequence[str]) -> bool:
     """Whether equal samples are rare enough to be treated as duplicates."""
-    return len(contents) <= MOST_COPIES * len(set(contents))
+    return len(contents) <= MAX_COPIES * len(set(contents))
 
 
 def _rules(data: Data, before: History | None) -> tuple[Rules, list[str]]:

@@ -13,12 +13,12 @@ from degan import user_code
 from degan.data import history
 
 # Limits the pass over the data, because the other workers wait for it.
-MOST_ITEMS, MOST_BYTES = 200_000, 500 * 10**6
+MAX_ITEMS, MOST_BYTES = 200_000, 500 * 10**6
 
 
 def contents_of(items: Iterable[Any], count: int) -> list[str] | None:
     """Return each item's digest; None if the items are too many or too large, or hold unsupported objects."""
-    if count > MOST_ITEMS:
+    if count > MAX_ITEMS:
         return None
     contents: list[str] = []
     # Random augmentation is then the same at every worker.

@@ -17,7 +17,7 @@ import torch
 from degan.data.custom.forms import LABEL, LABELS, named_key
 
 # A larger number is a quantity or a token ID, not a class.
-MOST_CLASSES = 100_000
+MAX_CLASSES = 100_000
 
 
 def usual_keys(item: Any) -> list[Any]:
@@ -48,7 +48,7 @@ def label_at(item: Any, key: Any) -> int | str | None:
         value = item[key]
     if isinstance(value, torch.Tensor | np.ndarray | np.generic) and math.prod(value.shape) == 1:
         value = value.item()
-    return value if isinstance(value, str) or isinstance(value, int) and 0 <= value < MOST_CLASSES else None
+    return value if isinstance(value, str) or isinstance(value, int) and 0 <= value < MAX_CLASSES else None
 
 
 def with_label(item: Any, key: Any, label: int) -> Any:

@@ -36,7 +36,7 @@ from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand
 
 # Images that span less of their range than this are probably masks or labels, or have a different range.
-_LEAST_SPAN = 1 / 16
+_MIN_SPAN = 1 / 16
 _PLAIN = Data(name="own")
 # Caches of the user's function's results by root, and of the datasets built from them, for the function's lifetime.
 _USER_RESULTS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
@@ -497,7 +497,7 @@ def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Itera
         if kind == FREE and (low >= 0 or low < -1.5 or high > 1.5):
             fix = "scale them, for instance by torchvision's Normalize"
             yield f"the values are {span}, but a generator's are from -1 to 1; {fix}"
-        if kind != FREE and high - low < _LEAST_SPAN * (scale.high - scale.low):
+        if kind != FREE and high - low < _MIN_SPAN * (scale.high - scale.low):
             yield (
                 f"the images have values {span}, in a range of {scale}; check whether they are masks or labels, or "
                 "have a different range"

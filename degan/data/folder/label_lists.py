@@ -125,7 +125,7 @@ class LabelLists(Lists):
             except UsageError as error:
                 if self._named.keys() - {"patients"} or data.label_file or data.file_column:
                     raise
-                self._pass_over(UnclearList(error, place))
+                self._skip_list(UnclearList(error, place))
             if path not in self.used:
                 left_out.add(UNUSED, path)
 
@@ -209,7 +209,7 @@ class LabelLists(Lists):
             raise error
         self._guesses.warn(f"{_NOT_USED}: {error}")
 
-    def _pass_over(self, unclear: UnclearList) -> None:
+    def _skip_list(self, unclear: UnclearList) -> None:
         """Continue without a list, or without its labels."""
         self.errors.append(unclear.error)
         if self._wants_labels:
@@ -250,7 +250,7 @@ class LabelLists(Lists):
         elif self._data.label_file:
             raise error
         else:
-            self._pass_over(UnclearList(error, place, table.titles[columns[0]] if columns else None))
+            self._skip_list(UnclearList(error, place, table.titles[columns[0]] if columns else None))
         return None
 
     def _patient_column(self, table: LabelTable, labels: int | None) -> int | None:
@@ -325,7 +325,7 @@ class LabelLists(Lists):
             # If two lists disagree, trust neither.
             for file in place.all_images():
                 self.labels.pop(file.path, None)
-            self._pass_over(UnclearList(error, place))
+            self._skip_list(UnclearList(error, place))
         elif use == "split":
             self._guesses.note(f"a column of parts is not used ({error})", "part_column", NONE)
         else:

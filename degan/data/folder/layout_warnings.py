@@ -18,7 +18,7 @@ from degan.data.pixels import WIDE, Scale, scale_of
 from degan.settings.schema.data import Data
 
 # 8-bit images whose values span less than this are probably masks or labels.
-_LEAST_SPAN = 16
+_MIN_SPAN = 16
 _FEW_FOLDERS = 4
 # The name that StyleGAN's dataset_tool gives to an image.
 _STYLEGAN_IMAGE = re.compile(r"img[0-9]{8}\.")
@@ -113,7 +113,7 @@ def of_files(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) ->
 
     if narrow := [values for _, kind, values in decoded if kind not in WIDE]:
         low, high = min(values.low for values in narrow), max(values.high for values in narrow)
-        if 0 < high - low < _LEAST_SPAN:
+        if 0 < high - low < _MIN_SPAN:
             yield f"the 8-bit images have values from {low:g} to {high:g} of 0 to 255: are they masks or labels?"
 
     for kind, scale in ((kind, scales[kind]) for kind in WIDE if kind in scales):
@@ -134,4 +134,4 @@ def _names_inside(folder: Folder) -> list[str]:
 def _is_smaller(kind: str, low: float, high: float, scale: Scale) -> bool:
     """Whether an image on its own would get a smaller standard range, in which it would look very different."""
     alone = scale_of(kind, low, high)
-    return alone != scale and alone.is_usual and 0 < _LEAST_SPAN * (high - low) <= scale.high - scale.low
+    return alone != scale and alone.is_usual and 0 < _MIN_SPAN * (high - low) <= scale.high - scale.low

@@ -23,9 +23,9 @@ from degan.data.names import few, shown
 from degan.settings.schema.data import Data
 
 # A mask has at most this many distinct values.
-_MOST_VALUES = 32
+_MAX_VALUES = 32
 # Those values cover at least this fraction of its pixels, even after JPEG compression or smooth resizing.
-_LEAST_SHARE = 0.85
+_MIN_SHARE = 0.85
 # Volumes are slow to read, so if this many agree, the result applies to all with similar names.
 _ENOUGH_VOLUMES = 6
 
@@ -86,14 +86,14 @@ def _is_flat(root: Path, seen: dict[str, list[bool | None]] | None, file: ImageF
     answers = [] if seen is None or file.reader == PILLOW else seen[kind]
     if len(answers) < _ENOUGH_VOLUMES or len(set(answers)) > 1:
         counts = _counts(root, file)
-        answers.append(None if counts is None else len(counts) <= min(_MOST_VALUES, max(2, int(counts.sum()) // 4)))
+        answers.append(None if counts is None else len(counts) <= min(_MAX_VALUES, max(2, int(counts.sum()) // 4)))
     return answers[-1]
 
 
 def _is_ordinary(root: Path, file: ImageFile) -> bool:
     """Whether an image has too many values to be a mask."""
     counts = _counts(root, file)
-    return counts is not None and bool(np.sort(counts)[-_MOST_VALUES:].sum() < _LEAST_SHARE * counts.sum())
+    return counts is not None and bool(np.sort(counts)[-_MAX_VALUES:].sum() < _MIN_SHARE * counts.sum())
 
 
 def _counts(root: Path, file: ImageFile) -> np.ndarray | None:

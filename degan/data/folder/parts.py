@@ -31,7 +31,7 @@ BLANK = "blank slice"
 OTHER_CLASS = "validation image of a class that is not trained on"
 
 # The metrics of a GAN need at least two test images.
-_LEAST_AT_A_SITE = 2
+_MIN_AT_A_SITE = 2
 
 
 class ImageRecord(NamedTuple):
@@ -317,7 +317,7 @@ class Divider:
                     "data.group_by: no patient can be held out for testing, because no class has a second patient; "
                     "add patients, or set data.group_by: none"
                 )
-            parts.is_test = hold_out(labels, groups, fixed, _LEAST_AT_A_SITE if is_site else 0)
+            parts.is_test = hold_out(labels, groups, fixed, _MIN_AT_A_SITE if is_site else 0)
             if any(parts.is_test):
                 break
         if is_site and unit != "patient":
@@ -369,7 +369,7 @@ def _top_up(parts: AssignedSamples, fixed: Sequence[bool | None], files: Sequenc
     """If a site has too few test images, also hold out a class's only image; other sites train on that class."""
     frames = Counter(files)
     copies = Counter(parts.pixels)
-    wanted = min(_LEAST_AT_A_SITE, len(files) // 2)
+    wanted = min(_MIN_AT_A_SITE, len(files) // 2)
     for number, file in enumerate(files):
         if sum(parts.is_test) >= wanted:
             return

@@ -12,7 +12,7 @@ from degan.data.folder.check import ImageMetadata
 from degan.data.folder.label_lists import ListColumn, named_use
 from degan.data.folder.layout import FolderLayout, as_one_class
 from degan.data.folder.tree import ImageFile
-from degan.data.guesses import LEAST_PATIENTS, Guesses, line, name_repeating
+from degan.data.guesses import MIN_PATIENTS, Guesses, line, name_repeating
 from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.errors import DataError
@@ -161,7 +161,7 @@ class Patients:
         are_words = not any(character.isdigit() for value in values for character in value)
         if self._group_by is not None and has_own:
             return False
-        if self._group_by is None and len(values) < (LEAST_PATIENTS if are_words else 3):
+        if self._group_by is None and len(values) < (MIN_PATIENTS if are_words else 3):
             guess = f"{title} is not used as the patient ID, because it has only the values {few(sorted(values))}"
             self._guesses.note(guess, "group_by", self._key_of_files() if has_own else NONE, if_it_is)
             return False

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 _TOKEN = re.compile(r"\*\*/|\*\*|\[!?\]?[^\]]*\]|.", re.DOTALL)
 _WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
 # Beyond this many patterns, the remaining files are listed by path.
-_MOST_PATTERNS = 20
+_MAX_PATTERNS = 20
 
 
 def matches(pattern: str, path: str) -> bool:
@@ -28,7 +28,7 @@ def describe(paths: Sequence[str], others: Sequence[str]) -> dict[str, list[str]
     """Return a few patterns that match all `paths` and no `others`, each with the paths that it newly matches."""
     found: dict[str, list[str]] = {}
     rest = list(paths)
-    while rest and len(found) < _MOST_PATTERNS:
+    while rest and len(found) < _MAX_PATTERNS:
         fitting = [one for one in dict.fromkeys(_candidates(rest[0])) if not any(matches(one, path) for path in others)]
         pattern = max(fitting, key=lambda one: sum(matches(one, path) for path in rest))
         found[pattern] = [path for path in rest if matches(pattern, path)]

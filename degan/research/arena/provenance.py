@@ -29,7 +29,7 @@ import torch
 from degan import HOME
 
 # A larger file is identified by its size and modification time.
-MOST_HASHED_BYTES = 64 * 1024**2
+MAX_HASHED_BYTES = 64 * 1024**2
 PACKAGES = "degan", "peers"
 # Folders whose files either affect no result or are covered by version numbers.
 FOREIGN: tuple[str | Path, ...] = (
@@ -205,7 +205,7 @@ def _module_paths(name: str, importer: Path) -> list[Path]:
 
 def _file_digest(file: Path) -> str:
     try:
-        is_large = file.stat().st_size > MOST_HASHED_BYTES
+        is_large = file.stat().st_size > MAX_HASHED_BYTES
         return _stamp(file) if is_large else hashlib.sha256(file.read_bytes()).hexdigest()
     except OSError:
         return ""

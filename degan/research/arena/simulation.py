@@ -37,7 +37,7 @@ from degan.training.learner import GradientLearner
 MEASURED, GAN_MEASURED = 16, 2
 # The reruns are limited: failures occur at fractions of a run, so a shorter run may exceed its time again, and `OnEnd`
 # sends the same bytes at any length.
-MOST_ATTEMPTS = 4
+MAX_ATTEMPTS = 4
 
 
 class Simulator:
@@ -105,7 +105,7 @@ class Simulator:
         steps = cell.settings.run.steps
         metric = self.metric
         has_costly_end = False
-        for _ in range(MOST_ATTEMPTS):
+        for _ in range(MAX_ATTEMPTS):
             # The workers of the previous run have reference cycles.
             gc.collect()
             custom = CustomState(files)

@@ -37,7 +37,7 @@ from degan.training.task import has_classes, loss_of, on_device
 from degan.utils.seeds import spawn_seed
 
 # Per worker; it gets as many held-out samples.
-MOST_MEMBERS = 1000
+MAX_MEMBERS = 1000
 _BATCH = 250
 # Why no attack applies, by the kind of `data.split` or of `mode.share`.
 UNFIT = {
@@ -156,7 +156,7 @@ class Evidence:
         random = self.random("samples", worker)
         train_kinds = kinds_of(self.train)
         test_kinds = kinds_of(self.test)
-        shard = random.permutation(self.shards[worker])[:MOST_MEMBERS]
+        shard = random.permutation(self.shards[worker])[:MAX_MEMBERS]
         members, held_out = [], []
         for kind in np.unique(train_kinds[shard]):
             mine = shard[train_kinds[shard] == kind]

@@ -20,14 +20,14 @@ from degan.storage.runs.attacks import AttackFinding
 
 TOPS = (1, 5)
 # Per shard.
-MOST_SAMPLES = 200
+MAX_SAMPLES = 200
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """How often the true sender's shard is the best one or among the five best, and its mean rank, from 1."""
     workers = evidence.settings.workers
     random = evidence.random("linkability")
-    shards = [SampleSubset(evidence.train, random.permutation(shard)[:MOST_SAMPLES]) for shard in evidence.shards]
+    shards = [SampleSubset(evidence.train, random.permutation(shard)[:MAX_SAMPLES]) for shard in evidence.shards]
     borders = np.cumsum([len(some.indices) for some in shards])[:-1]
     for case, round in evidence.newest.items():
         senders, fits = [], []

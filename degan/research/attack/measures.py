@@ -19,7 +19,7 @@ from degan.storage.runs.attacks import AttackFinding, Counts
 
 FPRS = (0.001, 0.01, 0.1)
 DRAWS = 200
-MOST_POINTS = 60
+MAX_POINTS = 60
 
 
 class Trial(NamedTuple):
@@ -140,7 +140,7 @@ def membership(
 
 def thinned(false: np.ndarray, true: np.ndarray) -> tuple[tuple[float, float], ...]:
     """Points of a curve for a chart with logarithmic axes."""
-    at = np.unique(np.geomspace(max(1e-4, false[false > 0][0]), 1, MOST_POINTS).round(6))
+    at = np.unique(np.geomspace(max(1e-4, false[false > 0][0]), 1, MAX_POINTS).round(6))
     return tuple((float(fpr), round(rate_at(false, true, fpr), 6)) for fpr in at)
 
 

@@ -36,7 +36,7 @@ from peers.bus.interface import Bus
 from peers.vectors.graph import Graph, lattice
 
 # The learning rate of a neighbour's individual may be at most this many times the configured rate.
-MOST_RATE = 100.0
+MAX_RATE = 100.0
 
 
 def grid_of(settings: Experiment) -> Graph:
@@ -92,7 +92,7 @@ class CellsRunner(GraphRunner):
 
     def new_way(self, recorder: Recorder | None) -> Offers:
         settings, optimiser = self.context.settings, self.context.settings.optimiser
-        most_rate = MOST_RATE * max(optimiser.generator_lr, optimiser.discriminator_lr)
+        most_rate = MAX_RATE * max(optimiser.generator_lr, optimiser.discriminator_lr)
         return Offers(
             settings,
             self.context.learner,

@@ -23,9 +23,9 @@ SYMMETRIES = ("dihedral", "mirror", "none")
 # The radii between the rings, in pixels.
 RING_RADII = (4, 7, 10, 13)
 # The smallest fraction of a band's energy that is independent noise.
-LEAST_INDEPENDENT = 0.2
+MIN_INDEPENDENT = 0.2
 # The smallest eigenvalue of the colour correlation.
-LEAST_COLOUR = 0.05
+MIN_COLOUR = 0.05
 
 
 class ClassGaussians:
@@ -127,7 +127,7 @@ class ClassGaussians:
     def _with_bands(self, covariance: np.ndarray, energies: np.ndarray) -> np.ndarray:
         """A square root of the covariance, after independent noise has filled each band up to its energy."""
         explained = np.diag(covariance) @ self._in_band
-        independent = np.maximum(energies - explained, LEAST_INDEPENDENT * energies)
+        independent = np.maximum(energies - explained, MIN_INDEPENDENT * energies)
         root = np.linalg.cholesky(covariance + np.diag((independent / self.band_sizes)[self._bands]))
         return np.asarray(np.sqrt(energies / (explained + independent))[self._bands, None] * root)
 
@@ -142,7 +142,7 @@ class ClassGaussians:
         deviations = np.linalg.norm(root[self._by_colour], axis=2, keepdims=True)
         rows = root[self._by_colour] / deviations
         present = np.einsum("afi,bfi->ab", rows, rows) / rows.shape[1]
-        mixing = _matrix_power(wanted, 0.5, LEAST_COLOUR) @ _matrix_power(present, -0.5, LEAST_COLOUR)
+        mixing = _matrix_power(wanted, 0.5, MIN_COLOUR) @ _matrix_power(present, -0.5, MIN_COLOUR)
         mixed = root.copy()
         mixed[self._by_colour] = np.tensordot(mixing, rows, 1) * deviations
         return mixed

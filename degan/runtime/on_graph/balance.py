@@ -34,7 +34,7 @@ from peers.vectors.graph import Graph
 REPAIRS = "repair0", "repair1"
 # In a checkpoint: the steps of the repairs, whether a fault awaits its repair, and the missing neighbours.
 SAVED = "balance"
-LEAST_PERIOD = 20
+MIN_PERIOD = 20
 
 
 class Balance:
@@ -49,7 +49,7 @@ class Balance:
 
     def __init__(self, mode: Gossip, graph: Graph, worker: int, exchanges: int):
         self._mode, self._graph, self._me = mode, graph, worker
-        self._rounds_a_step = exchanges * mode.averaging_rounds
+        self._rounds_per_step = exchanges * mode.averaging_rounds
         self._boards: Boards
         self._is_used = self._has_fault = False
         self._repairs = [0, 0]
@@ -102,7 +102,7 @@ class Balance:
         self._missing = self._missing - expected | missing
         if self._is_used:
             for state in taken.states.values():
-                self._hear(state.extras, -(-round // self._rounds_a_step))
+                self._hear(state.extras, -(-round // self._rounds_per_step))
         return taken
 
     def mix(self, taken: AcceptedStates, own: np.ndarray, name: str | None = None) -> np.ndarray:
@@ -117,7 +117,7 @@ class Balance:
 
     @property
     def _period(self) -> int:
-        return max(LEAST_PERIOD, self._lead_steps)
+        return max(MIN_PERIOD, self._lead_steps)
 
     def _hear(self, extras: Mapping[str, float], step: int) -> None:
         for index, name in enumerate(REPAIRS):

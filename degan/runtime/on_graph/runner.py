@@ -142,9 +142,9 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         self._exchanges = 0
         self._exchange_s = 0.0
 
-        self.rounds_a_step = self.rehearsal.exchanges * self.way.rounds
+        self.rounds_per_step = self.rehearsal.exchanges * self.way.rounds
         chosen = limits(settings) | self.way.options()
-        self._options = Options(**chosen, slack=graph_mode(settings).slack, rounds_a_step=self.rounds_a_step)
+        self._options = Options(**chosen, slack=graph_mode(settings).slack, rounds_per_step=self.rounds_per_step)
         self.meeting = Meeting(context, bus, agreed, self._options, near=graph.acquaintances(bus.worker))
         context.log(f"{self.describe()}; {_needs(settings, learner, graph, self.rehearsal)}")
 
@@ -212,7 +212,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     # --- beginning ----------------------------------------------------------------------------
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
-        way, rounds = self.way, self.rounds_a_step
+        way, rounds = self.way, self.rounds_per_step
         start = self.meeting.meet(checkpoints)
         lease = self.meeting.lease
         self.meeting.pattern = Neighbours(self.bus, self._layout, self.graph, self._options, lease, self._log)

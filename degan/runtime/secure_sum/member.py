@@ -22,7 +22,7 @@ from peers.types import PeerMessage
 # The message kind of a leader's request for masked vectors or, with `is_open`, for seeds.
 ATTEMPT = "attempt"
 # A site without a usable update in this many consecutive rounds exits, so that it does not use up the run's rounds.
-MOST_DECLINED = 3
+MAX_DECLINED = 3
 
 
 class SecureMember(Member):
@@ -73,7 +73,7 @@ class SecureMember(Member):
             self._declined = 0
         except RangeError as error:
             self._declined += 1
-            if self._declined >= min(MOST_DECLINED, self._link.settings.run.steps):
+            if self._declined >= min(MAX_DECLINED, self._link.settings.run.steps):
                 raise UsageError(f"this site's update cannot enter the secure sum: {error}") from None
             self._log(f"warning: this site declines round {step}: {error}")
         self._rounds.reuse([answer])

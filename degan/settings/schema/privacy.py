@@ -9,9 +9,9 @@ import msgspec
 from degan.settings.schema.base import Added, Positive, Private, Settings
 
 # In a sum of two, each site would learn the other's term.
-LEAST_SITES = 3
+MIN_SITES = 3
 # The public keys of this many sites fit into one announcement.
-MOST_SITES = 200
+MAX_SITES = 200
 
 Fingerprint = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{4}(-[0-9a-f]{4}){7}\Z")]
 Epsilon = Annotated[float, msgspec.Meta(ge=0.01, le=1000)]
@@ -20,7 +20,7 @@ Epsilon = Annotated[float, msgspec.Meta(ge=0.01, le=1000)]
 class Privacy(Settings, frozen=True):
     """What a site hides from the other sites."""
 
-    secure_sum: Added[Annotated[int, msgspec.Meta(ge=LEAST_SITES, le=MOST_SITES)] | Literal["all"] | None] = None
+    secure_sum: Added[Annotated[int, msgspec.Meta(ge=MIN_SITES, le=MAX_SITES)] | Literal["all"] | None] = None
     """Hide each site's update in a [secure sum](secure-sum.md) of at least this many sites, or of `all`."""
     change_range: Added[Annotated[float, msgspec.Meta(ge=1e-6, le=1e6)]] = 8.0
     """The largest change of a parameter in a round that the secure sum takes."""
@@ -47,7 +47,7 @@ class Privacy(Settings, frozen=True):
     def least_sites(self, workers: int) -> int:
         """The minimum number of terms in a secure sum, in a run with this many workers."""
         assert self.secure_sum is not None, "the run has a secure sum"
-        return max(LEAST_SITES, workers) if self.secure_sum == "all" else self.secure_sum
+        return max(MIN_SITES, workers) if self.secure_sum == "all" else self.secure_sum
 
     def noise_sites(self, workers: int) -> int:
         """How many sites together add the full noise of `epsilon`: the honest ones in the smallest sum."""

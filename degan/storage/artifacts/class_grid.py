@@ -15,7 +15,7 @@ from degan.storage.artifacts.image_grids import grid
 
 # Images per row. With more than `FEW_CLASSES` classes, rows are short and arranged in blocks side by side.
 LONG_ROW, SHORT_ROW, FEW_CLASSES = 8, 4, 12
-MOST_CLASSES = 100
+MAX_CLASSES = 100
 # In pixels.
 _NAME_HEIGHT, _FONT_SIZE, _MARGIN, _BLOCK_GAP = 27, 21, 4, 12
 _BACKGROUND, _TEXT_COLOUR = (32, 38, 46), (240, 243, 246)
@@ -26,7 +26,7 @@ Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 def class_grid(
     names: Sequence[str], shape: Sequence[int], take: Callable[[int, int], torch.Tensor | None], absent: str
 ) -> np.ndarray:
-    """Render a grid of the first `MOST_CLASSES` classes, uint8 `(height, width, 3)`.
+    """Render a grid of the first `MAX_CLASSES` classes, uint8 `(height, width, 3)`.
 
     Args:
         names: all class names, in label order.
@@ -34,7 +34,7 @@ def class_grid(
         take: maps `(label, count)` to at most `count` images of that class in [-1, 1], or to None if there are none.
         absent: the text in a row without images.
     """
-    shown = names[:MOST_CLASSES]
+    shown = names[:MAX_CLASSES]
     count = LONG_ROW if len(shown) <= FEW_CLASSES else SHORT_ROW
     blocks = 1 if len(shown) <= FEW_CLASSES else round(math.sqrt(len(shown) / SHORT_ROW))
     rows = math.ceil(len(shown) / blocks)

@@ -27,7 +27,7 @@ from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, 
 # The current rate is computed over this many of a worker's log records.
 RECENT = 10
 # If a worker has more events of one kind, its time is divided into this many intervals with one event each.
-MOST_EVENTS = 100
+MAX_EVENTS = 100
 
 _Item = TypeVar("_Item")
 
@@ -389,7 +389,7 @@ class WorkerEvent:
 
 
 def events(run: Run) -> list[WorkerEvent]:
-    """The events in the records of all workers, by time; at most `MOST_EVENTS` of each worker and kind."""
+    """The events in the records of all workers, by time; at most `MAX_EVENTS` of each worker and kind."""
     all_events: list[WorkerEvent] = []
     for worker in run.workers.values():
         all_events += _merged(_restarts(run, worker))
@@ -437,12 +437,12 @@ def _merged(single: Iterable[WorkerEvent]) -> Iterator[WorkerEvent]:
 
 
 def _group_by_interval(items: list[_Item], when: Callable[[_Item], float]) -> list[list[_Item]]:
-    """Group items, which are sorted by `when`, into at most `MOST_EVENTS` intervals."""
-    if len(items) <= MOST_EVENTS:
+    """Group items, which are sorted by `when`, into at most `MAX_EVENTS` intervals."""
+    if len(items) <= MAX_EVENTS:
         return [[each] for each in items]
     first = when(items[0])
-    stretch = (when(items[-1]) - when(items[0])) / MOST_EVENTS
-    borders = [bisect.bisect_left(items, first + place * stretch, key=when) for place in range(MOST_EVENTS)]
+    stretch = (when(items[-1]) - when(items[0])) / MAX_EVENTS
+    borders = [bisect.bisect_left(items, first + place * stretch, key=when) for place in range(MAX_EVENTS)]
     return [items[start:end] for start, end in itertools.pairwise([*borders, len(items)]) if end > start]
 
 

@@ -45,21 +45,21 @@ class Recorder:
     Args:
         home: the folder of the worker.
         every: the recording interval, in steps.
-        rounds_a_step: exchanges per step, times averaging rounds per exchange.
+        rounds_per_step: exchanges per step, times averaging rounds per exchange.
         log: called with a message for the user.
     """
 
-    def __init__(self, home: Path, every: int, rounds_a_step: int, log: Callable[[str], None]):
+    def __init__(self, home: Path, every: int, rounds_per_step: int, log: Callable[[str], None]):
         self._folder = home / FOLDER
         self._every = every
-        self._rounds_a_step = rounds_a_step
+        self._rounds_per_step = rounds_per_step
         self._log = log
         self._has_failed = False
 
     def is_due(self, round: int) -> bool:
         """Whether a round is the first or the last one of a recorded step."""
-        step, place = divmod(round - 1, self._rounds_a_step)
-        return (step + 1) % self._every == 0 and place in (0, self._rounds_a_step - 1)
+        step, place = divmod(round - 1, self._rounds_per_step)
+        return (step + 1) % self._every == 0 and place in (0, self._rounds_per_step - 1)
 
     def write(self, round: int, vectors: Mapping[int, np.ndarray], statistics: Mapping[int, np.ndarray]) -> None:
         """Save a round's vectors by sender, each float32 (size,); no file is written if there are none."""
@@ -70,7 +70,7 @@ class Recorder:
         path = self._folder / f"{round:06d}.safetensors"
         try:
             self._folder.mkdir(exist_ok=True)
-            step = -(-round // self._rounds_a_step)
+            step = -(-round // self._rounds_per_step)
             write_atomically(path, lambda temporary: save_file(arrays, temporary, {STEP: str(step)}))
         except (OSError, SafetensorError) as error:
             if not self._has_failed:
@@ -100,8 +100,8 @@ def recorder_of(
     wanted = mode.record
     if not wanted.every or home is None or worker not in recording_workers(settings):
         return None
-    rounds_a_step = exchanges * mode.averaging_rounds
-    total = settings.run.steps // wanted.every * min(2, rounds_a_step) * received_bytes
+    rounds_per_step = exchanges * mode.averaging_rounds
+    total = settings.run.steps // wanted.every * min(2, rounds_per_step) * received_bytes
     there = sum(path.stat().st_size for path in (home / FOLDER).glob("*.safetensors"))
     free = shutil.disk_usage(home).free
     if total - there > free:
@@ -110,7 +110,7 @@ def recorder_of(
             f"{free / 1e9:,.1f} GB; raise mode.record.every, or lower mode.record.workers"
         )
     log(f"records what it receives at intervals of {wanted.every:,} steps: {total / 1e6:,.1f} MB in {home / FOLDER}")
-    return Recorder(home, wanted.every, rounds_a_step, log)
+    return Recorder(home, wanted.every, rounds_per_step, log)
 
 
 def recording_workers(settings: Experiment) -> set[int]:

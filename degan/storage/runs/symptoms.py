@@ -25,7 +25,7 @@ SAMPLES_A_CLASS = 5
 # Report memorisation if the samples' copy rate exceeds this multiple of the rate for held-out images.
 TIMES_FLOOR = 2
 # A variety score below this indicates mode collapse.
-LEAST_VARIETY = 0.5
+MIN_VARIETY = 0.5
 
 
 class Symptom(NamedTuple):
@@ -157,7 +157,7 @@ def _low_variety(records: Records, settings: Experiment) -> dict[int, str]:
     evidence = {}
     for index, (step, _, variety) in _newest(records, metrics.VARIETY).items():
         is_trained = _is_trained(records.workers[index], step, settings)
-        if is_trained and variety is not None and variety < LEAST_VARIETY:
+        if is_trained and variety is not None and variety < MIN_VARIETY:
             evidence[index] = f"the samples repeat a few images, variety {variety:.2f}"
     return evidence
 

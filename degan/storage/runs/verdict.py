@@ -18,7 +18,7 @@ FILE = "verdict.json"
 CONFIDENCE = 0.95
 # A class with fewer training or test samples is reported as too small.
 FEW_SAMPLES = 5
-_MOST_NAMES = 5
+_MAX_NAMES = 5
 LARGEST = 1e30
 # The name of the lone model (trained without peers) among the candidates for the personal model.
 ALONE = "alone"
@@ -173,5 +173,5 @@ def scarce(classes: Sequence[str], train: Sequence[int], test: Sequence[int]) ->
 
 def listed(names: Sequence[str]) -> str:
     """The first few names, and the number of the others."""
-    more = f" and {len(names) - _MOST_NAMES:,} more" if len(names) > _MOST_NAMES else ""
-    return ", ".join(names[:_MOST_NAMES]) + more
+    more = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
+    return ", ".join(names[:_MAX_NAMES]) + more

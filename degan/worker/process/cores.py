@@ -20,7 +20,7 @@ from peers.vectors.pool import POOL
 # If the user or the launcher sets one of these, it is respected.
 VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS")
 # Decoding and summing are bound by the memory's bandwidth, which a few cores use up.
-MOST_POOL_THREADS = 4
+MAX_POOL_THREADS = 4
 CGROUPS = Path("/sys/fs/cgroup")
 
 
@@ -58,7 +58,7 @@ class Cores:
 
 def default_pool_threads(cores: int) -> int:
     """Half of a worker's cores: the reader and Redis need the others, and a pool that competes with them is slower."""
-    return max(1, min(MOST_POOL_THREADS, cores // 2))
+    return max(1, min(MAX_POOL_THREADS, cores // 2))
 
 
 def usable_cores(cgroups: Path = CGROUPS, own: Path = Path("/proc/self/cgroup")) -> int:

@@ -34,7 +34,7 @@ from degan.worker.script.turns import Finished, Train, Trained
 
 TRAIN, FINISH, STOP = "train", "finish", "stop"
 # How many initial passes may leave the model unchanged, as with a learning rate that starts at 0.
-MOST_IDLE_PASSES = 2
+MAX_IDLE_PASSES = 2
 
 
 class Rounds:
@@ -241,7 +241,7 @@ class WorkerRounds(Rounds):
         fix = "train the model that degan.rounds was given, and no copy of it"
         if self._idle_passes is not None:
             self._idle_passes += 1
-            if self._idle_passes > MOST_IDLE_PASSES or self._idle_passes == self._total:
+            if self._idle_passes > MAX_IDLE_PASSES or self._idle_passes == self._total:
                 raise UsageError(f"no pass of the loop has changed the model; {fix}")
         site.console.warn(f"pass {site.step} has not changed the model; {fix}")
 

@@ -22,7 +22,7 @@ from degan.runtime.secure_sum.masks import Keyring
 from degan.settings.loading import FILE
 from degan.settings.peers_wording import in_degans_words
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.privacy import LEAST_SITES, Fingerprint
+from degan.settings.schema.privacy import MIN_SITES, Fingerprint
 from degan.storage.runs import outgoing, statistics
 from degan.storage.runs.identities import Identities
 from degan.storage.runs.provenance import seats_of
@@ -105,7 +105,7 @@ def answer(
 
 def _keyring(settings: Experiment, worker: int, options: argparse.Namespace, log: Callable[[str], None]) -> Keyring:
     privacy = settings.privacy
-    least = max(LEAST_SITES, options.min_sites, privacy.least_sites(settings.workers) if privacy.has_secure_sum else 0)
+    least = max(MIN_SITES, options.min_sites, privacy.least_sites(settings.workers) if privacy.has_secure_sum else 0)
     privacy = msgspec.structs.replace(privacy, secure_sum=least, identities=(*privacy.identities, *options.identities))
     sum_settings = msgspec.structs.replace(settings, privacy=privacy)
     return Keyring(sum_settings, worker, 1, Identities(sum_settings, worker, options.site_folder), log)
@@ -134,7 +134,7 @@ def _run(argv: Sequence[str]) -> int:
     parser.add_argument("--code", metavar="FILE")
     parser.add_argument("--share", required=True, choices=get_args(Share))
     parser.add_argument("--min-count", type=int, default=MIN_COUNT)
-    parser.add_argument("--min-sites", type=int, default=LEAST_SITES)
+    parser.add_argument("--min-sites", type=int, default=MIN_SITES)
     parser.add_argument("--identities", type=_fingerprints, default=(), help="as privacy.identities, for the sum")
     options = parser.parse_args(argv)
     if options.min_count < LOWEST_MIN_COUNT:

@@ -25,7 +25,7 @@ from peers.bus.redis.url import RedisUrl
 from peers.errors import BusError
 from peers.wording import filled, fix_for, term
 
-MOST_CHARACTERS = 200
+MAX_CHARACTERS = 200
 # The connections that a worker keeps to its own node, and to each node that it reads. All count against maxclients.
 WRITING_CONNECTIONS, READING_CONNECTIONS = 3, 3
 _PIPELINE = "of pipeline caused error: "
@@ -255,7 +255,7 @@ def quote(error: BaseException | str) -> str:
     code = getattr(error, "status_code", None) or _CODES.get(type(error), "")
     if code and code != "ERR" and not text.startswith(code):
         text = f"{code} {text}"
-    return printable(text, MOST_CHARACTERS) or type(error).__name__
+    return printable(text, MAX_CHARACTERS) or type(error).__name__
 
 
 def known_cause(error: BaseException | str) -> Cause | None:

@@ -33,7 +33,7 @@ from peers.wording import term
 
 # How many extra worker numbers to search, because another host's settings may list more workers.
 MORE_WORKERS = 8
-SCAN_S, MOST_LINES = 0.3, 4
+SCAN_S, MAX_LINES = 0.3, 4
 WAITING = ("waiting", "ready")
 _lease_decoder = msgspec.msgpack.Decoder(Lease)
 
@@ -85,7 +85,7 @@ class MisplacedWorkers:
                 with contextlib.suppress(redis.RedisError, OSError, ValueError, KeyError, TypeError):
                     for run, worker, line in search(client, RedisUrl.of(url).place, missing):
                         hints.setdefault((run, worker), line)
-        return list(hints.values())[:MOST_LINES]
+        return list(hints.values())[:MAX_LINES]
 
     def _leases(self, client: redis.Redis, node: DatabaseAddress, missing: Collection[int]) -> Any:
         name = str(node)

@@ -16,7 +16,7 @@ from peers.types import Lease
 
 # Longer than the longest interval between two polls of the leases.
 NOTICE_S = 15
-MOST_CHARACTERS = 500
+MAX_CHARACTERS = 500
 # Far more than the time between two renewals of a lease.
 CLOCKS_APART_S = 600
 
@@ -50,7 +50,7 @@ class Notices:
         line = value if cipher is None else cipher.open_field("", value)
         if line is not None:
             self.present |= {peer}
-            self._log(f"worker {peer} was refused, and reports: {printable(bytes(line), MOST_CHARACTERS)}")
+            self._log(f"worker {peer} was refused, and reports: {printable(bytes(line), MAX_CHARACTERS)}")
 
     def note_clock(self, lease: Lease) -> None:
         """Log a large clock skew. Only a lease renewed since the last poll carries a current timestamp."""

@@ -25,7 +25,7 @@ from peers.types import Lease
 
 # The TTL of a stop request. A worker checks for one at each lease renewal.
 REQUEST_S = 600
-MOST_AT_ONCE = 32
+MAX_AT_ONCE = 32
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ class RunObserver:
     def look(self) -> list[NodeStatus]:
         """Return the status of all workers, in worker order."""
         statuses: dict[int, NodeStatus] = {}
-        with ThreadPoolExecutor(min(MOST_AT_ONCE, len(self._clients))) as pool:
+        with ThreadPoolExecutor(min(MAX_AT_ONCE, len(self._clients))) as pool:
             for of_node in pool.map(self._look_at, self._clients):
                 statuses.update(of_node)
         return [statuses[worker] for worker in sorted(statuses)]

@@ -22,7 +22,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 
 # A proxy may query a directory service for the password, and DNS for the relay, before it replies.
 ANSWER_S = 15.0
-MOST_HEADER_BYTES = 16 * 1024
+MAX_HEADER_BYTES = 16 * 1024
 _FORM = "write HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
 
 
@@ -222,7 +222,7 @@ def _address(host: str, port: int) -> str:
 def _read_header(link: socket.socket) -> bytes:
     """Read the header of an HTTP response without consuming any byte after it. Raises OSError."""
     header = bytearray()
-    while not header.endswith((b"\r\n\r\n", b"\n\n")) and len(header) < MOST_HEADER_BYTES:
+    while not header.endswith((b"\r\n\r\n", b"\n\n")) and len(header) < MAX_HEADER_BYTES:
         if not (byte := link.recv(1)):
             if not header:
                 raise ConnectionError("it has closed the connection")

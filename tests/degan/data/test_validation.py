@@ -143,14 +143,14 @@ def test_the_validation_part_of_a_custom_dataset_is_never_one_of_the_other_two(g
 
 
 @pytest.mark.parametrize("is_raw", [False, True])
-@pytest.mark.parametrize("form", ["attribute", "columns", "items"])
+@pytest.mark.parametrize("form", ["attribute", "dict", "columns", "items"])
 def test_the_patients_of_a_custom_dataset_are_held_out_whole(form, is_raw):
     x, y = rows(0, 200)
     patients = [f"p{number // 5}" for number in range(200)]
     given = {"x": x, "y": y, "who": patients}
-    if form == "attribute":
+    if form in ("attribute", "dict"):
         given = TensorDataset(x, y)
-        given.who = patients
+        given.who = patients if form == "attribute" else dict(reversed(list(enumerate(patients))))
     elif form == "items":
         given = [{"x": x[number], "y": y[number], "who": patients[number]} for number in range(200)]
     whole = own(given, is_raw, group_by="who", validation=0.25)

@@ -16,7 +16,7 @@ from degan.storage.runs import metrics
 from degan.storage.runs.folder import read_run
 
 ROOT = Path(__file__).parents[3]
-ROW = 'Kind("spread", "breadth", better="higher", is_principal=True, reads=("classifier",), has_floor=True),'
+ROW = 'MetricKind("spread", "breadth", better="higher", is_principal=True, reads=("classifier",), has_floor=True),'
 FUNCTION = """
 def spread(evidence):
     return evidence.generated.values.std()

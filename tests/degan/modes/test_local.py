@@ -10,7 +10,7 @@ import torch
 
 import config
 from degan.runtime.alone import AloneRunner
-from degan.training.guard import LARGEST, MOST_IN_A_ROW, NonFiniteGuard, is_usable
+from degan.training.guard import LARGEST, MAX_IN_A_ROW, NonFiniteGuard, is_usable
 from tests.degan.training.test_step import experiment, new_pair, reals
 from tests.support.learner_views import counters_of, fill, tensors_of
 
@@ -144,7 +144,7 @@ def test_a_gradient_whose_statistics_are_not_sound_does_not_count():
 def test_a_hundred_in_a_row_are_borne_and_every_hundredth_is_logged():
     lines, bad, good = [], np.full(2, np.nan, np.float32), np.zeros(2, np.float32)
     guard = NonFiniteGuard(Scripted().pair, lines.append)
-    assert MOST_IN_A_ROW == 100
+    assert MAX_IN_A_ROW == 100
     for _ in range(99):
         guard.allows(bad)
     assert [line[line.index("(") :] for line in lines] == ["(1 so far)"]

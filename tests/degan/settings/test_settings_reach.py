@@ -450,7 +450,7 @@ ROWS: dict[tuple[str, str], tuple[Row, ...]] = {
         Row("bus.min_peers", sees("Options.min_peers")),
         Row("mode[gossip].weights", lambda w: {*w.calls.all("Graph", "is_uniform")}, {True}),
         Row("mode[gossip].local_steps", sees("GanPair.average.steps")),
-        Row("mode[gossip].averaging_rounds", sees("Options.rounds_a_step")),
+        Row("mode[gossip].averaging_rounds", sees("Options.rounds_per_step")),
         Row("mode[gossip].gossip", is_called("Averages._chebyshev"), [True]),
         Row(
             "mode[gossip].codec",

@@ -13,7 +13,7 @@ from degan.runtime.alone import AloneRunner
 from degan.runtime.connect import attack_on
 from degan.runtime.on_all.runner import AllRunner
 from degan.training.gan_pair import GanPair
-from degan.training.guard import LARGEST, MOST_IN_A_ROW, NonFiniteGuard, is_usable
+from degan.training.guard import LARGEST, MAX_IN_A_ROW, NonFiniteGuard, is_usable
 from peers.chaos.attacks import Attack
 from peers.errors import SetupError
 from tests.degan.modes.test_oracles import SHAPE, assert_equal, batches, experiment, final, train_fleet
@@ -92,11 +92,11 @@ def test_a_training_that_has_diverged_stops_with_a_line():
     settings, pair = local()
     lines = []
     guard, broken = NonFiniteGuard(pair, lines.append), np.full(3, np.nan, np.float32)
-    for _ in range(MOST_IN_A_ROW):
+    for _ in range(MAX_IN_A_ROW):
         assert not guard.allows(broken)
     # A good gradient in between begins the count anew; every hundredth is logged.
     assert guard.allows(np.zeros(3, np.float32))
-    for _ in range(MOST_IN_A_ROW):
+    for _ in range(MAX_IN_A_ROW):
         assert not guard.allows(broken)
     assert len(lines) == 3
     with pytest.raises(config.UsageError, match="the training has diverged"):

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from redis.connection import DefaultParser
 
-from peers.bus.redis.diagnosis import MOST_CHARACTERS, cause_of, explained, quote
+from peers.bus.redis.diagnosis import MAX_CHARACTERS, cause_of, explained, quote
 from peers.bus.redis.tls import Access
 from tests.support.servers import redis_server
 
@@ -72,7 +72,7 @@ def test_a_pipelines_error_shows_no_command():
 @given(st.text() | st.binary().map(repr), st.sampled_from(["", "OOM ", "MOVED ", "NOPERM "]))
 def test_any_words_are_one_short_printable_line(text, code):
     words = quote(redis.ResponseError(code + text))
-    assert words.isprintable() and 0 < len(words) <= MOST_CHARACTERS
+    assert words.isprintable() and 0 < len(words) <= MAX_CHARACTERS
 
 
 def test_the_errors_of_a_real_server():

@@ -49,11 +49,11 @@ def test_each_round_is_a_product_with_the_weights_of_the_graph(name):
     assert all(member.states.stats()["absences"] == 0 for member in members)
 
 
-@pytest.mark.parametrize("rounds_a_step", [1, 4])
-def test_the_statistics_have_the_distance_before_the_newest_step_and_what_each_neighbour_gave(rounds_a_step):
-    members, graph = fleet(GRAPHS["star"], rounds_a_step=rounds_a_step), GRAPHS["star"]
+@pytest.mark.parametrize("rounds_per_step", [1, 4])
+def test_the_statistics_have_the_distance_before_the_newest_step_and_what_each_neighbour_gave(rounds_per_step):
+    members, graph = fleet(GRAPHS["star"], rounds_per_step=rounds_per_step), GRAPHS["star"]
     run(members, ROUNDS)
-    before = np.stack([member.trace[ROUNDS - rounds_a_step] for member in members])
+    before = np.stack([member.trace[ROUNDS - rounds_per_step] for member in members])
     for member in members:
         me, stats = member.worker, member.states.stats()
         squares = [w * np.sum((before[peer] - before[me]) ** 2) for peer, w in graph.weights(me, 1).items()]

@@ -15,10 +15,10 @@ APART = range(40, 100)
 HALVES = (0, 1, 2), (3, 4, 5)
 
 
-def train(graph: Graph, step, absent=lambda worker, round: (), rounds_a_step: int = 1) -> list[Member]:
+def train(graph: Graph, step, absent=lambda worker, round: (), rounds_per_step: int = 1) -> list[Member]:
     """Average the members' values, which change by `step(worker, round)` before each round; returns the members."""
     hub = MemoryHub()
-    options = {"norm_gate": 10.0, "offences": 10, "rounds_a_step": rounds_a_step}
+    options = {"norm_gate": 10.0, "offences": 10, "rounds_per_step": rounds_per_step}
     members = [Member(memory_bus(hub, graph, worker), graph, **options) for worker in range(graph.workers)]
 
     def live(member: Member) -> None:
@@ -53,16 +53,16 @@ def test_two_halves_that_were_cut_apart_come_together_again():
     assert np.allclose(*spread, atol=1.0), "the workers are as close together as without the cut"
 
 
-@pytest.mark.parametrize("rounds_a_step", [1, 8])
+@pytest.mark.parametrize("rounds_per_step", [1, 8])
 @pytest.mark.parametrize("is_away", [False, True])
-def test_a_neighbour_whose_state_is_far_too_far_away_is_banned(rounds_a_step, is_away):
+def test_a_neighbour_whose_state_is_far_too_far_away_is_banned(rounds_per_step, is_away):
     def step(worker: int, round: int) -> np.ndarray:
-        is_bad = worker == 2 and round >= APART.stop and round % rounds_a_step == 0
+        is_bad = worker == 2 and round >= APART.stop and round % rounds_per_step == 0
         return progress(worker % 2, round) + (1e6 if is_bad else 0.0)
 
     def absent(worker: int, round: int) -> tuple[int, ...]:
         return (2,) if is_away and round in APART else ()
 
-    for member in train(build("complete", 4), step, absent, rounds_a_step):
+    for member in train(build("complete", 4), step, absent, rounds_per_step):
         assert member.states.stats()["banned"] == ([] if member.worker == 2 else [2])
         assert member.worker == 2 or np.abs(member.values).max() < 1000

@@ -58,7 +58,7 @@ def test_the_first_failure_ends_the_pool_and_is_told_once():
 
 
 def test_a_full_queue_makes_the_submitter_wait_and_then_fail(monkeypatch):
-    monkeypatch.setattr("peers.session.sender.MOST_JOBS", 3)
+    monkeypatch.setattr("peers.session.sender.MAX_JOBS", 3)
     pool, release = Sender(fail_on), threading.Event()
     started = threading.Event()
     pool.submit(lambda: (started.set(), release.wait(20)))

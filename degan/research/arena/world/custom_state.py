@@ -25,7 +25,7 @@ import numpy as np
 import torch
 from torch import nn
 
-MOST_BYTES, MOST_OBJECTS, MOST_SEARCHED = 4 * 1024**2, 20_000, 200
+MOST_BYTES, MAX_OBJECTS, MAX_SEARCHED = 4 * 1024**2, 20_000, 200
 WRAPPERS = staticmethod, classmethod, property
 CODE = ModuleType, type, FunctionType, BuiltinFunctionType, *WRAPPERS
 PLAIN = bool, int, float, complex, str, bytes, type(None)
@@ -189,9 +189,9 @@ class CustomState:
                     waiting.append(inner)
 
     def _is_large(self, value: Any) -> bool:
-        parts = list(itertools.islice(self._parts(value), MOST_OBJECTS))
+        parts = list(itertools.islice(self._parts(value), MAX_OBJECTS))
         size_bytes = sum(one.nbytes for one in parts if isinstance(one, np.ndarray) or _is_dense(one))
-        return len(parts) == MOST_OBJECTS or size_bytes > MOST_BYTES
+        return len(parts) == MAX_OBJECTS or size_bytes > MOST_BYTES
 
     def _checksum(self, value: Any) -> int:
         checksum = 0
@@ -228,7 +228,7 @@ def _spaces_of(modules: dict[str, ModuleType]) -> Iterator[Namespace]:
         if not isinstance(one, type | FunctionType):
             is_holder = isinstance(one, HOLDERS) or type(one).__module__ in modules
             # A long container holds data, not code.
-            if is_holder and not (isinstance(one, CONTAINERS) and len(one) > MOST_SEARCHED):
+            if is_holder and not (isinstance(one, CONTAINERS) and len(one) > MAX_SEARCHED):
                 waiting += gc.get_referents(one)
         elif one.__module__ not in modules:
             continue

@@ -58,20 +58,20 @@ class Neighbour(LeaderlessWorker, GraphExchange):
 
     def begin(self, step: int, helper: Neighbour | None) -> None:
         world, settings = self.world, self.world.settings
-        rounds_a_step = world.rehearsed.exchanges * settings.mode_as(Gossip).averaging_rounds
+        rounds_per_step = world.rehearsed.exchanges * settings.mode_as(Gossip).averaging_rounds
         screen = UpdateFilter(self._me, settings.bus.norm_gate, settings.bus.offences, is_alike=False)
         world.left_out.append(screen.counts)
-        self._weighing = Weighing(self._me, self._graph, screen, rounds_a_step, self._buffers)
+        self._weighing = Weighing(self._me, self._graph, screen, rounds_per_step, self._buffers)
         self._averages = Averages(settings, world.learner, self._graph, self._gap, world.rehearsed, self._me)
         self._layout = self._averages.layout(bytes(8))
         self._incarnation = str(step)
         self._offered: dict[str, np.ndarray] = {}
-        self._board.begin(step * rounds_a_step)
+        self._board.begin(step * rounds_per_step)
         if helper is not None and world.rehearsed.is_offered:
             return  # Such a worker continues with its own networks.
         if helper is not None:
             world.hand_over(helper.worker, self.worker, self._averages.given)
-        self._averages.begin(self, step * rounds_a_step, {})
+        self._averages.begin(self, step * rounds_per_step, {})
         self.driver.start({})
 
     def step(self, step: int) -> None:

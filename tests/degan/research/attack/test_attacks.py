@@ -11,7 +11,7 @@ from safetensors.numpy import load_file, save_file
 
 from config import UsageError
 from degan.research.attack import copying, module_of
-from degan.research.attack.evidence import MOST_MEMBERS, Evidence
+from degan.research.attack.evidence import MAX_MEMBERS, Evidence
 from degan.research.attack.linkability import ranks_of
 from degan.research.attack.measures import auc
 from degan.storage.runs.attacks import CONTROL
@@ -123,7 +123,7 @@ def test_a_seed_repeats_all_findings(run, kind):
 
 def test_another_seed_draws_other_samples(run):
     first, other = (evidence_of(run, seed=seed).samples(0)[1].indices for seed in (0, 1))
-    assert set(first) != set(other) and len(first) == len(other) <= MOST_MEMBERS
+    assert set(first) != set(other) and len(first) == len(other) <= MAX_MEMBERS
 
 
 # --- people -----------------------------------------------------------------------------------------

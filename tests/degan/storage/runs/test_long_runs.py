@@ -87,7 +87,7 @@ def test_many_events_are_few_marks_with_the_right_sums(folder):
     write_lines(folder / "w0" / "stats.jsonl", written)
     events = facts.events(read_run(folder))
     drops = [event for event in events if event.kind == "drop"]
-    assert len(drops) <= facts.MOST_EVENTS and len(events) <= 3 * facts.MOST_EVENTS
+    assert len(drops) <= facts.MAX_EVENTS and len(events) <= 3 * facts.MAX_EVENTS
     assert sum(event.count for event in drops) == STEPS - 1
     assert sum(int(event.text.split()[3]) for event in drops) == 2 * (STEPS - 1)
     assert sum(event.count for event in events if event.kind == "peer back") == STEPS // 6
