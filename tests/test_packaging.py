@@ -59,7 +59,7 @@ FEW = (
     "--set run.snapshot_every=4"
 )
 # These need the hub, a run that goes on, or a study, and have tests of their own.
-NOT_TYPED = {"fetch", "stop", "relay", "invite", "join", "record"}
+NOT_TYPED = {"fetch", "stop", "relay", "invite", "join", "record", "serve", "submit", "approve", "stats"}
 # A call of each other command, one after the other in one folder.
 TYPED = {
     "new": "new first --data digits",

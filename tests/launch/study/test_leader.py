@@ -218,7 +218,7 @@ def test_the_leader_is_told_from_the_start_that_a_mode_leaves_no_model(make, cap
     study = make()
     edit(study, "{name: federated, local_steps: 2, fraction: 1}", "{name: cellular, grid: [1, 3], neighbourhood: none}")
     study.relay()
-    assert main(["report", "study.yaml"]) == 0 and "no final model: in cellular" in capsys.readouterr().out
+    assert main(["report", "study.yaml"]) == 0 and "no final model: with mode.neighbourhood" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

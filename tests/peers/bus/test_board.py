@@ -527,6 +527,6 @@ def test_a_round_has_a_number_and_at_most_as_many_entries_as_ids(redis_url):
     bus = RedisBus("limits", 0, [redis_url], "a0", (), 10, 5)
     with pytest.raises(ValueError, match="32767 entries"):
         bus.post(1, ((b"", b"") for _ in range(40_000)), kept=2)
-    with pytest.raises(ValueError, match="round -1"):
+    with pytest.raises(ValueError, match="round.* -1"):
         bus.post(-1, [], kept=2)
     bus.close()

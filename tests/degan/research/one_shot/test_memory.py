@@ -12,7 +12,7 @@ import json, os, sys
 from pathlib import Path
 import torch
 import config
-from degan.research.one_shot.pool import Pool
+from degan.research.one_shot.pool import ImagePool
 from degan.research.one_shot.student import Student
 from degan.research.one_shot.teachers import Ensemble
 
@@ -23,7 +23,7 @@ settings = config.build({
     "classifier": {"name": "resnet", "depth": 8, "width": 8, "norm": "batch", "image_size": 32},
     "mode": {"name": "one_shot", "student": {"epoch_steps": 40, "batch": SIZE}},
 })
-Pool(folder, SIZE, SHAPE, 10)
+ImagePool(folder, SIZE, SHAPE, 10)
 with (folder / "pool" / "images.u8").open("wb") as file:
     for _ in range(BATCHES):
         file.write(os.urandom(SIZE * 3072))
@@ -31,7 +31,7 @@ with (folder / "pool" / "images.u8").open("wb") as file:
 kind = {"batch_size": SIZE, "shape": list(SHAPE), "classes": 10}
 lines = [json.dumps({"batch": number, **kind}) + "\\n" for number in range(BATCHES)]
 (folder / "pool" / "batches.jsonl").write_text("".join(lines))
-pool = Pool(folder, SIZE, SHAPE, 10)
+pool = ImagePool(folder, SIZE, SHAPE, 10)
 student = Student(settings, folder, SHAPE, 10, None, torch.device("cpu"))
 line = student.train(pool, None)
 pool.overview(8)
