@@ -205,7 +205,7 @@ def test_a_bundle_on_disk_is_the_same(world, tmp_path):
     shutil.copy(tmp_path / FOLDER / "1.safetensors", tmp_path / FOLDER / "2.safetensors")
     (tmp_path / FOLDER / "3.safetensors").write_bytes(b"none")
     for worker, told, more in (
-        (2, "other networks", {"sizes": sizes | {"classifier": 3}}),
+        (2, "networks differ", {"sizes": sizes | {"classifier": 3}}),
         (2, "classes", {"classes": 7}),
         (3, "cannot be read", {}),
         (9, "cannot be read", {}),
