@@ -207,9 +207,9 @@ MUTANTS = (
     ),
     Mutant(
         "another thread runs while all objects are listed",
-        "degan/worker/process/inherited.py",
-        "starmap(gc.get_objects, [()])",
-        "[gc.get_objects()]",
+        "degan/utils/heap.py",
+        "list(_without_tuples())",
+        "gc.get_objects()",
         "tests/degan/worker/test_inherited_threads.py",
     ),
 )

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import gc
 import random
-from itertools import starmap
 from typing import Any
 
 import numpy as np
 
 from degan.data.generators import reachable
+from degan.utils.heap import tracked_objects
 
 
 def generators(*roots: object) -> list[Any]:
@@ -25,9 +25,8 @@ def generators(*roots: object) -> list[Any]:
 
     kinds = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
     # The collector itself does not track torch's generators, only the objects that refer to them.
-    # `starmap` runs both calls without a switch of threads. Another thread fails with a SystemError if it finishes a
-    # tuple while the list of all objects refers to that.
-    (referents,) = starmap(gc.get_referents, starmap(gc.get_objects, [()]))
+    referents = gc.get_referents(*tracked_objects())
+    referents += gc.get_referents(*(one for one in referents if type(one) is tuple))
     by_id = {id(one): one for one in (*reachable(roots), *referents) if issubclass(type(one), kinds)}
     kind = torch.accelerator.current_accelerator()
     module = torch.get_device_module(kind) if kind else None

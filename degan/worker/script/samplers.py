@@ -6,11 +6,12 @@ script builds inside its loop, with its own seed, is not reseeded.
 
 from __future__ import annotations
 
-import gc
 import hashlib
 
 import torch
 from torch.utils.data import DataLoader, Sampler
+
+from degan.utils.heap import tracked_objects
 
 # The seed attributes of DistributedSampler (and subclasses) and of Hugging Face's sampler. Both add the epoch.
 SEEDS = ("seed", "initial_seed")
@@ -20,7 +21,7 @@ def reseed_samplers(secret: int) -> None:
     """Mix a secret into the seeds and generators of all loaders and samplers. Ranks that agreed before still do."""
     generators: dict[int, torch.Generator] = {}
     # Not `isinstance`, which asks a lazy proxy for its class.
-    for one in [one for one in gc.get_objects() if issubclass(type(one), DataLoader | Sampler)]:
+    for one in [one for one in tracked_objects() if issubclass(type(one), DataLoader | Sampler)]:
         attributes = vars(one)
         for name in SEEDS:
             if type(attributes.get(name)) is int:

@@ -97,7 +97,8 @@ def test_forks_write_into_one_log_in_turn(tmp_path):
 
 def test_generators_of_own_code_are_found_and_each_gets_a_seed_of_its_own():
     held = [np.random.default_rng(), random.Random(), np.random.RandomState(), np.random.default_rng()]
-    assert {*map(id, held)} <= {*map(id, inherited.generators())}
+    in_tuple = [(random.Random(),)]
+    assert {*map(id, held), id(in_tuple[0][0])} <= {*map(id, inherited.generators())}
 
     def drawn(seed):
         with libraries_seeded(0):

@@ -6,7 +6,9 @@ import subprocess
 import sys
 
 SEARCH = """
+import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import torch
@@ -14,6 +16,8 @@ import torch
 from degan.worker.process import inherited
 
 has_ended = threading.Event()
+# An audit hook is Python code, so the threads can switch in each call of the module gc.
+sys.addaudithook(lambda event, arguments: event.startswith("gc.") and time.sleep(0.01))
 
 def build_tuples():
     while not has_ended.is_set():
@@ -31,6 +35,6 @@ building.result()
 
 
 def test_the_search_does_not_break_a_tuple_that_another_thread_is_building():
-    # In a new process: the audit hooks that other tests leave behind would let the threads switch within the search.
+    # In a new process: an audit hook cannot be removed.
     ended = subprocess.run([sys.executable, "-c", SEARCH], capture_output=True, text=True, timeout=120)
     assert ended.returncode == 0, ended.stderr
