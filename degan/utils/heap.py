@@ -10,8 +10,7 @@ from __future__ import annotations
 import gc
 import operator
 import threading
-from collections.abc import Iterator
-from itertools import chain, compress, repeat, starmap, tee
+from itertools import chain, compress, repeat, starmap
 from typing import Any
 
 _LOCK = threading.Lock()
@@ -19,18 +18,26 @@ _LOCK = threading.Lock()
 
 def tracked_objects() -> list[Any]:
     """Return the objects that the garbage collector tracks, except for plain tuples."""
+    everything: list[Any] = []
+    objects: list[Any] = []
+    is_wanted = map(operator.is_not, map(type, everything), repeat(tuple))
+    # Lazy iterators, so that one call runs all three steps in C.
+    steps = chain(
+        map(everything.extend, starmap(gc.get_objects, [()])),
+        map(objects.extend, [compress(everything, is_wanted)]),
+        starmap(everything.clear, [()]),
+    )
     with _LOCK:
         was_enabled = gc.isenabled()
         # A collection could run finalisers, which are Python code.
         gc.disable()
         try:
-            return list(_without_tuples())
+            list(steps)
         finally:
             if was_enabled:
                 gc.enable()
 
-
-def _without_tuples() -> Iterator[Any]:
-    """An iterator that runs in C alone, and calls `gc.get_objects` when it is first advanced."""
-    objects, same = tee(chain.from_iterable(starmap(gc.get_objects, [()])))
-    return compress(objects, map(operator.is_not, map(type, same), repeat(tuple)))
+    # `objects` contains itself, and that cycle would keep the others alive.
+    result = objects.copy()
+    objects.clear()
+    return result

@@ -208,8 +208,8 @@ MUTANTS = (
     Mutant(
         "another thread runs while all objects are listed",
         "degan/utils/heap.py",
-        "list(_without_tuples())",
-        "gc.get_objects()",
+        "compress(everything, is_wanted)",
+        "everything",
         "tests/degan/worker/test_inherited_threads.py",
     ),
 )
