@@ -1,4 +1,4 @@
-"""All samples of a dataset in one pool, each with a digest. Folds and test-only sites split this pool anew."""
+"""All samples of a dataset in one pool, each with a digest. Folds and test-only sites split this pool again."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ import torch
 import config
 from degan.research.one_shot.pool import ImagePool
 from degan.research.one_shot.student import Student
-from degan.research.one_shot.teachers import Ensemble
+from degan.research.one_shot.teachers import TeacherEnsemble
 
 BATCHES, SIZE, SHAPE = 650, 256, (3, 32, 32)
 folder = Path(sys.argv[1])
