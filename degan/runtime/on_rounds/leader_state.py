@@ -112,13 +112,13 @@ class LeaderState:
             raise MessageError("malformed", f"round {message.round} names a worker twice")
         # Validate the version and the step count now, because the next leader relies on them.
         version_of(message), whole(message.fields, "steps")
-        self.asked = len(cohort)
-        self.newest = message
         if sampled is not None:
             try:
                 self._choices.load_plain(sampled)
             except ValueError as error:
                 raise MessageError("malformed", f"round {message.round}: {error}") from None
+        self.asked = len(cohort)
+        self.newest = message
         return cohort
 
     # --- as the leader ------------------------------------------------------------------------

@@ -57,12 +57,14 @@ def test_a_checkpoint_restores_the_void_rounds_and_the_term():
     assert second.to_plain() == first.to_plain() and (second.void_rounds, second.term) == (1, 3)
 
 
-@pytest.mark.parametrize("odd", [{"model": None}, {"steps": None}, {"model": [1, -2]}, {"cohort": [0, 0]}])
+@pytest.mark.parametrize(
+    "odd", [{"model": None}, {"steps": None}, {"model": [1, -2]}, {"cohort": [0, 0]}, {"sampled": "x"}]
+)
 def test_a_successor_does_not_rely_on_a_malformed_round(odd):
     state = state_of(1)
     with pytest.raises(MessageError):
         state.note_start(PeerMessage("round_start", 0, "a", 3, fields=START | odd))
-    assert state.newest is None
+    assert state.newest is None and state.asked == 0
     assert state.note_start(PeerMessage("round_start", 0, "a", 3, fields=START)) == [0, 1] and state.newest
 
 
