@@ -22,12 +22,6 @@ from degan.utils.spelling import near
 
 # The block whose values may have a password: a message does not quote them.
 _SECRET = "peers"
-# How error messages describe each regular expression.
-_PATTERNS = {
-    "model.features": "a name on the hub, as owner/model",
-    "name": "1 to 64 letters, digits, dots, dashes or underscores, beginning with a letter or a digit",
-    "device": "auto, cpu, or an accelerator such as cuda, cuda:1 or mps",
-}
 _WORDS = {
     "int": "whole number",
     "float": "number",
@@ -57,7 +51,7 @@ def converted(data: Any, struct: type[Block]) -> Block:
     try:
         return msgspec.convert(data, struct, strict=True)
     except msgspec.ValidationError as error:
-        raise SettingsError(readable(str(error), data)) from None
+        raise SettingsError(readable(str(error), data, struct)) from None
 
 
 def check_keys(kind: Any, data: Any, path: str = "") -> None:
@@ -224,13 +218,14 @@ def _walk(kind: Any, path: str, tag: str) -> Iterator[SettingPath]:
 # --- msgspec's messages -----------------------------------------------------------------------------
 
 
-def readable(message: str, data: Any) -> str:
+def readable(message: str, data: Any, struct: type[msgspec.Struct]) -> str:
     """Reword a msgspec validation error.
 
     "Expected `int` >= 1 - at `$.mode.parts`" becomes "mode.parts: expected whole number >= 1, got 0".
 
     Args:
         data: the values that were converted; the message quotes the one that does not fit.
+        struct: what they were converted to.
     """
     problem, _, where = message.partition(" - at ")
     path = where.strip("`").removeprefix("$").lstrip(".")
@@ -238,9 +233,9 @@ def readable(message: str, data: Any) -> str:
     if missing:
         return f"{f'{path}.' if path else ''}{missing[1]}: missing"
     problem, _, found = problem.partition(", got `")
-    problem, pattern, _ = problem.partition(" matching regex ")
+    problem, _, pattern = problem.partition(" matching regex ")
     if pattern:
-        problem = f"Expected {_PATTERNS.get(path, 'text in a different format')}"
+        problem = f"Expected {dict(_patterns(struct)).get(pattern, 'text in a different format')}"
     if problem == "Integer value out of range":
         problem = "Expected whole number of less than 64 bits"
     problem = re.sub("`([^`]*)`", lambda kinds: " or ".join(_WORDS.get(w, w) for w in kinds[1].split(" | ")), problem)
@@ -251,6 +246,15 @@ def readable(message: str, data: Any) -> str:
     if re.match("Expected (whole )?number", problem) and (number := _number_of(_at(data, path))):
         got += f"; write {number}"
     return f"{path or 'settings'}: {problem[:1].lower()}{problem[1:]}{got}"
+
+
+def _patterns(kind: Any) -> Iterator[tuple[str, str]]:
+    """The patterns within a type, each quoted as msgspec's messages do, with its description."""
+    if isinstance(kind, msgspec.Meta) and kind.pattern and kind.description:
+        yield repr(kind.pattern), kind.description
+    is_struct = isinstance(kind, type) and issubclass(kind, msgspec.Struct)
+    for inner in _types_of(kind).values() if is_struct else get_args(kind):
+        yield from _patterns(inner)
 
 
 def _number_of(value: Any) -> str:

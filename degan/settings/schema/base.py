@@ -2,6 +2,7 @@
 
 A field carries all that degan knows of a setting: its type, range and default, its marker, and its documentation, which
 is the docstring below it or below its type alias. All workers must agree on a setting without a marker.
+A pattern has a `description`, which completes the error "expected ...".
 """
 
 from __future__ import annotations
@@ -27,7 +28,13 @@ Fraction = Annotated[float, msgspec.Meta(ge=0, lt=1)]
 Share = Annotated[float, msgspec.Meta(gt=0, le=1)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=1e7)]
 # The name is also a folder name, so ".." is excluded. The pattern ends with \Z because $ matches before a newline.
-Name = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z")]
+Name = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z",
+        description="1 to 64 letters, digits, dots, dashes or underscores, beginning with a letter or a digit",
+    ),
+]
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

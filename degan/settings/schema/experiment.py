@@ -44,6 +44,14 @@ from degan.settings.schema.script import Script
 
 OfMode = TypeVar("OfMode", bound=ModeSettings)
 
+Device = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^(auto|cpu|(?!auto|cpu|gpu)[a-z]+(:[0-9]{1,4})?)\Z",
+        description="auto, cpu, or an accelerator such as cuda, cuda:1 or mps",
+    ),
+]
+
 
 class Experiment(Settings, frozen=True, kw_only=True):
     """One experiment file. `peers` lists each worker's Redis in worker order, or counts local workers."""
@@ -59,9 +67,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     node](hosts.md#the-url-of-a-node)."""
     connect_timeout_s: Private[Seconds] = 30.0
     """How long a worker waits for Redis and its peers at the start, and for a lost peer when it is isolated."""
-    device: Private[Annotated[str, msgspec.Meta(pattern=r"^(auto|cpu|(?!auto|cpu|gpu)[a-z]+(:[0-9]{1,4})?)\Z")]] = (
-        "auto"
-    )
+    device: Private[Device] = "auto"
     """Where the networks are trained: `cpu`, or any accelerator that torch has, such as `cuda`, `cuda:1`, `mps` or
     `xpu`. `auto` is `cuda` if there is one. Without a number a host's GPUs go to its workers in turn. See
     [GPUs](gpu.md)."""

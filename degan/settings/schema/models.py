@@ -18,7 +18,7 @@ ImageSize = Annotated[int, msgspec.Meta(ge=4, le=256)]
 """Height and width in pixels. Other images are cropped and resized."""
 CustomImageSize = Annotated[int, msgspec.Meta(ge=4, le=1024)]
 """Height and width in pixels of the images of built-in datasets. Custom data keeps its size."""
-Features = Annotated[str, msgspec.Meta(pattern=HUB_NAME)]
+Features = Annotated[str, msgspec.Meta(pattern=HUB_NAME, description="a name on the hub, as owner/model")]
 """The frozen ResNet-18, by its name on the Hugging Face hub."""
 
 
@@ -143,7 +143,7 @@ class Pretrained(Settings, frozen=True, tag_field="name", tag="pretrained"):
 
     image_size: Annotated[int, msgspec.Meta(ge=16, le=512)] = 64
     """Height and width in pixels. Other images are cropped and resized."""
-    features: Annotated[str, msgspec.Meta(pattern=HUB_NAME)] = RESNET
+    features: Features = RESNET
     """The name on huggingface.co of a ResNet-18 with torchvision's parameter names."""
     shrinkage: Annotated[float, msgspec.Meta(ge=1e-6, le=1)] = 0.1
     """How far the covariance is moved towards a multiple of the identity."""

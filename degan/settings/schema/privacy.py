@@ -13,7 +13,13 @@ MIN_SITES = 3
 # The public keys of this many sites fit into one announcement.
 MAX_SITES = 200
 
-Fingerprint = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{4}(-[0-9a-f]{4}){7}\Z")]
+Fingerprint = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^[0-9a-f]{4}(-[0-9a-f]{4}){7}\Z",
+        description="a fingerprint: eight groups of four lower-case hex digits, joined by dashes",
+    ),
+]
 Epsilon = Annotated[float, msgspec.Meta(ge=0.01, le=1000)]
 
 

@@ -122,4 +122,18 @@ def test_a_long_password_in_a_wrong_place_is_masked_before_the_value_is_cut(key)
 def test_the_path_of_a_value_may_be_gone():
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.convert({"name": 5}, Experiment)
-    assert readable(str(caught.value), {}).startswith("name: expected text")
+    assert readable(str(caught.value), {}, Experiment).startswith("name: expected text")
+
+
+@pytest.mark.parametrize(
+    ("blocks", "start"),
+    [
+        ({"security": {"study": "a b"}}, "security.study: expected 1 to 64 letters"),
+        ({"security": {"inputs": "a b"}}, "security.inputs: expected 1 to 64 letters"),
+        ({"privacy": {"identities": ["AB12"]}}, "privacy.identities[0]: expected a fingerprint"),
+        ({"model": {"name": "projected", "features": "a"}}, "model.features: expected a name on the hub"),
+        ({"classifier": {"name": "pretrained", "features": "a"}}, "classifier.features: expected a name on the hub"),
+    ],
+)
+def test_a_pattern_is_described_in_words(blocks, start):
+    assert refused(**blocks).startswith(start)
