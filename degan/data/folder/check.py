@@ -38,7 +38,7 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-VERSION = 6  # The format version of the cached metadata; increment it when that changes.
+VERSION = 7  # The format version of the cached metadata; increment it when that changes.
 
 _EDGE_BYTES = 32 * 1024
 _BLOCK_BYTES = 4 * 1024
@@ -73,7 +73,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
         values: the range of its values; None if the image was not decoded.
         frames: its number of frames or slices; 0 for a DICOM file that is not an image.
         blank: the indices of the constant slices.
-        identifiers, window, has_text: for a DICOM file, as in `degan.data.folder.dicom.DicomHeader`.
+        identifiers, window, has_text, other_unit: as in `degan.data.folder.dicom.DicomHeader`.
         image_type, planes, is_revised: likewise, and also for a NIfTI file.
         pixels: a pixel digest that duplicates share even if their headers differ; "" for a blank or a large ordinary
             image.
@@ -94,6 +94,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
     planes: tuple[str, ...] = ()
     is_revised: bool = False
     pixels: str = ""
+    other_unit: str = ""
 
 
 class _Request(NamedTuple):
@@ -261,6 +262,7 @@ def _scan_dicom(stream: BinaryIO, file: ImageFile, digest: str, must_decode: boo
         identifiers=header.identifiers,
         window=header.window,
         has_text=header.has_text,
+        other_unit=header.other_unit,
         image_type=header.image_type,
         planes=header.planes,
         is_revised=header.is_revised,

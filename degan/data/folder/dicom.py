@@ -45,7 +45,9 @@ _CAPTURE_CLASSES = "1.2.840.10008.5.1.4.1.1.7."
 _IMAGE_TYPES = {"LOCALIZER": LOCALISER, "SCOUT": LOCALISER, "SCREEN SAVE": SCREEN, "DOSE_INFO": SCREEN}
 _CROSS_SECTIONAL_MODALITIES = ("CT", "MR", "PT")
 # Values of RescaleType with which spectral CT stores other quantities than Hounsfield units.
-_NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
+NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
+# The values that say Hounsfield units, or nothing: many scanners write US, which means unspecified.
+_MAY_BE_HOUNSFIELD = ("", "HU", "HU_MOD", "US")
 # Each holds a pixel's height, then its width.
 _SPACINGS = ("PixelSpacing", "ImagerPixelSpacing", "NominalScannedPixelSpacing", "PixelAspectRatio")
 
@@ -65,6 +67,8 @@ class DicomHeader(NamedTuple):
         planes: the distinct planes of its frames; empty if the file states no orientation.
         is_revised: whether version 1 of the decoding rules may give different pixels.
         pixels_at: the offset of the pixels in the file; 0 if it is not known.
+        other_unit: the RescaleType of a CT image that gets the Hounsfield range, for lack of a window, although it
+            states another unit; else "".
     """
 
     kind: str
@@ -78,6 +82,7 @@ class DicomHeader(NamedTuple):
     planes: tuple[str, ...] = ()
     is_revised: bool = False
     pixels_at: int = 0
+    other_unit: str = ""
 
 
 def begins_like(start: bytes) -> bool:
@@ -134,6 +139,7 @@ def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
         planes=tuple(sorted({view.plane for view in views} - {""})),
         is_revised=not reading.is_first and (is_remapped or not all(view.is_as_stored for view in views)),
         pixels_at=pixels_at,
+        other_unit=next(filter(None, (_other_unit(dataset, number) for number in described)), ""),
     )
 
 
@@ -246,7 +252,15 @@ def _is_ct(dataset: Any) -> bool:
     """Whether the rescaled values are Hounsfield units."""
     if dataset.get("Modality") != "CT" or _kind(dataset) != OWN_RANGE:
         return False
-    return _item(dataset, 0, "PixelValueTransformationSequence").get("RescaleType") not in _NOT_HOUNSFIELD
+    return _item(dataset, 0, "PixelValueTransformationSequence").get("RescaleType") not in NOT_HOUNSFIELD
+
+
+def _other_unit(dataset: Any, number: int) -> str:
+    """Return `DicomHeader.other_unit` for one frame."""
+    if _kind(dataset) != OWN_RANGE or dataset.get("VOILUTSequence") or _header_scale(dataset, number) is not HOUNSFIELD:
+        return ""
+    unit = str(_item(dataset, number, "PixelValueTransformationSequence").get("RescaleType") or "").strip().upper()
+    return "" if unit in _MAY_BE_HOUNSFIELD else unit
 
 
 def _has_other_window(dataset: Any, number: int, scale: Scale) -> bool:

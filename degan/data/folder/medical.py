@@ -101,6 +101,32 @@ def revision(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Read
     return f"reading {reading.version} {reading.plane}\0".encode() if is_revised else b""
 
 
+def check_units(files: Mapping[ImageFile, ImageMetadata], data: Data) -> None:
+    """Refuse CT that would get the Hounsfield range although it holds another quantity. Raises DataError."""
+    others = [file for file, facts in files.items() if facts.other_unit in dicom.NOT_HOUNSFIELD]
+    if others and not data.window:
+        raise DataError(
+            f"data.window: {_in_other_unit(others)}, so their range is unknown; set data.window to the values that are "
+            "black and white, or list the files in data.exclude"
+        )
+
+
+def of_units(files: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterator[str]:
+    """Warn of CT in another unit that is scaled like Hounsfield units: in a stored run, or if the unit is unknown."""
+    others = [file for file, facts in files.items() if facts.other_unit]
+    if others and not data.window:
+        yield (
+            f"{_in_other_unit(others)}, but are scaled as Hounsfield units; if that is wrong, start a run with "
+            "data.window, or list them in data.exclude"
+        )
+    elif others and any(facts.window and not facts.other_unit for facts in files.values()):
+        yield f"{_in_other_unit(others)}, but share data.window with CT in Hounsfield units; data.exclude omits them"
+
+
+def _in_other_unit(files: Sequence[ImageFile]) -> str:
+    return f"{len(files):,} CT files ({shown(files[0].path)}) have no window, and their RescaleType is not HU"
+
+
 def of_ranges(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
     """Yield warnings about ranges that `data.window` should replace."""
     if data.window:

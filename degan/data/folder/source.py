@@ -74,7 +74,7 @@ def folder(data: Data) -> DataSet:
 
     stored = history.ancestor_without_history(data, root)
     ancestor = _recovered(root, data, *stored) if stored else None
-    whole = _read(root, data, None, Rules.CURRENT, ancestor=ancestor)
+    whole = _read(root, data, None, Rules.CURRENT, ancestor=ancestor, is_new=not history.first_release(data))
     return replace(whole, warnings=[*whole.warnings, _UNKNOWN_ANCESTOR]) if stored and not ancestor else whole
 
 
@@ -106,6 +106,7 @@ def _read(
     was_there: Callable[[ImageFile], bool] | None = None,
     version: int = LATEST,
     ancestor: History | None = None,
+    is_new: bool = False,
 ) -> DataSet:
     """Build the dataset of a folder.
 
@@ -114,6 +115,7 @@ def _read(
         was_there: selects the files to use; None for all.
         version: the version of the DICOM and NIfTI rules, unless the history has one.
         ancestor: the reconstructed history of `init_from`, if that run kept none.
+        is_new: whether the run has not trained yet, so that no scaling has to be kept.
     """
     left_out = LeftOut()
     guesses = Guesses()
@@ -159,6 +161,8 @@ def _read(
 
     train, test = (list(dict.fromkeys(record.file for record in records[part])) for part in PARTS)
     files = checker.check([*train, *test], test or train)
+    if is_new:
+        medical.check_units(files, data)
     revision = medical.revision(files, data, reading)
     contents = {part: revision + _content(records[part], parts.names, files) for part in PARTS}
     whole = [b"\0part\0" + content for content in contents.values()]
@@ -217,6 +221,7 @@ def _read(
             *valid_warnings,
             *layout_warnings.of_patients(folder_layout, parts, data),
             *layout_warnings.of_files(files, common.scales),
+            *medical.of_units(files, data),
             *medical.of_ranges(files, common.scales, data),
             *([UNUSED_WINDOW] if data.window and not scales else []),
         ],

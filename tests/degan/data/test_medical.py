@@ -388,3 +388,35 @@ def test_data_that_all_rules_read_alike_has_one_digest(root, monkeypatch):
     digest = found_in(root).digest
     monkeypatch.setattr(source, "Reading", lambda version, plane: reading.Reading(reading.FIRST, plane))
     assert found_in(root).digest == digest
+
+
+def test_ct_in_another_unit_does_not_get_the_hounsfield_range_silently(root):
+    in_both_parts(root, lambda path: save_dicom(path, UNITS, **SLICE, RescaleType="Z_EFF"))
+    with pytest.raises(DataError, match=r"^data\.window: 2 CT files"):
+        found_in(root)
+    np.testing.assert_allclose(shown(root, window=(0, 20))[0], scaled(0, 20), atol=0.51)
+    assert not of_values(root, window=(0, 20))
+
+    save_dicom(root / "train/2.dcm", UNITS, **SLICE, RescaleType="US")
+    assert "share data.window" in of_values(root, window=(0, 20))[0]
+    shutil.rmtree(root)
+    in_both_parts(root, lambda path: save_dicom(path, UNITS, **SLICE, RescaleType="ug/cm3"))
+    assert of_values(root)[0].startswith("2 CT files")
+
+
+@pytest.mark.parametrize("has_history", [True, False])
+@pytest.mark.slow
+def test_a_stored_run_keeps_the_hounsfield_range_of_another_unit(tmp_path, capsys, monkeypatch, has_history):
+    site = Site(tmp_path, capsys)
+    shutil.rmtree(site.root)
+    in_both_parts(site.root, lambda path: save_dicom(path, UNITS, **SLICE, RescaleType="MGML"))
+    with monkeypatch.context() as patch:
+        patch.setattr(source.medical, "check_units", lambda files, data: None)
+        assert site.train()[0] == 0
+    if not has_history:
+        (site.run / "w0/samples.json").unlink()
+
+    code, said = site.train(4)
+    assert code == 0 and "scaled as Hounsfield units" in said
+    samples = everything(load(settings_of(site.run).data, 4, "train"))
+    np.testing.assert_allclose(levels(samples)[0, 0], scaled(-1024, 3071), atol=0.51)
