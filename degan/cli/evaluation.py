@@ -18,7 +18,7 @@ import torch
 import degan.settings
 from degan.cli import evaluated_data
 from degan.data.base import Source
-from degan.data.dataset_summary import DatasetSummary
+from degan.data.dataset_summary import UNDECLARED, DatasetSummary
 from degan.data.shard import Shard
 from degan.data.sources import load, prepare
 from degan.data.splits import split
@@ -41,6 +41,7 @@ from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.rebuilding import STUDENT, settings_of
 from degan.storage.artifacts.saved import Saved
 from degan.storage.runs import verdict as verdict_file
+from degan.storage.runs.facts import utility_basis
 from degan.storage.runs.folder import DATA, read_run, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import COPIES, TEST_SAMPLES, as_fields, doubt, is_distance, kind_of, parse, plain
@@ -180,6 +181,9 @@ class _EvaluationSetup:
                 f"worker {saved.worker} was trained on other data: {saved.data_summary} (digest {saved.data_digest}); "
                 f"the metrics are for {self._data.summary()} (digest {self._data.digest})"
             )
+            if UNDECLARED in self._data.left_out:
+                count, example = self._data.left_out[UNDECLARED]
+                _warn(f"left out: {many(count, 'sample')} of classes that the model does not know ({example})")
 
     def _digest(self, saved: Saved) -> str | None:
         return None if saved.data_digest is None else self._data.digest
@@ -419,6 +423,8 @@ def _value(metric: Metric) -> str:
 
 
 def _basis(metric: Metric) -> str:
+    if basis := utility_basis(metric.details):
+        return basis
     if metric.details.get("mean_of_batches"):
         return "a mean of batches"
     if metric.name == "auroc" and isinstance(metric.value, float) and np.isnan(metric.value):

@@ -17,7 +17,7 @@ from torch import nn
 from degan.data.base import Batch, Source, batch_size_for
 from degan.data.shard import Shard
 from degan.data.sources import load
-from degan.metrics import measures, utility
+from degan.metrics import intervals, measures, utility
 from degan.metrics.classifier import reduce
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
@@ -88,11 +88,15 @@ class UtilityEvaluator:
         """
         samples = self._draw(generator, self._per_class(generator), seed)
         network = None if samples is None else self._trained(samples, 0)
-        overall, by_class = self._accuracies(table.UTILITY.key, network)
+        overall, by_class = self._accuracies(table.UTILITY.key, network, 0 if samples is None else len(samples.labels))
         if self._valid is not None:
             valid = math.nan if network is None else float(self.is_right(network, self._valid).mean())
             overall = dataclasses.replace(overall, valid=valid)
-        of_reals = [] if shard is None else self._accuracies(table.ON_REAL_DATA.key, self.alone(shard, 0))
+        of_reals = (
+            []
+            if shard is None
+            else self._accuracies(table.ON_REAL_DATA.key, self.alone(shard, 0), min(len(shard), _SEEN))
+        )
         return [overall, by_class, *of_reals]
 
     def alone(self, shard: Shard, seed: int) -> nn.Module:
@@ -121,15 +125,18 @@ class UtilityEvaluator:
     def _trained(self, data: Batch, seed: int) -> nn.Module:
         return utility.train(data.samples, data.labels, len(self.test.classes), seed, self._device)
 
-    def _accuracies(self, name: str, network: nn.Module | None) -> list[Metric]:
+    def _accuracies(self, name: str, network: nn.Module | None, trained_on: int) -> list[Metric]:
         test = self.test
         classes = len(self.test.classes)
         is_right = np.full(len(test), math.nan) if network is None else self.is_right(network, test)
-        counts = Cases(test, np.arange(len(test))).counts
+        cases = Cases(test, np.arange(len(test)))
+        counts = cases.counts
+        bounds = intervals.of_mean(is_right.astype(np.float64), cases.patients)
+        basis = {"trained_on": trained_on} | ({} if bounds is None else {"low": bounds[0], "high": bounds[1]})
         of_classes = {"classes": list(test.classes), "counts": np.bincount(test.labels, minlength=classes).tolist()}
         by_class = measures.mean_by_class(is_right, test.labels, classes)
         return [
-            Metric(name, float(is_right.mean()), 0.0, details=counts),
+            Metric(name, float(is_right.mean()), 0.0, details=counts | basis),
             Metric(name + table.BY_CLASS, by_class, 0.0, details=counts | of_classes),
         ]
 

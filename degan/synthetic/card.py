@@ -13,6 +13,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import numpy as np
+
+from degan.metrics import intervals
 from degan.storage.runs import protection
 from degan.storage.runs.environment import version_of
 from degan.synthetic.copies import CopyCheck
@@ -162,8 +165,10 @@ class DatasetCard:
 
         yield (
             f"A small classifier trained on {result.samples:,} of these images gets **{result.synthetic.mean():.1%}** "
-            f"of {len(result.labels):,} real held-out images right; trained on {result.real_images:,} real images it "
-            f"gets {result.real.mean():.1%}."
+            f"of {len(result.labels):,} real held-out images right ({_interval(result.synthetic, result.patients)}); "
+            f"trained on {result.real_images:,} real images it gets {result.real.mean():.1%} "
+            f"({_interval(result.real, result.patients)}). The intervals cover the choice of held-out images only: "
+            "other samples, such as those of `degan evaluate`, give another value."
         )
         rows = ["| class | trained on this set | trained on real images |", "| --- | --- | --- |"]
         for label in sorted(self.counts, key=self.folders.__getitem__):
@@ -247,6 +252,11 @@ def copies_found(check: CopyCheck, is_filtered: bool) -> str:
     if not flagged:
         return f"{found}."
     return f"{found}, and were dropped." if is_filtered else f"{found}, and **are in this set**."
+
+
+def _interval(is_right: np.ndarray, patients: np.ndarray) -> str:
+    bounds = intervals.of_mean(is_right.astype(np.float64), patients)
+    return "too few patients for an interval" if bounds is None else "95% interval {:.1%} to {:.1%}".format(*bounds)
 
 
 def _code(text: str) -> str:

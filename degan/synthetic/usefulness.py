@@ -21,6 +21,7 @@ class Utility:
         labels: the labels of these images, int64 (n,).
         synthetic, real: whether the classifier trained on the samples, or on the real images, is right; bool (n,).
         samples, real_images: how many images each was trained on.
+        patients: the patient of each held-out image, (n,).
     """
 
     labels: np.ndarray
@@ -28,6 +29,7 @@ class Utility:
     real: np.ndarray
     samples: int
     real_images: int
+    patients: np.ndarray
 
 
 def measure(samples: Batch, reals: RealImages, classes: int, device: torch.device = CPU) -> Utility | None:
@@ -41,7 +43,9 @@ def measure(samples: Batch, reals: RealImages, classes: int, device: torch.devic
         utility.predict(utility.train(*part, classes, device=device), held_out.samples) == labels
         for part in (samples, training)
     )
-    return Utility(labels, synthetic, real, len(samples.labels), len(training.labels))
+    patients = np.arange(len(reals.held_out.labels)) if reals.patients is None else reals.patients[1]
+    patients = patients[np.isin(reals.held_out.labels.numpy(), labels)]
+    return Utility(labels, synthetic, real, len(samples.labels), len(training.labels), patients)
 
 
 def _of_classes(batch: Batch, labels: torch.Tensor) -> Batch:

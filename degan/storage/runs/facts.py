@@ -152,7 +152,7 @@ def best_note(records: Records) -> str:
 
 
 def basis_notes(records: Records) -> list[str]:
-    """A sentence for each metric that omits test cases, or is only a mean of batches."""
+    """A sentence for each metric that omits test cases or is only a mean of batches, and for the utility."""
     notes = []
     for name, lines in records.details.items():
         word = metrics.kind_of(name).word
@@ -161,7 +161,25 @@ def basis_notes(records: Records) -> list[str]:
             notes.append(f"{word} is a mean of batches, not its value on the whole test set; the log has the fix")
         elif left_out and name != "loss":
             notes.append(f"{word} leaves out up to {left_out:,} test cases of a worker, for which it is NaN")
+
+    lines = records.details.get(metrics.UTILITY.key, {})
+    values = {worker: value for worker, line in lines.items() if (value := number(line.get("value"))) is not None}
+    if values and (basis := utility_basis(lines[worker := min(values, key=values.__getitem__)])):
+        lowest = "the lowest " * (len(set(values.values())) > 1)
+        notes.append(f"{lowest}utility, {values[worker]:.1%}: {basis}; other samples give another value")
     return notes
+
+
+def utility_basis(line: Mapping[str, object]) -> str:
+    """What a utility was computed from, with its interval; "" if its record does not say."""
+    samples, cases = as_count(line.get("trained_on")), as_count(line.get("cases"))
+    low, high = number(line.get("low")), number(line.get("high"))
+    if not samples or not cases:
+        return ""
+    interval = (
+        "too few patients for an interval" if low is None or high is None else f"95% interval {low:.1%} to {high:.1%}"
+    )
+    return f"trained on {samples:,} samples, tested on {cases:,}, {interval}"
 
 
 def span(records: Records, name: str) -> list[float]:

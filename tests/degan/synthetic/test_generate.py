@@ -13,6 +13,7 @@ import pytest
 import torch
 import yaml
 from PIL import Image
+from scipy.stats import binomtest
 from torch.nn import functional as F
 from torchvision.datasets import ImageFolder
 
@@ -223,6 +224,9 @@ def test_all_readers_agree_on_a_dataset_and_its_card_has_nothing_of_the_machine(
     assert "None of this is a privacy guarantee" in card and "`=A1\\|x`" in card
     assert not any(private in card for private in (run.parent.name, "secret-name", "://"))
     assert float(re.search(r"gets ([\d.]+)% of 45 real", out)[1]) > 90
+    share, low, high = map(float, re.search(r"gets ([\d.]+)% .*?interval ([\d.]+)% to ([\d.]+)%", out).groups())
+    wilson = binomtest(round(share * 0.45), 45).proportion_ci(method="wilson")
+    assert (low, high) == pytest.approx((100 * wilson.low, 100 * wilson.high), abs=0.06)
     assert int(re.search(r"(\d+) of 300 samples", card)[1]) <= 6
     assert "finds no sign" in card
 
