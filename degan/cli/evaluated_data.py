@@ -75,6 +75,10 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     if part != "all" and any(2 * len(one.intersection(contents)) > len(one) for one in own):
         # The run's own data, which has grown or changed.
         return EvaluationData(_with_classes(settings, saved))
+    if not any(one.startswith(("data.root=", "data=")) for one in overrides) and part != "all" and external.data.folder:
+        notes += (
+            f"{external.data.folder} is not the data of the training; if that is elsewhere, add --set data.root=DIR",
+        )
     is_unseen = ~np.isin(whole.history.known_as(contents, seen_before), list(seen_before))
     if not is_unseen.any():
         raise UsageError(f"data.root: the run has trained on all {len(contents):,} samples here; name other data")
@@ -89,9 +93,13 @@ def check_preprocessing(settings: Experiment, saved: Saved) -> None:
         if kind not in known or (known[kind].low, known[kind].high) != (scale.low, scale.high):
             had = f"used {known[kind]}" if kind in known else "recorded no range for them"
             window = f"{known[kind].low!r},{known[kind].high!r}" if kind in known else "LOW,HIGH"
+            own = ""
+            if kind in saved.description.preprocessing.by_site:
+                had += " at one site"
+                own = f", or [{scale.low!r},{scale.high!r}] if this is the data of another site that has trained"
             raise UsageError(
                 f"the {kind} in this data would be scaled by {scale}, but the training {had}; add "
-                f"--set 'data.window=[{window}]'"
+                f"--set 'data.window=[{window}]'{own}"
             )
 
 

@@ -118,6 +118,11 @@ def _use(described: Description) -> Iterator[str]:
         yield f"An image is converted to {steps.mode}{sized}, and scaled by (pixels - {steps.mean}) / {steps.std}."
     if wide := {kind: scale for kind, scale in steps.scales.items() if kind != EIGHT_BITS}:
         yield f"Black and white in data of more than 8 bits: {'; '.join(f'{a}, {b}' for a, b in wide.items())}."
+    if steps.by_site:
+        yield (
+            f"**The range of {' and '.join(steps.by_site)} is that of worker {described.training.worker} alone.** Each "
+            "site has trained with the range of its own images; for another site's, use its export or its range."
+        )
     if described.outputs in _OUTPUTS:
         yield f"Output: {_OUTPUTS[described.outputs]}."
     elif described.kind == "generator":
@@ -125,6 +130,9 @@ def _use(described: Description) -> Iterator[str]:
     if names := described.class_names:
         more = f" and {len(names) - _MAX_CLASSES:,} more" * (len(names) > _MAX_CLASSES)
         yield f"Classes, in order: {', '.join(map(_escaped, names[:_MAX_CLASSES]))}{more}."
+        if unseen := described.training.unseen:
+            verb = "generate" if described.kind == "generator" else "recognise"
+            yield f"**It has seen no {_escaped(few(unseen))}** in training, and cannot {verb} these."
     elif described.kind == "classifier":
         yield f"The run does not record the names of its {described.classes:,} classes."
     yield "The file's metadata `degan` has all of this as JSON."
@@ -143,8 +151,7 @@ def _training(settings: Experiment, training: TrainingOrigin, run: Path, chosen:
     elif isinstance(settings.classifier, Pretrained):
         yield "It is a pretrained ResNet-18, fine-tuned from a linear discriminant on its features."
     if training.is_alone:
-        unseen = f" It has seen no {_escaped(few(training.unseen))}." * bool(training.unseen)
-        yield f"Trained by 1 site, alone.{unseen}"
+        yield "Trained by 1 site, alone."
     elif study is not None and not settings.has_epsilon:
         reports = [site.report for site in study.sites if site.report is not None and site.report.took_part]
         yield (
@@ -217,7 +224,7 @@ def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, i
             blocks.append(f"At {who}: {_against_alone(site_verdict.overall)}")
     yield from blocks or ["None: the run has recorded none for this model, and degan cannot measure it here."]
     if blocks:
-        yield "Recorded figures have an interval only for an accuracy; it counts all cases of a patient as one."
+        yield "Recorded figures have an interval only for accuracy and utility; it counts a patient's cases as one."
 
 
 def _measured(saved: Saved) -> list[str]:
@@ -293,8 +300,11 @@ def _has_value(line: Mapping[str, Any]) -> bool:
 def _recorded(name: str, line: Mapping[str, Any]) -> str:
     kind, value = metrics.kind_of(name), float(line["value"])
     cases, patients = as_count(line.get("cases")), as_count(line.get("patients"))
-    bounds = intervals.of_share(value, patients) if name == "accuracy" and patients and 0 <= value <= 1 else None
-    title = _escaped(kind.word) + (f" ({many(cases, 'case')})" if cases else "")
+    is_accuracy = name in ("accuracy", metrics.UTILITY.key, metrics.ON_REAL_DATA.key)
+    bounds = intervals.of_share(value, patients) if is_accuracy and patients and 0 <= value <= 1 else None
+    samples = as_count(line.get("trained_on"))
+    basis = f", after training on {many(samples, 'sample')}" if samples else ""
+    title = _escaped(kind.word) + (f" ({many(cases, 'case')}{basis})" if cases else "")
     return _row(title + " (a mean of batches)" * bool(line.get("mean_of_batches")), value, bounds, kind.unit == "share")
 
 

@@ -29,6 +29,7 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         ranges: the values that map to black and white, for each kind of value. Other kinds have no known range, except
             that a custom dataset's `free` floats are unchanged, and `DICOM values` use their file's range.
+        by_site: the kinds whose range is that of one site; other sites have trained, or may have, with their own.
         window: `data.window`, if the ranges are declared instead of inferred.
         kinds: for a custom dataset, which of `8 bits` and `free` floats it returned; None if that is unknown.
         plane, reading: as in `degan.data.folder.reading.Reading`; `reading` is None if it is unknown.
@@ -41,6 +42,7 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
 
     origin: Origin
     ranges: dict[str, tuple[float, float]] = {}
+    by_site: tuple[str, ...] = ()
     window: tuple[float, float] | None = None
     kinds: tuple[str, ...] | None = None
     plane: Literal["axial", "coronal", "sagittal"] | None = None
@@ -64,7 +66,7 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
         """Return a copy with one range for all values of more than 8 bits, as `data.window` declares it."""
         kinds = (*WIDE, FREE) if self.origin == "dataset" else (*WIDE, OWN_RANGE)
         narrow = {kind: ends for kind, ends in self.ranges.items() if kind == EIGHT_BITS}
-        return msgspec.structs.replace(self, window=window, ranges=narrow | dict.fromkeys(kinds, window))
+        return msgspec.structs.replace(self, window=window, by_site=(), ranges=narrow | dict.fromkeys(kinds, window))
 
 
 def of_run(

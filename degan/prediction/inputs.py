@@ -84,6 +84,11 @@ class Inputs:
         """Whether one of the model's value ranges has been used to scale an input."""
         return self._preprocessor.has_scaled
 
+    @property
+    def kinds_by_site(self) -> set[str]:
+        """The kinds of values in the inputs that were scaled by the range of one site (`Preprocessing.by_site`)."""
+        return self._preprocessor.kinds_by_site
+
     @contextlib.contextmanager
     def _trying(self, name: str) -> Iterator[None]:
         try:

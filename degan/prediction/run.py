@@ -27,6 +27,7 @@ from degan.prediction.inputs import Arguments, Inputs, NamedSamples
 from degan.prediction.predictor import PROBABILITIES, Answers, Predictor
 from degan.storage.artifacts.as_called import OUTPUTS
 from degan.storage.artifacts.description import TrainingOrigin
+from degan.storage.runs.folder import worker_folders
 from degan.storage.runs.model_names import Name
 from degan.utils.atomic import write_atomically
 
@@ -140,7 +141,15 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
     result.failed = inputs.failed
     result.notes = _notes(inputs)
     if unseen := described.training.unseen:
-        result.notes.append(f"this model has trained alone, without any {few(unseen)}, so it cannot recognise these")
+        how = " alone," * described.training.is_alone
+        result.notes.append(f"this model has trained{how} without any {few(unseen)}, so it cannot recognise these")
+    for kind in sorted(inputs.kinds_by_site) if request.worker is None else ():
+        has_sites = request.model.is_dir() and len(worker_folders(request.model)) > 1
+        result.notes.append(
+            f"{kind} are scaled by {described.preprocessing.scales[kind]}, as at worker {described.training.worker}, "
+            "but each site has trained with its own range; for another site's images, "
+            + ("add its --worker N" if has_sites else "give its range as --window LOW HIGH")
+        )
     if request.window is not None and not inputs.has_scaled:
         result.notes.append("--window is not applied: no input has values that degan scales by a range")
     if is_classifier and not described.class_names:

@@ -54,6 +54,7 @@ class Preprocessor:
         self._data = described.experiment().data
         self._remarks, self._left_out = remarks, left_out
         self.has_scaled = False
+        self.kinds_by_site: set[str] = set()
 
     def of_file(self, path: Path, file: ImageFile, name: str) -> Samples:
         """Yield the image of a file, or each of its frames or slices."""
@@ -160,6 +161,8 @@ class Preprocessor:
             )
         if facts.window and steps.reading != FIRST and steps.ranges.keys().isdisjoint((CT, OWN_RANGE)):
             raise DataError(f"it is CT, for which the model records no range; {_WINDOW}")
+        if facts.other_unit and steps.window is None:
+            self._remarks.add(f"scaled as Hounsfield units, but its RescaleType is not HU; {_WINDOW}", name)
         if facts.kind in WIDE and facts.values is not None:
             self._check_range(facts.kind, facts.values.low, facts.values.high, name)
         self.has_scaled |= facts.kind == OWN_RANGE
@@ -177,6 +180,7 @@ class Preprocessor:
                 f"it has {kind} from {low:g} to {high:g}, for which the model records no range{known}; {_WINDOW}"
             )
         self.has_scaled = True
+        self.kinds_by_site |= {kind}.intersection(self._steps.by_site)
         if self._steps.window is None and (low < scale.low or high > scale.high):
             self._remarks.add(f"clipped to {scale}, the range of the training; --window gives another", name)
 

@@ -21,6 +21,7 @@ import degan.settings
 from degan import user_code
 from degan.data import history, preprocessing
 from degan.data.dataset_summary import DatasetSummary
+from degan.data.pixels import WIDE
 from degan.data.preprocessing import Preprocessing
 from degan.errors import DataError, SettingsError, UsageError
 from degan.models.custom import trial_samples
@@ -72,7 +73,7 @@ class TrainingOrigin(msgspec.Struct, frozen=True):
     Attributes:
         model: the name by which the model was selected; None for the newest checkpoint.
         is_alone: whether the model was trained on this worker's data only.
-        unseen: for a classifier trained alone, the classes of which the worker has no samples.
+        unseen: the classes of which no worker behind the model has training samples, as far as the run folder shows.
         untrained: the `keep_local` patterns in a study organiser's model, in which these tensors are untrained.
     """
 
@@ -148,10 +149,7 @@ def of_checkpoint(
         record = history.of_home(home)
     except DataError:
         record = None
-    try:
-        summary = msgspec.convert(read_object(home / DATA), DatasetSummary)
-    except msgspec.ValidationError:
-        summary = None
+    summary = _summary(home)
     study = settings.security.study
     is_organiser = sites.read(home.parent) is not None
     is_current = is_organiser and study is not None and not study.startswith(STORED_STUDY)
@@ -162,13 +160,15 @@ def of_checkpoint(
     # A checkpoint of one_shot holds a teacher.
     is_teacher = settings.mode.traits.distils and training.model in (None, "best") and not is_organiser
     is_alone = training.is_alone or is_teacher or model_names.trains_alone(settings)
+    trainers = [training.worker] if is_alone else range(settings.workers)
     # The initial weights of a warm start may know the other classes.
-    may_lack_classes = is_alone and kind == "classifier" and not settings.init_from and not settings.has_epsilon
-    counts = _counts(settings, home, training.worker, summary) if may_lack_classes else ()
+    may_lack_classes = (kind == "classifier" or settings.conditional) and not (
+        settings.init_from or settings.has_epsilon
+    )
     training = msgspec.structs.replace(
         training,
         is_alone=is_alone,
-        unseen=tuple(str(name) for name, count in zip(class_names, counts, strict=False) if count == 0),
+        unseen=_unseen(settings, home.parent, trainers, class_names) if may_lack_classes else (),
         untrained=settings.keep_local if is_organiser else (),
     )
     steps = preprocessing.of_run(settings.data, sample_shape, record, summary, is_current)
@@ -176,6 +176,9 @@ def of_checkpoint(
         # The site's pixel formats are not public. Without `data.window` it can only have trained on 8-bit images.
         steps = msgspec.structs.replace(steps, ranges={preprocessing.EIGHT_BITS: (0.0, 255.0)})
         steps = steps.with_window(settings.data.window) if settings.data.window else steps
+    elif summary and not (settings.deals_samples or settings.data.window):
+        others = [home.parent / f"w{worker}" for worker in trainers if worker != training.worker]
+        steps = msgspec.structs.replace(steps, by_site=_scaled_by_site(settings, summary, others))
     return Description(
         kind=kind,
         classes=classes,
@@ -189,12 +192,44 @@ def of_checkpoint(
     )
 
 
-def _counts(settings: Experiment, home: Path, worker: int, found: DatasetSummary | None) -> Sequence[Any]:
-    """A worker's number of training samples per class; empty if the folder does not record them."""
-    if not settings.deals_samples:
-        return found.train if found else ()
-    rows = read_object(home.parent / SHARDS).get("counts")
-    return rows[worker] if isinstance(rows, list) and worker < len(rows) and isinstance(rows[worker], list) else ()
+def _summary(home: Path) -> DatasetSummary | None:
+    try:
+        return msgspec.convert(read_object(home / DATA), DatasetSummary)
+    except msgspec.ValidationError:
+        return None
+
+
+def _scaled_by_site(settings: Experiment, own: DatasetSummary, others: Sequence[Path]) -> tuple[str, ...]:
+    """The kinds of values for which another site, given by its folder, has or may have another range."""
+    summaries = [_summary(home) for home in others] if own.scales else []
+    # Without declared data, workers compare their ranges when they meet, unless noise protects them.
+    may_differ = not all(summaries) and (settings.data.is_declared or settings.mode.traits.has_noise)
+    return tuple(
+        kind
+        for kind, scale in own.scales.items()
+        if (may_differ and kind in WIDE) or any(one.scales.get(kind, scale) != scale for one in summaries if one)
+    )
+
+
+def _unseen(settings: Experiment, run: Path, workers: Sequence[int], names: Sequence[str]) -> tuple[str, ...]:
+    """The classes on which none of these workers has trained; empty unless the folder has the counts of all."""
+    shards = read_object(run / SHARDS).get("counts")
+    labels = set(range(len(names)))
+    for worker in workers:
+        if settings.deals_samples:
+            counts = shards[worker] if isinstance(shards, list) and worker < len(shards) else None
+        else:
+            counts = summary.train if (summary := _summary(run / f"w{worker}")) else None
+        if not isinstance(counts, list | tuple) or len(counts) != len(names):
+            return ()
+        labels = {label for label in labels if counts[label] == 0}
+
+    for worker in workers if labels else ():
+        # The weights have learnt from samples that were deleted before a resume.
+        with contextlib.suppress(DataError):
+            if record := history.of_home(run / f"w{worker}"):
+                labels -= {entry.label for entry in record.removed if not entry.is_test}
+    return tuple(str(names[label]) for label in sorted(labels))
 
 
 def _network_settings(settings: Experiment) -> dict[str, Any]:
