@@ -17,6 +17,7 @@ from degan.settings import (
     pretrained_defaults,
     private_defaults,
     redis_urls,
+    relative_paths,
     script,
     seats,
     secure_sum,
@@ -108,6 +109,8 @@ def load(
         found = "nothing" if data is None else shown(data)
         raise SettingsError(f"{file}: expected a block of settings, which begins with name: NAME, found {found}")
     data = renamed_blocks(data, is_start)
+    if file.name == FILE:
+        data = relative_paths.rebased(data, file.parent, is_start)
     if code and code_option.is_script(code):
         data = script.begun(data, code_option.parted(code)[0])
     own = code_option.algorithms_in(code) if code else algorithms.stored(data.get("mode"))
