@@ -17,7 +17,7 @@ from degan import user_code
 from degan.data import history
 from degan.errors import UsageError
 from degan.research.privacy.resumes import at_resume, with_resumes
-from degan.settings import Experiment
+from degan.settings import Experiment, relative_paths
 from degan.settings.credentials import access_of
 from degan.settings.loading import FILE
 from degan.storage.artifacts.class_grid import class_grid
@@ -45,6 +45,8 @@ def write_files(setup: Setup, run: Path, is_first: bool, is_start: bool = False)
     home = run / f"w{setup.worker}"
     if setup.origin.settings is None:
         write_atomically(run / FILE, degan.settings.dump(settings))
+        if paths := relative_paths.record(settings, run):
+            write_atomically(run / relative_paths.FILE, paths)
     if settings.mode.is_own:
         user_code.keep(settings.mode, home / CODE)
     if setup.history is not None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.settings import parse
+from degan.settings import parse, relative_paths
 from degan.storage.runs import identities
 from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import SENT, SETTINGS, WITHOUT_PEERS
@@ -19,8 +19,8 @@ from degan.storage.runs.outgoing import BY_NAME, kind_of_file
 def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
     """Return the files and folders to send, and the withheld real images, all relative to `folder`.
 
-    A worker's lone model (trained without peers) and personal model, the files of the script that trained them, and its
-    keys are never sent.
+    A worker's lone model (trained without peers) and personal model, the files of the script that trained them, its
+    keys and the host's paths are never sent.
 
     Args:
         real_images: whether the user has asked for the real images of the host's own data.
@@ -30,6 +30,7 @@ def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
     for home, inner, names in os.walk(folder):
         if Path(home) == folder:
             inner[:] = [name for name in inner if name != identities.FOLDER]
+            names = [name for name in names if name != relative_paths.FILE]
         if Path(home).parent == folder:
             inner[:] = [name for name in inner if name not in (*OWN, WITHOUT_PEERS)]
         sent.append(Path(home).relative_to(folder))

@@ -10,7 +10,7 @@ from typing import IO, Any
 
 import degan.settings
 from degan.errors import UsageError
-from degan.settings import script
+from degan.settings import relative_paths, script
 from degan.storage.runs import environment, events, lock, next_command
 from degan.storage.runs.folder import ENVIRONMENT
 from degan.utils.logs import EVENTS, LOG, WARNED, Log, undated
@@ -106,6 +106,8 @@ def _start(
         urls = servers.start(folder, plan.servers, plan.port, interrupts)
         log.write("stage", f"{plan.program.kind} {servers.version or ''} at {', '.join(servers.addresses)}")
         folder.write(folder.settings.name, degan.settings.dump(plan.settings_at(urls)))
+        if paths := relative_paths.record(plan.experiment, plan.out):
+            folder.write(relative_paths.FILE, paths)
         redis = {"kind": plan.program.kind, "path": plan.program.path, "version": servers.version, "urls": urls}
         folder.write(ENVIRONMENT, environment.describe(command_line, redis))
     except OSError as error:
