@@ -1,8 +1,9 @@
 """Differentially private training (`privacy.epsilon`): each round runs one stage of a recipe.
 
 Recipes are defined in `degan.research.privacy.recipe`. The stage number is in the shared vectors, so a void round is
-repeated, and a new leader continues from it. A stage completes only if all sites answer, because later stages divide
-their sums by the sample counts from the first stage.
+repeated, and a new leader continues from it. Every stage sums over the same sites, because later stages divide their
+sums by the sample counts from the first stage. These are all sites, or, with `bus.begin_with`, those that have answered
+the first stage. A site that comes later follows the rounds, answers with zeros, and is not charged.
 
 If each site adds all the noise itself, it answers a repeated request from a cache, which uses no further privacy
 budget. If the noise is split across sites, it must never be reused, so every answer samples new noise and uses budget.
@@ -24,6 +25,7 @@ from degan.research.privacy.classifier_recipe import ClassifierRecipe
 from degan.research.privacy.generator_recipe import GeneratorRecipe
 from degan.research.privacy.recipe import PrivateRecipe, State
 from degan.research.privacy.site import PrivateSite
+from degan.runtime.on_rounds.private_members import MEMBERS, members_of
 from degan.settings.private_defaults import SPARE_ROUNDS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import PrivateGenerator
@@ -45,16 +47,18 @@ def recipe_of(settings: Experiment, learner: Learner) -> PrivateRecipe:
     return ClassifierRecipe(classifier)
 
 
-def sizes_of(recipe: PrivateRecipe, model_size: int) -> tuple[dict[str, int], dict[str, int]]:
+def sizes_of(settings: Experiment, recipe: PrivateRecipe, model_size: int) -> tuple[dict[str, int], dict[str, int]]:
     """The number of values of the shared vectors and of an answer, by name; the same in every round."""
     state_size = sum(array.size for array in recipe.start().values())
-    return {MODEL: model_size, STAGE: 1, STATE: state_size}, {SUMS: recipe.answer_size}
+    members = {MEMBERS: settings.workers} if settings.bus.begin_with else {}
+    return {MODEL: model_size, STAGE: 1, STATE: state_size, **members}, {SUMS: recipe.answer_size}
 
 
 class PrivateRounds(OnRounds):
-    """Runs a recipe; the runner provides `site`."""
+    """Runs a recipe; the runner provides `site` and `begin_with`."""
 
     site: PrivateSite | None = None
+    begin_with: int | None = None
     _answered: tuple[bytes, np.ndarray] | None = None
 
     @property
@@ -64,10 +68,13 @@ class PrivateRounds(OnRounds):
         return self.site
 
     def start(self) -> Vectors:
-        return self._packed(self.model, 0, self._site.recipe.start())
+        return self._packed(self.model, 0, self._site.recipe.start(), [])
 
     def answer(self, asked: Vectors) -> Vectors:
         site = self._site
+        if (members := members_of(asked, self.workers)) and self.worker not in members:
+            return {SUMS: np.zeros(site.recipe.answer_size, np.float32)}
+
         began_s = time.monotonic()
         request = hashlib.sha256(b"".join(asked[name].tobytes() for name in (MODEL, STAGE, STATE))).digest()
         if self._answered is None or self._answered[0] != request or site.noise_sites > 1:
@@ -80,11 +87,13 @@ class PrivateRounds(OnRounds):
 
     def merge(self, shared: Vectors, answers: Received) -> Vectors:
         site, stage, state = self._site, self._stage(shared), self._state(shared)
-        if stage == len(site.recipe.stages) or len(answers) < self.workers:
+        members = members_of(shared, self.workers) or list(answers)
+        is_complete = len(members) >= (self.begin_with or self.workers) and answers.keys() >= set(members)
+        if stage == len(site.recipe.stages) or not is_complete:
             return shared
-        total = answers.mean(SUMS).astype(np.float64) * self.workers
-        sums = site.recipe.split(stage, total, math.sqrt(self.workers) * site.deviation)
-        return self._packed(shared[MODEL].copy(), stage + 1, state | site.recipe.take(stage, state, sums))
+        total = answers.mean(SUMS).astype(np.float64) * len(answers)
+        sums = site.recipe.split(stage, total, math.sqrt(len(members)) * site.deviation)
+        return self._packed(shared[MODEL].copy(), stage + 1, state | site.recipe.take(stage, state, sums), members)
 
     def missing_stages(self, shared: Vectors) -> int:
         return len(self._site.recipe.stages) - self._stage(shared)
@@ -102,13 +111,14 @@ class PrivateRounds(OnRounds):
             state[name.partition(".")[2]] = shared[MODEL][layer.part].reshape(layer.shape)
         return {name: array.astype(np.float64) for name, array in state.items()}
 
-    def _packed(self, model: np.ndarray, stage: int, state: State) -> Vectors:
-        """Pack the stage and the state into the shared vectors. Modifies `model` in place."""
+    def _packed(self, model: np.ndarray, stage: int, state: State, members: list[int]) -> Vectors:
+        """Pack the stage, the state and the members into the shared vectors. Modifies `model` in place."""
         for name, layer in self.layers.items():
             if (tensor := state.get(name.partition(".")[2])) is not None:
                 model[layer.part] = tensor.ravel()
         flat_state = np.concatenate([state[name].ravel() for name in self._site.recipe.start()], dtype=np.float32)
-        return {MODEL: model, STAGE: np.array([stage], np.float32), STATE: flat_state}
+        flags = {MEMBERS: np.isin(np.arange(self.workers), members).astype(np.float32)} if self.begin_with else {}
+        return {MODEL: model, STAGE: np.array([stage], np.float32), STATE: flat_state, **flags}
 
 
 def check_complete(algorithm: Algorithm, shared: Vectors) -> None:

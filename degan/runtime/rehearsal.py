@@ -68,7 +68,7 @@ def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
         from degan.runtime import private_rounds
 
         model_size = names.size_of(learner.sizes, names.of_model(learner.sizes, has_moments=False))
-        shared, answer = private_rounds.sizes_of(private_rounds.recipe_of(settings, learner), model_size)
+        shared, answer = private_rounds.sizes_of(settings, private_rounds.recipe_of(settings, learner), model_size)
         return Rehearsal(shared, answer=answer)
     # Built-in algorithms send the same vectors in each step.
     steps = max(2, min(STEPS, VALUES // max(1, learner.size))) if settings.mode.is_own else 1

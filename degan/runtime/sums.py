@@ -6,13 +6,17 @@
 A worker that cannot read all others takes the total from one that can, such as a leader. On a graph the workers pass
 the terms on. A worker that joins late or restarts takes the total that the others have.
 
-Invariants: a total has exactly one term from every seat. Nobody trains without a total: a worker waits, logs whom it
-waits for, and fails at its deadline. Terms and totals are float64, and are sent losslessly.
+Under a site's service a total may omit the seats that are absent (`contributors.may_omit_seats`). It then has at
+least `bus.begin_with` terms, on which the workers vote (`degan.runtime.contributors_vote`).
+
+Invariants: any other total has exactly one term from every seat. Nobody trains without a total: a worker waits, logs
+whom it waits for, and fails at its deadline. Terms and totals are float64, and are sent losslessly.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Callable
 from typing import Any
@@ -22,10 +26,12 @@ import numpy as np
 from degan.errors import UsageError
 from degan.runtime.connect import begin_with, fingerprint
 from degan.runtime.context import Context
+from degan.runtime.contributors_vote import ContributorsVote
 from degan.runtime.final_model import StopRequestedError
+from degan.storage.runs import contributors
 from degan.storage.runs.provenance import training_seats
 from degan.training.summed import Summed, Total, digest_of
-from degan.utils.service_terms import absent_workers
+from degan.utils.service_terms import ABSENT, absent_workers
 from peers.bus.interface import Bus
 from peers.errors import AbsentError, BusError, MessageError
 from peers.session.rendezvous import Start
@@ -60,15 +66,26 @@ class SumOverSites:
         self._incarnations: dict[int, str] = {}
         self._first_beats: dict[str, int] = {}
 
+        settings = context.settings
+        self._is_served = ABSENT in os.environ
+        self._least = begin_with(settings) or len(self._seats)
+        may_omit = self._is_served and contributors.may_omit_seats(settings) and self._least < len(self._seats)
+        self._vote = ContributorsVote(bus, self._layout.fingerprint) if may_omit else None
+
     def offer(self, is_resumed: bool) -> None:
-        """Post this worker's term or stored total, once its number is claimed. Raises BusError."""
+        """Post this worker's term or stored total, once its number is claimed. Raises BusError, UsageError."""
         home = self._context.home
-        stored = Total.read(home) if is_resumed and home is not None else None
+        # After a vote the total holds even without a checkpoint, because another site may have trained with it.
+        stored = Total.read(home) if (is_resumed or self._vote) and home is not None else None
         if stored is not None and stored.values.shape == self._own.shape:
             self._total = stored
             self._post_total(stored)
         else:
+            if self._is_served and home is not None:
+                contributors.write(home, [] if self._vote else self._seats, contributors.AWAITED)
             self._offer_term()
+        if self._vote and not self._sees_all:
+            self._vote.abstain()
 
     def _offer_term(self) -> None:
         self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
@@ -85,12 +102,21 @@ class SumOverSites:
         Raises:
             AbsentError: a term has not come in time.
             StopRequestedError: this worker is asked to stop meanwhile.
-            UsageError: a term is not finite, or the total cannot be saved.
+            UsageError: a term is not finite, the total cannot be saved, or a peer's total is over other sites.
         """
+        self._incarnations = dict(start.incarnations)
         if self._total is None:
-            self._incarnations = dict(start.incarnations)
-            self._total = self._await(start.kind == "together", check)
+            self._total = self._await(start.kind == "together" and not self._vote, check)
             self._keep(self._total)
+        elif self._vote and (theirs := self._of_a_peer()) and theirs.terms.keys() != self._total.terms.keys():
+            raise UsageError(
+                f"{self._summed.what} are over {', '.join(self._total.terms)} here, and over "
+                f"{', '.join(theirs.terms)} at the other sites; ask the organiser to submit the experiment again"
+            )
+        if self._is_served and (home := self._context.home) is not None:
+            if self._vote:
+                contributors.write(home, [seat for seat in self._seats if seat in self._total.terms])
+            (home / contributors.AWAITED).unlink(missing_ok=True)
         self._summed.take(self._total.values)
 
     def _await(self, begins_together: bool, check: Callable[[], None]) -> Total:
@@ -115,11 +141,6 @@ class SumOverSites:
                     f"worker {self._bus.worker} waited {timeout_s:g} s for {awaited}, and trains on no partial sum; "
                     "start all workers, or raise connect_timeout_s"
                 )
-            if self._sees_all and (absent := sorted(set(absent_workers()) - self._terms.keys())):
-                raise AbsentError(
-                    f"the model needs {self._summed.what} of all sites, and worker {absent[0]} is not taking part; "
-                    "submit it with bus.begin_with set to all sites, or without that site in peers.seats"
-                )
             if waited_s > line_s:
                 context.log(f"waiting for {awaited}; training begins when all sites have sent theirs")
                 line_s += min(line_s, LAST_LINE_S)
@@ -129,7 +150,8 @@ class SumOverSites:
     def _missing(self) -> str:
         if not self._sees_all and not self._passes_on:
             return f"{' or '.join(str(peer) for peers in self._bus.servers for peer in peers)}, which adds them up"
-        return ", ".join(str(worker) for worker in range(len(self._seats)) if worker not in self._terms)
+        missing = [worker for worker in range(len(self._seats)) if worker not in self._terms]
+        return ", ".join(map(str, missing or sorted(self._terms.keys() - {self._bus.worker})))
 
     def _poll_leases(self) -> None:
         """Record peers that joined after the rendezvous. An unrenewed lease may be left from an earlier run."""
@@ -143,8 +165,9 @@ class SumOverSites:
                     self._incarnations[peer] = lease.incarnation
 
     def _added(self) -> Total | None:
-        """The total of the terms; None while one is missing. Raises UsageError."""
-        workers = range(len(self._seats))
+        """The total of the terms; None while one is missing, or the vote is open. Raises UsageError."""
+        absent = set(absent_workers()) - {self._bus.worker} if self._vote else set()
+        workers = [worker for worker in range(len(self._seats)) if worker not in absent]
         for worker in workers if self._sees_all or self._passes_on else ():
             holders = self._incarnations if self._passes_on else self._incarnations.keys() & {worker}
             for peer in sorted(holders, key=lambda peer: peer != worker):
@@ -152,7 +175,10 @@ class SumOverSites:
                     self._terms[worker] = posted[0]
                     if self._passes_on:
                         self._post(f"{BOARD}.{worker}", posted[0], {})
-        if len(self._terms) < len(workers):
+        if not self._terms.keys() >= set(workers):
+            return None
+        may_add = self._sees_all and len(workers) >= self._least
+        if self._vote and not (may_add and self._vote.is_unanimous(workers, self._incarnations)):
             return None
 
         values = np.zeros_like(self._own)
@@ -176,7 +202,8 @@ class SumOverSites:
             raise UsageError(f"cannot save {what} in {home}: {error.strerror or error}") from None
         self._post_total(total)
 
-        log(f"{what} are added up over {len(total.terms)} workers")
+        without = ", ".join(seat for seat in self._seats if seat not in total.terms)
+        log(f"{what} are added up over {len(total.terms)} workers" + f", without {without}" * bool(without))
         mine = total.terms.get(self._seats[self._bus.worker])
         if mine != digest_of(self._own):
             which = "none of this worker's data" if mine is None else "this worker's data as it was then"

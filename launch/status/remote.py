@@ -178,6 +178,7 @@ def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
             provenance.from_plain(one["provenance"]),
             _detail(one["history"], History),
             _detail(one["by_class"], ByClass),
+            tuple(one.get("service", {}).get("contributors", ())),
         )
         for one in look["workers"]
     ]

@@ -18,7 +18,7 @@ from degan.settings.across_sites import check_model_given
 from degan.settings.loading import FILE
 from degan.settings.schema.models import Pretrained
 from degan.settings.script import START_S
-from degan.storage.runs import initial_weights, outgoing
+from degan.storage.runs import contributors, initial_weights, outgoing
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import seats_of
 from degan.utils.logs import Log
@@ -113,7 +113,8 @@ def _with_defaults(experiment: Experiment) -> Experiment:
     bus = experiment.bus
     if bus.on_isolation == "stop":
         bus = replace(bus, on_isolation="wait")
-    if bus.begin_with is None and not experiment.has_epsilon:
+    needs_all = experiment.has_epsilon and (experiment.workers == 1 or not contributors.may_omit_seats(experiment))
+    if bus.begin_with is None and not needs_all:
         least = experiment.privacy.least_sites(experiment.workers) if experiment.privacy.has_secure_sum else 1
         bus = replace(bus, begin_with=max(least, experiment.workers // 2 + 1))
     default_s = next(one.default for one in allowed.settings_in(experiment) if one.key == "connect_timeout_s")
@@ -140,10 +141,10 @@ def _needed(experiment: Experiment) -> int:
     if experiment.run.evaluate_only or not outgoing.sent_in(experiment):
         return 0
     has_sum = outgoing.is_sent(experiment, "sums") or outgoing.is_sent(experiment, "masked_sums")
-    # A pretrained classifier is computed from the sum over all sites.
-    return (
-        experiment.workers if has_sum and isinstance(experiment.classifier, Pretrained) else sites_at_start(experiment)
-    )
+    # Whether custom code has such a sum shows only at the sites; see `SiteState.needs`.
+    if has_sum and isinstance(experiment.classifier, Pretrained) and not contributors.may_omit_seats(experiment):
+        return experiment.workers
+    return sites_at_start(experiment)
 
 
 def store(drafts: Sequence[Draft], queue: QueueFolder, index: QueueIndex, now: float, days: int) -> list[Submission]:

@@ -41,11 +41,13 @@ def has_begun(progress: ExperimentProgress) -> bool:
 
 
 def snapshot(file: str, progress: ExperimentProgress, settings: Experiment) -> dict[str, Any]:
-    """Take a `launch.status.remote` snapshot, and add each site's `service`: its reported `state` and `reason`."""
+    """Take a `launch.status.remote` snapshot, and add each site's `service`: fields of its `SiteState`."""
     (look,) = remote.looks(file, settings=settings)
     for one in look["workers"]:
         site = progress.sites[one["site"]]
         one["service"] = {"state": site.state, "reason": site.reason}
+        if site.contributors and site.state in ("running", "finished"):
+            one["service"]["contributors"] = list(site.contributors)
     return look
 
 

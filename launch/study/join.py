@@ -234,6 +234,10 @@ def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) 
     if experiment.seats and experiment.seats[invited.worker] != invited.site:
         raise UsageError("run.test_sites: the organiser decides which sites train; leave it out")
 
+    if experiment.has_epsilon and experiment.bus.begin_with:
+        # Only a service tells the organiser which sites the sums are over.
+        raise UsageError("bus.begin_with: with privacy.epsilon it needs `degan serve`; use that, or leave it out")
+
     if experiment.bus.begin_with == 1 and (needed := _bus_of(invited).begin_with or experiment.workers) > 1:
         raise UsageError(
             f"bus.begin_with: the study has {needed}, so that no site trains its model alone; leave it out, or ask the "

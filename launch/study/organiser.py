@@ -23,6 +23,7 @@ from launch.study import drafts, invitation, study_folder
 from launch.study.kinds import TRAIN
 from launch.study.queue_folder import QueueFolder
 from launch.study.relay_queue import OUT, RelayQueue, SiteState, States
+from launch.study.service import schedule
 from launch.study.study_code import StudyCode
 from launch.study.study_folder import ExperimentInputs, using
 from launch.study.submission import InvalidRecordError, QueueIndex, Submission, verified
@@ -283,17 +284,16 @@ def progress(
     if now >= one.expires or "expired" in site_states and len(out) == len(trainers):
         return ExperimentProgress(one, "expired", "submit it again", sites)
 
-    needed = max(1, one.needed)
-    if len(trainers) - len(out) < needed:
-        causes = ", ".join(f"{seat} {sites[seat].state}" for seat in out)
+    if obstacle := schedule.obstacle(one, states):
         others = [seat for seat in one.seats if seat not in out]
         fix = f"; to run it without them, submit it with --set 'peers.seats=[{', '.join(others)}]'"
-        detail = f"needs {needed} of {len(trainers)} sites; {causes}{fix if len(others) > 1 else ''}"
+        detail = obstacle + fix * (len(others) > 1)
         return ExperimentProgress(one, "failed" if "failed" in site_states else "blocked", detail, sites)
-    ready = sum(sites[seat].state == "accepted" and seat in online for seat in trainers)
-    return ExperimentProgress(
-        one, "queued", f"{ready} of the {needed} needed sites are ready" if ready < needed else "", sites
-    )
+    ready = [seat for seat in trainers if sites[seat].state == "accepted" and seat in online]
+    if len(ready) < (needed := max(1, one.needed)):
+        return ExperimentProgress(one, "queued", f"{len(ready)} of the {needed} needed sites are ready", sites)
+    awaited = sorted(schedule.required(one, states) - {*ready})
+    return ExperimentProgress(one, "queued", f"its sums need {', '.join(awaited)} too" if awaited else "", sites)
 
 
 # --- the relay ------------------------------------------------------------------------------------------

@@ -55,12 +55,16 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
         reason: the explanation for the organiser. It never quotes an error, which could name the site's files.
         is_busy: whether the running worker is past the rendezvous, so that the site cannot switch experiments.
         has_begun: whether the site has ever started the worker.
+        needs: the seats without which, as its worker has found, the experiment cannot continue.
+        contributors: the seats that its sums are over, if these may omit seats.
     """
 
     state: State = "unseen"
     reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON)] = ""
     is_busy: bool = False
     has_begun: bool = False
+    needs: tuple[str, ...] = ()
+    contributors: tuple[str, ...] = ()
 
 
 States = Mapping[str, Mapping[int, SiteState]]

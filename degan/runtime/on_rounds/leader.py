@@ -10,6 +10,7 @@ from degan.algorithms import Vectors
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.runtime.driver import Driver
+from degan.runtime.on_rounds import private_members
 from degan.runtime.on_rounds.aggregator import Aggregation, Aggregator
 from degan.runtime.on_rounds.announcements import Announcements
 from degan.runtime.on_rounds.leader_state import LeaderState
@@ -131,7 +132,9 @@ class Leader:
 
     def _are_too_few(self, live: list[int]) -> bool:
         settings = self._link.settings
-        return self._needs_a_peer and set(live) <= {self._me} or settings.has_epsilon and len(live) < settings.workers
+        if settings.has_epsilon and not private_members.are_enough(settings, self._shared.by_name(), live):
+            return True
+        return self._needs_a_peer and set(live) <= {self._me}
 
     def _open_round(self, step: int) -> None:
         self._rounds.messages.open_round("result", step)

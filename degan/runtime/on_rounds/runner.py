@@ -47,7 +47,7 @@ from degan.runtime.context import Context
 from degan.runtime.driver import Driver
 from degan.runtime.meeting import Meeting, peers_met, step_to_load
 from degan.runtime.mode import Arrays, Load
-from degan.runtime.on_rounds import swaps
+from degan.runtime.on_rounds import private_members, swaps
 from degan.runtime.on_rounds.announcements import Announcements
 from degan.runtime.on_rounds.layout import (
     answer_kind,
@@ -81,7 +81,8 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import in_rounds
 from degan.settings.schema.modes.optional import optional
 from degan.settings.script import holds_rounds_open
-from degan.storage.runs import outgoing
+from degan.storage.runs import contributors, outgoing
+from degan.storage.runs.provenance import training_seats
 from degan.training import names
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
@@ -127,7 +128,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._training = Training(settings, learner, log, model, steps, link.rounds.buffers.take)
         self.driver = Driver(settings, self._me, self._training)
         if context.site is not None:
-            self.driver.provide(site=context.site)
+            self.driver.provide(site=context.site, begin_with=settings.bus.begin_with)
 
         self._cohort = Cohort(link, peer_info)
         self._shared = (SecureVectors if keyring else SharedVectors)(link, self._training)
@@ -287,6 +288,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         roster.check()
         self.meeting.lease.progress(step + 1)
         self._swaps.give(step + 1)
+        self._record_members()
         if self._has_company(step):
             return True
 
@@ -299,15 +301,25 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
     def _has_company(self, step: int) -> bool:
         """Whether the round after this one can take place."""
-        # A stage of a private recipe needs all sites, and only a leader is sure to follow all.
-        needs_all = self._settings.has_epsilon and self._rounds.leader() == self._me
-        if needs_all and len(self._rounds.roster.members()) < self._settings.workers - 1:
-            return False
+        # A stage of a private recipe needs all its members, and only a leader is sure to follow all.
+        if self._settings.has_epsilon and self._rounds.leader() == self._me:
+            live = {self._me, *self._rounds.roster.members()}
+            if not private_members.are_enough(self._settings, self._shared.by_name(), live):
+                return False
         if self._sites is None:
             return bool(self._rounds.roster.members())
         # The leader may see a site that this worker does not.
         newest = self._rounds.newest()
         return self._sites.are_enough() or newest is not None and newest[0] != self._me and newest[1].round > step
+
+    def _record_members(self) -> None:
+        """Record the sites of a private recipe that may begin without some, for the reports and the site's service."""
+        settings, home = self._settings, self.context.home
+        if settings.has_epsilon and settings.bus.begin_with and home is not None:
+            seats = training_seats(settings)
+            members = tuple(seats[one] for one in private_members.members_of(self._shared.by_name(), settings.workers))
+            if members and members != contributors.read(home):
+                contributors.write(home, members)
 
     def _are_too_few(self) -> bool:
         return self._secure_sites().are_too_few() and not self.company().has_finished
@@ -359,6 +371,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         if self._settings.has_epsilon:
             from degan.runtime.private_rounds import check_complete
 
+            self._record_members()
             check_complete(self.driver.algorithm, self._shared.by_name())
 
     def leave(self, is_together: bool) -> None:

@@ -31,7 +31,7 @@ from degan.utils.command_names import INVITED
 from launch.study import allowed, drafts, seat
 from launch.study.invitation import Invitation
 from launch.study.kinds import KINDS
-from launch.study.policy import Policy, data_sent, objections
+from launch.study.policy import Policy, data_sent, objections, sites_in_a_round
 from launch.study.service.folder import ApprovalRequest, ServiceFolder
 from launch.study.study_code import StudyCode
 from launch.study.submission import Submission
@@ -74,12 +74,19 @@ class ServiceSite(NamedTuple):
 
 
 class WorkerCommand(NamedTuple):
-    """The process that runs an experiment: `python -m MODULE ARGUMENTS`, with more variables in its environment."""
+    """The process that runs an experiment: `python -m MODULE ARGUMENTS`, with more variables in its environment.
+
+    Attributes:
+        min_sites: how many training sites a round needs, once training has begun.
+        has_epsilon: whether every round needs the sites of the first.
+    """
 
     module: str
     arguments: list[str]
     environment: dict[str, str]
     is_script: bool
+    min_sites: int
+    has_epsilon: bool
 
 
 def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetch) -> WorkerCommand | ApprovalRequest:
@@ -139,8 +146,9 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
     environment = {INVITED: "", service_terms.MIN_PATIENTS: str(policy.min_patients)}
     if code or not allowed.pretrained_weights(experiment) <= allowed.pretrained_weights(site.settings):
         environment["HF_HUB_OFFLINE"] = "1"
+    arguments += kind.arguments(policy, site.folder.path)
     return WorkerCommand(
-        kind.module, arguments + kind.arguments(policy, site.folder.path), environment, experiment.is_script
+        kind.module, arguments, environment, experiment.is_script, sites_in_a_round(experiment), experiment.has_epsilon
     )
 
 

@@ -46,7 +46,7 @@ class ExperimentRecord(msgspec.Struct, omit_defaults=True):
     """What a site remembers of one experiment.
 
     Attributes:
-        state, reason: as in `launch.study.relay_queue.SiteState`.
+        state, reason, needs, contributors: as in `launch.study.relay_queue.SiteState`.
         is_final: whether only the operator can change the state. Otherwise it follows the policy.
         has_begun: whether its worker has been started; it then no longer expires.
         crashes: how often its worker has exited with an error.
@@ -60,6 +60,8 @@ class ExperimentRecord(msgspec.Struct, omit_defaults=True):
     has_begun: bool = False
     crashes: int = 0
     ended: float = 0.0
+    needs: tuple[str, ...] = ()
+    contributors: tuple[str, ...] = ()
 
 
 class _RecordsFile(msgspec.Struct):

@@ -6,6 +6,7 @@ Invariants:
   it.
 * While the relay is unreachable, the service starts and stops nothing; a running worker waits for the relay itself.
 * A worker that is stopped saves a checkpoint, from which it resumes when its experiment's turn comes again.
+* A worker whose experiment has lost the sites that it needs is stopped; no guarantee is lowered to keep it running.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from dataclasses import dataclass
 
 import redis
 
-from degan.storage.runs import events
+from degan.storage.runs import contributors, events
 from degan.utils import service_terms
 from degan.utils.atomic import write_atomically
 from degan.utils.console import ISOLATED
@@ -30,7 +31,7 @@ from degan.utils.logs import Log
 from launch import processes
 from launch.study.relay_queue import PRESENCE_S, RelayQueue, SiteState
 from launch.study.service import run_keys, schedule
-from launch.study.service.admission import ServiceSite
+from launch.study.service.admission import ServiceSite, WorkerCommand
 from launch.study.service.inbox import DISK_FULL, QueueInbox
 from launch.study.service.starter import WorkerStarter
 from launch.study.submission import Submission
@@ -62,6 +63,7 @@ class RunningWorker:
 
     submission: Submission
     worker: int
+    job: WorkerCommand
     process: processes.Process
     is_offer: bool
     is_busy: bool = False
@@ -109,6 +111,7 @@ class Service:
         self._connected_s: float | None = None
         self._announced_s = -math.inf
         self._absent_file = site.secrets / "absent.json"
+        self._budget_file = self._absent_file.with_name(service_terms.EMPTY_BUDGET)
         # By experiment, the organiser's last request for its model that this site has served.
         self._offered: dict[int, float] = {}
         self._trimmed: list[int] | None = None
@@ -158,6 +161,7 @@ class Service:
         if self.run is not None:
             self._observe(self.run)
         self._publish()
+        self._report_blocked()
 
         planned = schedule.plan(list(self.inbox.queue.values()), self._states, self._online).get(self._seat)
         if self.run is not None:
@@ -203,13 +207,22 @@ class Service:
     def _publish(self) -> None:
         busy = self.run.number if self.run is not None and self.run.is_busy else None
         own = {
-            number: SiteState(record.state, record.reason, number == busy, record.has_begun)
-            for number, record in self.inbox.records.items()
+            number: SiteState(one.state, one.reason, number == busy, one.has_begun, one.needs, one.contributors)
+            for number, one in self.inbox.records.items()
         }
         if own != self._states.get(self._seat, {}):
             self.inbox.save()
             self._relay.put_states(self._seat, own)
             self._states[self._seat] = own
+
+    def _report_blocked(self) -> None:
+        """Log, once, each accepted experiment that too few sites are left for."""
+        for number, submission in self.inbox.queue.items():
+            if self.inbox.records[number].state != "accepted" or self._is_running_elsewhere(submission):
+                continue
+            why = "" if schedule.is_finished(submission, self._states) else schedule.obstacle(submission, self._states)
+            line = f"experiment {submission.label} is blocked: {why}; the queue continues without it"
+            self.inbox.warn_once(f"blocked {number}", line if why else "")
 
     def _is_running_elsewhere(self, submission: Submission) -> bool:
         others = self._online - {self._seat}
@@ -258,7 +271,9 @@ class Service:
                 keys.symlink_to(f"../{folder.keys.name}")
             self._write_absent(submission)
             job = job._replace(environment=job.environment | {service_terms.ABSENT: str(self._absent_file)})
-            self.run = RunningWorker(submission, worker, self._starter.start(job, folder.output(number)), is_offer)
+            self._budget_file.unlink(missing_ok=True)
+            process = self._starter.start(job, folder.output(number))
+            self.run = RunningWorker(submission, worker, job, process, is_offer)
         except OSError as error:
             self.inbox.postpone(number, error)
             return
@@ -280,17 +295,29 @@ class Service:
         self.inbox.conclude(number, "missed", "it ended without this site, and the relay no longer has its model")
 
     def _observe(self, run: RunningWorker) -> None:
-        """Update whether the worker is past the rendezvous."""
+        """Update whether the worker is past the rendezvous, and has the sites to go on."""
         submission = run.submission
         phase, is_marked = run_keys.own_phase(self._relay, submission, run.worker)
-        is_training = phase not in (None, "waiting", "ready")
+        awaits_sum = self._read_sums(run)
+        is_training = phase not in (None, "waiting", "ready") and not awaits_sum
         run.has_trained |= is_training
         # Without a lease, a worker that has trained is computing its verdict.
         is_concluding = phase is None and (run.has_trained or is_marked)
         if schedule.is_finished(submission, self._states) and run_keys.has_model(self._relay, submission, run.worker):
             run.fetching_s = min(run.fetching_s, self._now())
         is_fetching = run.fetching_s <= self._now() < run.fetching_s + FETCH_S
-        run.is_busy = not run.is_offer and (not submission.needed or is_training or is_concluding or is_fetching)
+        is_stuck = phase != "leaving" and not schedule.can_continue(submission, self._states, run.job.min_sites)
+        is_working = is_training and not is_stuck or is_concluding
+        run.is_busy = not run.is_offer and (not submission.needed or is_working or is_fetching)
+
+    def _read_sums(self, run: RunningWorker) -> bool:
+        """Record which sites the worker's sums have and need; returns whether it awaits the sum before training."""
+        home = self._site.folder.run(run.number) / f"w{run.worker}"
+        record = self.inbox.records[run.number]
+        awaited = contributors.read(home, contributors.AWAITED)
+        record.contributors = contributors.read(home) or ()
+        record.needs = record.contributors if run.job.has_epsilon else awaited or ()
+        return awaited is not None
 
     def _supervise(self, run: RunningWorker, planned: int | None) -> None:
         with contextlib.suppress(OSError):
@@ -317,16 +344,17 @@ class Service:
         if run is None or (code := run.process.poll()) is None:
             return
         self.run = None
+        self._read_sums(run)
         inbox = self.inbox
         folder = self._site.folder.run(run.number)
         record = inbox.records[run.number]
         record.ended = time.time()
         if run.is_offer or record.state != "running":
             return
-        if run.stopped_s < math.inf:
+        end = events.end_of_worker(folder / f"w{run.worker}")
+        if run.stopped_s < math.inf and not (code == 0 and end is not None and end.name == "finished"):
             inbox.note(run.number, "accepted", "paused")
             return
-        end = events.end_of_worker(folder / f"w{run.worker}")
         if code == 0:
             is_stopped = end is not None and end.name == "stopped"
             inbox.conclude(run.number, *(("stopped", "at the site") if is_stopped else ("finished", "")))
@@ -338,6 +366,8 @@ class Service:
         record.crashes += 1
         if (folder / service_terms.TOO_FEW_PATIENTS).exists():
             inbox.conclude(run.number, "declined", "its policy: the site has fewer than min_patients", retry)
+        elif self._budget_file.exists():
+            inbox.conclude(run.number, "declined", "its policy: too little of its budget is left", f"{cause}; {retry}")
         elif self._is_disk_full():
             inbox.conclude(run.number, "failed", DISK_FULL, f"make room; {retry}")
         elif (code < 0 or code == ISOLATED or run.is_disturbed) and record.crashes < MAX_CRASHES:

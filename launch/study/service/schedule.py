@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from launch.study.relay_queue import SiteState, States
+from launch.study.relay_queue import OUT, SiteState, States
 from launch.study.submission import Submission
 
 WILLING = ("accepted", "running")
@@ -25,6 +25,40 @@ def is_finished(submission: Submission, states: States) -> bool:
     return any(state_of(states, seat, submission.number).state == "finished" for seat in trainers)
 
 
+def required(submission: Submission, states: States) -> set[str]:
+    """The training seats that the worker of a willing site cannot do without."""
+    answers = [state_of(states, seat, submission.number) for seat in submission.seats]
+    named = {seat for answer in answers if answer.state in WILLING for seat in answer.needs}
+    return named & {*submission.seats[: submission.trainers]}
+
+
+def has_quorum(submission: Submission, states: States, seats: Collection[str], least: int) -> bool:
+    """Whether these seats include `least` training seats, and all that are required."""
+    trainers = {*seats} & {*submission.seats[: submission.trainers]}
+    return len(trainers) >= least and trainers >= required(submission, states)
+
+
+def can_continue(submission: Submission, states: States, least: int) -> bool:
+    """Whether a training with `least` sites in a round can end without an operator's act. Offline sites may return."""
+    expected = [
+        seat for seat in submission.seats if state_of(states, seat, submission.number).state in ("unseen", *WILLING)
+    ]
+    return is_finished(submission, states) or has_quorum(submission, states, expected, least)
+
+
+def obstacle(submission: Submission, states: States) -> str:
+    """Why too few sites are left to begin or resume an experiment; "" if enough are."""
+    trainers = submission.seats[: submission.trainers] if submission.needed else submission.seats
+    answers = {seat: state_of(states, seat, submission.number).state for seat in trainers}
+    out = [seat for seat in trainers if answers[seat] in OUT]
+    causes = ", ".join(f"{seat} {answers[seat]}" for seat in out)
+    if len(trainers) - len(out) < (needed := max(1, submission.needed)):
+        return f"needs {needed} of {len(trainers)} sites; {causes}"
+    if (seats := required(submission, states)) & {*out}:
+        return f"its sums need {', '.join(seat for seat in trainers if seat in seats)}; {causes}"
+    return ""
+
+
 def plan(queue: Sequence[Submission], states: States, online: Collection[str]) -> dict[str, int]:
     """By seat, the number of the experiment that it should run; idle sites are left out.
 
@@ -36,6 +70,7 @@ def plan(queue: Sequence[Submission], states: States, online: Collection[str]) -
     to_fetch: dict[str, int] = {}
     for submission in queue:
         number = submission.number
+        needed = submission.needed
         trainers = submission.seats[: submission.trainers]
         free = [
             seat
@@ -47,7 +82,7 @@ def plan(queue: Sequence[Submission], states: States, online: Collection[str]) -
         if is_finished(submission, states):
             to_fetch = {seat: number for seat in free if seat in trainers} | to_fetch
             chosen |= {seat: number for seat in free if seat not in trainers}
-        elif any(chosen.get(seat) == number for seat in trainers) or len({*free} & {*trainers}) >= submission.needed:
+        elif any(chosen.get(seat) == number for seat in trainers) or has_quorum(submission, states, free, needed):
             chosen |= dict.fromkeys(free, number)
     return to_fetch | chosen
 

@@ -1,6 +1,7 @@
 """A sum over all sites: every worker gets the whole total, bit for bit, or none."""
 
 import functools
+import json
 
 import numpy as np
 import pytest
@@ -11,8 +12,9 @@ from degan.runtime.context import Context
 from degan.runtime.final_model import StopRequestedError
 from degan.runtime.gate import Gate
 from degan.runtime.sums import SumOverSites
-from degan.storage.runs import outgoing
+from degan.storage.runs import contributors, outgoing
 from degan.training.summed import Summed
+from degan.utils import service_terms
 from peers.errors import AbsentError
 from peers.session.rendezvous import Start
 from peers.types import Lease
@@ -109,6 +111,72 @@ def test_a_worker_that_returns_with_other_data_gets_the_total_of_the_run_and_is_
     hub = MemoryHub()
     resumed = Site(hub, tmp_path, 0, term=2 * TERMS[0], is_resumed=True)
     assert resumed.gather().tobytes() == Site(hub, tmp_path, 1).gather("join").tobytes() == TOTAL.tobytes()
+
+
+@pytest.fixture
+def absent(tmp_path, monkeypatch):
+    """Sets the workers that the sites' services report as absent."""
+    monkeypatch.setenv(service_terms.ABSENT, str(tmp_path / "absent.json"))
+    return lambda *workers: (tmp_path / "absent.json").write_text(json.dumps(workers))
+
+
+def has_total(site):
+    """Let a site poll once."""
+    site.is_leaving = True
+    try:
+        return site.gather() is not None
+    except StopRequestedError:
+        return False
+
+
+MAJORITY = {"bus": {"begin_with": 3}}
+
+
+@pytest.mark.parametrize("mode", ["partial_exchange", "federated"])
+def test_under_services_all_get_the_total_of_the_sites_that_are_there(tmp_path, absent, mode):
+    hub, total = MemoryHub(), (TERMS[0] + TERMS[1] + TERMS[4]).tobytes()
+    absent(2, 3)
+    # Worker 3 has offered its term, and has then declined.
+    sites = {worker: Site(hub, tmp_path, worker, mode, more=MAJORITY) for worker in (0, 1, 3, 4)}
+    assert contributors.read(tmp_path / "w0", contributors.AWAITED) == ()
+    in_threads([sites[worker].gather for worker in (0, 1, 4)])
+    assert [sites[worker].summed.total.tobytes() for worker in (0, 1, 4)] == [total] * 3
+
+    absent()
+    late = Site(hub, tmp_path, 2, mode, more=MAJORITY)
+    assert late.gather().tobytes() == total and "none of this worker's data" in late.lines[-1]
+    assert {contributors.read(tmp_path / f"w{worker}") for worker in (0, 1, 2, 4)} == {("0", "1", "4")}
+    assert contributors.read(tmp_path / "w0", contributors.AWAITED) is None
+    assert Site(MemoryHub(), tmp_path, 1, mode, more=MAJORITY).gather().tobytes() == total, "also without a checkpoint"
+
+
+def test_sites_that_differ_on_who_is_absent_wait_until_they_agree(tmp_path, absent):
+    hub = MemoryHub()
+    sites = [Site(hub, tmp_path, worker, more=MAJORITY) for worker in range(4)]
+    for _ in range(2):
+        for site, view in zip(sites, [(3, 4), (3, 4), (4,), (4,)], strict=True):
+            absent(*view)
+            assert not has_total(site)
+    assert [has_total(site) for site in sites] == [False, True, True, True] and has_total(sites[0])
+    assert {site.summed.total.tobytes() for site in sites} == {functools.reduce(np.add, TERMS[:4]).tobytes()}
+
+
+@pytest.mark.parametrize(("mode", "away", "needed"), [("partial_exchange", (2, 3, 4), ""), ("gossip", (4,), "01234")])
+def test_under_services_too_few_sites_have_no_total_and_say_whom_they_need(tmp_path, absent, mode, away, needed):
+    hub = MemoryHub()
+    absent(*away)
+    sites = [Site(hub, tmp_path, worker, mode, more=MAJORITY) for worker in range(WORKERS) if worker not in away]
+    assert not any(has_total(site) for site in sites * WORKERS)
+    assert contributors.read(tmp_path / "w0", contributors.AWAITED) == tuple(needed)
+
+
+def test_a_stored_total_over_other_sites_than_the_peers_is_refused(tmp_path, absent):
+    for away in ((2, 3, 4), (0, 1, 4)):
+        hub, more = MemoryHub(), {"bus": {"begin_with": 2}}
+        absent(*away)
+        in_threads([Site(hub, tmp_path, worker, more=more).gather for worker in range(WORKERS) if worker not in away])
+    with pytest.raises(UsageError, match="over 0, 1 here, and over 2, 3"):
+        Site(hub, tmp_path, 0, more=more).gather("join")
 
 
 def test_a_term_that_is_not_finite_is_named(tmp_path):

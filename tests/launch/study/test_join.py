@@ -175,6 +175,16 @@ def test_a_site_may_neither_begin_alone_nor_pass_for_another_experiment(study, s
     assert main(["join", str(study.invite("hamburg")), "--set", own]) == 2 and not started
 
 
+def test_an_epsilon_that_may_omit_sites_needs_a_service(study, started, capsys):
+    study.file.write_text(
+        study.file.read_text().partition("data:")[0]
+        + "data: {name: folder, classes: [x, y], channels: 1, split: {kind: own}}\n"
+        + "classifier: {name: private}\nprivacy: {epsilon: 3}\nbus: {begin_with: 2}\n"
+    )
+    assert main(["join", str(study.invite("hamburg")), "--root", "."]) == 2 and not started
+    assert "bus.begin_with" in capsys.readouterr().err
+
+
 def test_where_the_study_lets_a_site_train_alone_the_site_decides_how(study, started):
     edit(study, "begin_with: 2", "begin_with: 1")
     assert main(["join", str(study.invite("hamburg")), "--set", "bus.on_isolation=go_on"]) == 0

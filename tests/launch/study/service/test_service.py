@@ -14,13 +14,17 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
+import numpy as np
 import pytest
 import redis
 
 import degan.settings
 from degan.errors import UsageError
+from degan.research.privacy.gaussian import mu_of
+from degan.research.privacy.ledger import BudgetError, Ledger
 from degan.settings import loading
 from degan.settings.credentials import access_of
+from degan.storage.runs import contributors, outgoing
 from degan.utils import service_terms
 from degan.utils.logs import Log
 from launch.__main__ import main
@@ -372,6 +376,88 @@ def test_a_waiting_worker_gives_way_once_its_experiment_lacks_sites(study):
     assert study.running() == {"a": 1, "b": 1}
     study.turn(after_s=loop.GRACE_S + 1)
     assert study.running() == {"a": 2, "b": 2}
+
+
+PRIVATE = ["--set", "classifier={name: private}", "--set", "privacy.epsilon=3"]
+OWN_DATA = "{name: folder, root: ., classes: [x, y], channels: 1, split: {kind: own}}"
+
+
+@pytest.fixture
+def own_data(study):
+    """Three sites with their own data, which accept whatever an experiment sends."""
+    Path(FILE).write_text(Path(FILE).read_text().replace("{name: digits}", OWN_DATA))
+    for site in "abc":
+        study.invite(site)
+    study.serve(*"abc")
+    for site in "abc":
+        study.set_policy(site, send=tuple(outgoing.BY_NAME))
+    return study
+
+
+def test_sums_go_on_without_a_site_that_declines_unless_a_guarantee_needs_it(own_data, capsys):
+    study, pretrained = own_data, ["--set", "classifier={name: pretrained}"]
+    study.set_policy("c", declined=(1, 2, 3, 4))
+    study.submit(*pretrained, "--set", "privacy.secure_sum=all")
+    study.submit(*PRIVATE, "--set", "privacy.secure_sum=3", "--set", "privacy.colluders=1")
+    study.submit(*pretrained)
+    study.submit(*PRIVATE)
+    first, second, *_ = organiser.overview(FILE).experiments
+    assert (first.state, second.state, study.running()) == ("blocked", "blocked", {"a": 3, "b": 3})
+    assert capsys.readouterr().err.count("is blocked: needs 3 of 3 sites; c declined") == 4, "two sites, once each"
+
+    (home := Path("runs/s-a-service/0003/w0")).mkdir()
+    contributors.write(home, ["a", "b"])
+    study.end("ab")
+    assert organiser.overview(FILE).experiments[2].sites["a"].contributors == ("a", "b")
+    assert study.running() == {"a": 4, "b": 4}
+
+
+def test_a_training_that_loses_a_site_that_it_needs_gives_way_and_resumes_with_it(own_data, monkeypatch):
+    study = own_data
+    monkeypatch.setattr(run_keys, "own_phase", lambda *given: ("training", False))
+    cases = {1: (PRIVATE, contributors.FILE), 3: ([], contributors.AWAITED), 5: (["--set", "privacy.secure_sum=3"], "")}
+    for number, (words, file) in cases.items():
+        study.submit(*words, "--grid", "seed=1,2")
+        if file:
+            (home := Path(f"runs/s-a-service/000{number}/w0")).mkdir()
+            contributors.write(home, ["a", "b", "c"], file)
+        study.turn()
+        study.end("c", code=2)
+        study.turn(after_s=loop.GRACE_S + 1)
+        assert study.running() == dict.fromkeys("abc", number + 1)
+        ended = organiser.overview(FILE).experiments[number - 1]
+        assert ended.is_over and "c failed" in ended.detail
+
+        assert main(["approve", "c.invite", str(number)]) == 0
+        study.end("abc")
+        assert study.running() == dict.fromkeys("abc", number)
+        study.end("abc")
+
+
+def test_a_site_declines_the_experiment_that_its_budget_has_no_room_for(own_data, monkeypatch, tmp_path):
+    study = own_data
+    for site, budget in zip("abc", (4.6, 4.6, 3), strict=True):
+        study.set_policy(site, budget=budget)
+    study.submit(*PRIVATE, "--grid", "seed=1..3")
+
+    def spend(site):
+        """What the site's worker does with its ledger."""
+        (budget,) = [float(word[15:]) for word in study.overrides(site) if word.startswith("privacy.budget=")]
+        monkeypatch.setenv(service_terms.ABSENT, study.services[site].run.job.environment[service_terms.ABSENT])
+        monkeypatch.setenv("DEGAN_LEDGER", str(tmp_path / site))
+        try:
+            Ledger(np.ones((1, 1), np.uint64), np.zeros(1), "", 0, budget, 1e-5).charge(mu_of(3, 1e-5) ** 2)
+        except BudgetError as error:
+            assert "policy's budget" in str(error)
+            return 2
+        return 0
+
+    for _ in range(3):
+        for site in "abc":
+            study.services[site].run.process.returncode = spend(site)
+        study.turn()
+    assert [study.states(number).count("finished") for number in (1, 2, 3)] == [3, 2, 0]
+    assert study.states(3) == "declined declined declined" and "budget" in study.reason(2, "c")
 
 
 def test_the_relay_keeps_the_newest_models_and_the_sites_offer_an_older_one_on_request(study, monkeypatch):
