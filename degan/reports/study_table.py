@@ -15,8 +15,8 @@ import msgspec
 
 from degan.reports import text, verdict_text
 from degan.settings import Experiment
-from degan.storage.runs import facts, metrics, outgoing
-from degan.storage.runs.provenance import BEST
+from degan.storage.runs import contributors, facts, metrics, outgoing
+from degan.storage.runs.provenance import BEST, training_seats
 from degan.storage.runs.records import Records, as_count
 from degan.storage.runs.sites import OTHER_MODEL, OTHER_SETTINGS, SiteRecord, Study, final_step, vote
 from degan.storage.runs.verdict import Comparison
@@ -114,6 +114,9 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     rows = []
     for site in study.sites:
         row = _site_cells(site, unit, last, sends_report)
+        if site.step and site.name in left_out(study, settings):
+            title = f"{unit}s" if sends_report else f"last {unit}"
+            row[title] = TableCell("not in the sums", {"role": "not in the sums"})
         if not trains[site.name]:
             role = "outside test" if settings.is_test_site(site.worker) else "test only"
             row[f"{unit}s"] = TableCell(role, {"role": role})
@@ -144,6 +147,7 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     protection = protected_by(settings)
     notes = [
         f"The sites of the study {settings.name}.",
+        whose_data(study, settings),
         "Each is tested on its own data, whose classes may differ from the others'." if names or comparisons else "",
         f"The study ended after {unit} {last:,} (run.patience)." if last < settings.run.steps else "",
         f"The best {unit} on the sites' validation data is {best:,}." if best else "",
@@ -167,6 +171,24 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         *_cautions(study),
     ]
     return StudyTable(rows, head, " ".join(filter(None, notes)))
+
+
+def whose_data(study: Study, settings: Experiment) -> str:
+    """State which sites the sums are over, as the sites with the study's model report; "" if they omit none."""
+    return " ".join(filter(None, (contributors.sentence(settings, one) for one in _contributors(study, settings))))
+
+
+def left_out(study: Study, settings: Experiment) -> set[str]:
+    """The training seats whose data is not in a model that is computed from sums alone, even if they have it."""
+    found = _contributors(study, settings) if settings.has_epsilon or settings.is_discriminant else []
+    return set(training_seats(settings)).difference(*found) if found else set()
+
+
+def _contributors(study: Study, settings: Experiment) -> list[tuple[str, ...]]:
+    """The distinct sets of seats that the sites report; normally one, or none."""
+    seats = training_seats(settings)
+    counted = [site for site in study.sites if site.contributors and site.state not in (OTHER_MODEL, OTHER_SETTINGS)]
+    return list(dict.fromkeys(tuple(seat for seat in seats if seat in site.contributors) for site in counted))
 
 
 def protected_by(settings: Experiment) -> str:

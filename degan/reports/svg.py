@@ -75,6 +75,8 @@ def chart(
         low, high = min(values) / 1.2, max(values) * 1.2
         y_ticks = _log_ticks(low, high)
     else:
+        # The axis of a share that is 1 throughout must not go beyond 1.
+        from_zero = from_zero or min(values) == max(values) == 1
         y_ticks = ticks(min(0.0, *values) if from_zero else min(values), max(values), 5)
         low, high = y_ticks[0], y_ticks[-1]
     x_at = scale(left, right, LEFT, WIDTH - RIGHT, log_x)

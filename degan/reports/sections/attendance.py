@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from degan.reports.labels import Labels
 from degan.reports.text import count
-from degan.storage.runs import attendance
+from degan.storage.runs import attendance, contributors
 from degan.storage.runs.attendance import Attendance, Spans
 from degan.storage.runs.folder import Run
 
@@ -26,7 +26,8 @@ def sentences(run: Run) -> list[str]:
         if home.is_dir():
             record = attendance.read(home, run.log_every)
             found.append(_describe(record, number, labels, run.planned_steps or 0))
-    return found
+    sums = (contributors.sentence(settings, contributors.read(run.folder / f"w{one}") or ()) for one in run.workers)
+    return [*found, *filter(None, dict.fromkeys(sums))]
 
 
 def _describe(record: Attendance, number: int, labels: Labels, steps: int) -> str:

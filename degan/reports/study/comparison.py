@@ -16,7 +16,7 @@ from degan.reports.cross_validation import GAIN, value_text
 from degan.reports.page import page_of, write_page
 from degan.reports.study.page import stacked
 from degan.reports.study.results import Results, joined
-from degan.reports.study_table import StudyTable, TableCell, printable, protected_by
+from degan.reports.study_table import StudyTable, TableCell, printable, protected_by, whose_data
 from degan.storage.runs import metrics
 from degan.storage.runs.folds import Combined, CrossValidation
 
@@ -193,9 +193,14 @@ class StudyComparison:
             yield "A row with folds has their mean ± standard deviation; an asterisk marks an incomplete one."
         if data := [key for key in self._differing if key.startswith("data.") and key != "data.batch_size"]:
             yield f"The rows differ in {joined(data)}, so their test data may differ."
-        for one in self.outcomes:
-            if protection := protected_by(one.first.settings):
-                yield f"Experiment {one.numbers} shares no metrics, under {protection}."
+        remarks: dict[str, list[int]] = {}
+        for number, _, results in (member for one in self.outcomes for member in one.members):
+            if protection := protected_by(results.settings):
+                remarks.setdefault(f"No metrics are shared, under {protection}.", []).append(number)
+            if sentence := whose_data(results.study, results.settings):
+                remarks.setdefault(sentence, []).append(number)
+        for sentence, numbers in remarks.items():
+            yield f"Experiment{'s' * (len(numbers) > 1)} {number_ranges(numbers)}: {sentence}"
         if self._repeated:
             yield f"Left out, because their folds were run again: {number_ranges(self._repeated)}."
 
@@ -235,10 +240,18 @@ class StudyComparison:
                 blocks.append(stacked(fold_tables[one.numbers], title))
         blocks += self._curves()
         if len(self._differing) > MAX_SETTINGS:
-            rows = [[one.numbers, *(_text(one.settings.get(key)) for key in self._differing)] for one in self.outcomes]
-            blocks.append(Table(["experiment", *self._differing], rows, "Settings that differ", css="dense stacked"))
+            rows = [[key, self._values(key)] for key in self._differing]
+            blocks.append(Table((), rows, "Settings that differ", "In brackets: the experiments.", "dense prose"))
         subtitle = f"{text.many(self._count, 'experiment')}, {text.many(len(self.outcomes), 'result')}"
         return page_of(self._name, subtitle, command, blocks)
+
+    def _values(self, key: str) -> str:
+        """Each value of a setting, with the experiments that have it."""
+        numbers: dict[str, list[int]] = {}
+        for one in self.outcomes:
+            if (value := one.settings.get(key)) is not None:
+                numbers.setdefault(_text(value), []).extend(member.number for member in one.members)
+        return text.dotted(*(f"{value} ({number_ranges(found)})" for value, found in numbers.items()))
 
     def _curves(self) -> Iterator[Block]:
         """For each metric and site, a chart with a curve for each outcome."""
@@ -252,8 +265,8 @@ class StudyComparison:
             yield "Not shared: no site has sent its curves (`run.share_curves`)."
             return
 
-        unit = " or ".join(dict.fromkeys(one.first.settings.unit for one in shown))
         styles = sorted({style for series in charts.values() for style, _, _ in series})
+        unit = " or ".join(dict.fromkeys(shown[style].first.settings.unit for style in styles))
         yield Legend([(style, f"{shown[style].numbers}:", self._label(shown[style])) for style in styles])
         figures = []
         for (metric, site), series in charts.items():

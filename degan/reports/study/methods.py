@@ -13,7 +13,7 @@ import msgspec
 
 from degan.reports import verdict_text
 from degan.reports.study.results import Results, joined
-from degan.reports.study_table import printable, protected_by
+from degan.reports.study_table import left_out, printable, protected_by, whose_data
 from degan.reports.text import many
 from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
@@ -58,11 +58,13 @@ def _participants(results: Results) -> Iterator[str]:
 
     if finished and (others := [f"{site.name} ({site.state})" for site in sites if site not in finished]):
         yield f"There is no final result from {joined(others)}."
+    yield whose_data(results.study, results.settings)
     if results.test_sites and not results.settings.run.evaluate_only:
         yield f"The data of {joined(results.test_sites)} was used only to test."
     if idle := [site.name for site in finished if results.trains(site) and site.report and not site.report.took_part]:
         yield f"The final model was received without any training by {joined(idle)}."
     trained = [(site.name, site.report) for site in results.counted if site.report and site.report.took_part]
+    trained = [(name, report) for name, report in trained if name not in left_out(results.study, results.settings)]
     if sizes := [f"{report.samples:,} at {name}" for name, report in trained if report.samples is not None]:
         yield f"The numbers of training samples were {joined(sizes)}."
     last, unit = results.last_step, results.settings.unit

@@ -27,7 +27,8 @@ def stacked(table: study_table.StudyTable, title: str) -> Table:
     """A table whose rows become lists on a narrow screen, without their empty cells."""
     classes = verdict_text.TONES | {study_table.UNKNOWN: "none"}
     rows: list[Row] = [[name, *(Cell(one, css=classes.get(one, "")) for one in rest)] for name, *rest in table.texts()]
-    return Table(table.head, rows, title, table.caption, "stacked")
+    head: Row = [Cell(title, css="left") if title == "settings" else title for title in table.head]
+    return Table(head, rows, title, table.caption, "stacked")
 
 
 def overview(results: Results) -> list[Block]:

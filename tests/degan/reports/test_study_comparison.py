@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import config
+from degan.reports import svg
 from degan.reports.compare_data import groups, read
 from degan.reports.compare_page import compare_page
 from degan.reports.compare_tables import as_json, as_markdown
@@ -181,3 +182,13 @@ def test_the_page_of_a_local_run_has_the_matrix_too(tmp_path):
         (tmp_path / f"w{worker}").mkdir()
         model_tests.write(tmp_path / f"w{worker}", "", tests)
     assert matrix_in(Page(parts_of(read_run(tmp_path), ["verdict"])["verdict"]).text) == MATRIX
+
+
+def test_many_settings_that_differ_have_a_row_each_and_no_axis_passes_100_percent(tmp_path):
+    other = {"seed": 5, "lr": 0.1, "bus": {"lease_s": 7, "offences": 3, "norm_gate": 5}}
+    both = [site(0, 1.0), site(1, 1.0)]
+    found = [submitted(tmp_path, number, both, **(other if number == 2 else {})) for number in (1, 2, 3)]
+    assert "0.001 (1, 3) · 0.1 (2)" in Page(StudyComparison("lungs", found).page("degan compare")).text
+
+    flat = svg.chart([(0, "1", [(0, 1.0), (1, 1.0)])], x_label="", x_text=str, y_text="{:.0%}".format, describe="")
+    assert max(map(int, re.findall(r">(\d+)%<", flat))) == 100
