@@ -11,12 +11,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from markupsafe import Markup
+
 from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.storage.runs import lock
+from launch.dashboard.queue_table import html_of_queue
 from launch.status import remote
 from launch.status.mirror import Mirror
 from launch.study import experiments, organiser, study_folder
+from launch.study.kinds import TRAIN
 
 LOOK_S = 2.0
 
@@ -44,6 +48,9 @@ class Follower:
         file: the experiment, whose `peers` name the nodes.
         home: the parent of the mirrored run folders, which are named after their runs.
 
+    Attributes:
+        queue: the study's queue as last read; empty without submitted experiments.
+
     Raises:
         UsageError: the file names no nodes, or they cannot be queried.
     """
@@ -52,6 +59,7 @@ class Follower:
         self._file = file
         self._settings = remote.settings_of(file)
         self.folder = home / self._settings.name
+        self.queue = Markup()
         self._lock = threading.Lock()
         self._closed = threading.Event()
         # By experiment number; None is the run that the file itself describes.
@@ -86,10 +94,14 @@ class Follower:
             self._note(None, self._settings, look)
 
     def note_experiments(self) -> None:
-        """Mirror the experiments that have begun and may have changed, the newest first. Raises UsageError."""
+        """Read the queue, and mirror the experiments that may have changed, the newest first. Raises UsageError."""
         if not organiser.submissions(self._file):
             return
-        for progress in reversed(experiments.trainings(self._file)):
+        overview = organiser.overview(self._file)
+        self.queue = html_of_queue(self._settings.name, overview)
+        if overview.why:
+            return
+        for progress in reversed([one for one in overview.experiments if one.submission.kind == TRAIN]):
             number = progress.submission.number
             if experiments.has_begun(progress) and self._settled.get(number) != progress.sites:
                 known = self._folders.get(number)

@@ -8,7 +8,7 @@ import os
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -119,16 +119,18 @@ class RunCache:
 
     Args:
         roots: run folders, and folders with run folders. New runs in these appear automatically.
+        queues: returns the queues of the followed studies.
 
     Raises:
         UsageError: a root is not a folder.
     """
 
-    def __init__(self, roots: Sequence[Path]) -> None:
+    def __init__(self, roots: Sequence[Path], queues: Callable[[], Markup] = Markup) -> None:
         for root in roots:
             if not root.is_dir():
                 raise UsageError(f"no folder {root}; name run folders, or a folder with run folders such as runs")
         self._roots = list(roots)
+        self._queues = queues
         self._rows: dict[str, ListEntry] = {}
         self._listed_s = -math.inf
         self._pages: OrderedDict[Path, CachedPage] = OrderedDict()
@@ -153,8 +155,10 @@ class RunCache:
         return page
 
     def overview(self) -> dict[str, Part]:
-        """The list as read so far: one part for each row (empty if the run is gone), and the part `count`."""
+        """The list as read so far: one part for each row (empty if the run is gone), `count` and any `queue`."""
         self.read_rows(READ_S)
+        if queues := self._queues():
+            self._list.put({"queue": queues})
         return self._list.now()
 
     def read_rows(self, limit_s: float = threading.TIMEOUT_MAX) -> None:

@@ -1,6 +1,6 @@
 """The dashboard's server. It is read-only, and serves only what the runs' own pages show.
 
-    /                          all runs: sort, filter, tick some to compare
+    /                          a study's queue, and all runs: sort, filter, tick some to compare
     /runs/NAME/                the report of a run, whose sections change as its files do
     /runs/NAME/w0/stats.jsonl  one of the files that the report names
     /runs/NAME/samples.png     its newest samples, for the list
@@ -29,6 +29,7 @@ from pathlib import Path
 import anyio
 import uvicorn
 from anyio.to_thread import run_sync
+from markupsafe import Markup
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
@@ -221,9 +222,9 @@ def serve(roots: list[str], bind: str, port: int, log: Log, nodes: Sequence[str]
     nodes = [*nodes, *filter(os.path.isfile, roots)]
     roots = [root for root in roots if not os.path.isfile(root)]
     with tempfile.TemporaryDirectory(prefix="degan-") as home, ExitStack() as stack:
-        for file in nodes:
-            stack.enter_context(closing(Follower(file, Path(home))))
-        return _serve(RunCache([*map(Path, roots), *[Path(home)] * bool(nodes)]), bind, port, log)
+        followers = [stack.enter_context(closing(Follower(file, Path(home)))) for file in nodes]
+        folders = [*map(Path, roots), *[Path(home)] * bool(nodes)]
+        return _serve(RunCache(folders, lambda: Markup().join(one.queue for one in followers)), bind, port, log)
 
 
 def _serve(shelf: RunCache, bind: str, port: int, log: Log) -> int:

@@ -67,20 +67,26 @@ def as_plain(progress: ExperimentProgress) -> dict[str, Any]:
 
 
 def as_text(overview: Overview) -> str:
-    """Format a table with a row per experiment and a column per site, followed by the reasons."""
+    """Format the table, followed by its notes."""
+    rows, notes = table_of(overview)
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join([*("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows), *notes])
+
+
+def table_of(overview: Overview) -> tuple[list[list[str]], list[str]]:
+    """A header and a row per experiment, with a column per site; and notes on who is offline, and the reasons."""
     seats = list(dict.fromkeys(seat for one in overview.experiments for seat in one.submission.seats))
     rows = [["experiment", "state", *seats, "settings"]]
     for one in overview.experiments:
         answers = [WORDS.get(site.state, site.state) if (site := one.sites.get(seat)) else "-" for seat in seats]
         rows.append([str(one.submission.number), one.state, *map(printable, answers), _settings(one)])
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
+    lines = []
     if overview.why:
         lines.append("the relay does not answer; these are the last known states")
     elif offline := [seat for seat in seats if seat not in overview.online]:
         lines.append(f"offline: {', '.join(offline)}")
-    return "\n".join([*lines, *_reasons(overview.experiments)])
+    return rows, [*lines, *_reasons(overview.experiments)]
 
 
 def _settings(progress: ExperimentProgress) -> str:

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import json
+import re
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+from starlette.testclient import TestClient
 
 from degan.reports.run_page import parts_of
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main
+from launch.dashboard import server
 from launch.dashboard.follower import Follower
+from launch.dashboard.run_cache import RunCache
 from launch.status import remote
 from launch.study import organiser, report, study_folder
 from launch.study.organiser import ExperimentProgress, Overview
 from launch.study.relay_queue import SiteState
 from launch.study.submission import Submission
 from tests.degan.reports.test_study_page import rows_of
+from tests.support.run_folders import Page
 from tests.support.studies import PLAIN, Site, Study, figure
 
 pytestmark = pytest.mark.slow
@@ -41,7 +46,7 @@ class Queue:
         study = self.studies[name] = Study(self.folder, SEATS, name=name, data=data)
         study.lives = 100 * number
         for seat, answer in zip(SEATS, answers, strict=True):
-            if answer == FINISHED:
+            if answer.state == "finished":
                 Site(study, seat).finish(number)
         fixed = {"study": "study-1", "seats": SEATS, "trainers": 3, "needed": 2, "settings": "", "submitted": 0}
         point = () if fold is None else (f"data.fold={fold}",)
@@ -144,3 +149,22 @@ def test_the_dashboard_gets_a_folder_for_each_experiment_that_has_begun(queue, t
         follower.note_experiments()
         assert sorted(path.name for path in (tmp_path / "live").iterdir()) == ["lungs-0001", "lungs-0002", "lungs-0005"]
     assert "declined" in parts_of(read_run(tmp_path / "live/lungs-0002"), ["sites"])["sites"]
+
+
+def test_the_dashboard_shows_the_queue_as_text(queue, tmp_path):
+    queue.add("failed", SiteState("failed", "<b>its disk</b>"), DECLINED, DECLINED)
+    with closing(Follower("study.yaml", tmp_path)) as follower:
+        follower.note_experiments()
+        with TestClient(server.build(RunCache([tmp_path], lambda: follower.queue))) as client:
+            html = client.get("/").text
+    text = " ".join(Page(re.sub("(</t[dh]>)", r" \1", html)).text.split())
+    assert "4 failed failed declined declined 3 queued accepted waiting for approval not seen" in text
+    assert "berlin failed: <b>its disk</b>" in text and "offline: oslo" in text and "<b>its" not in html
+
+
+def test_every_report_names_the_sites_that_the_sums_are_over(queue):
+    queue.add("finished", *[SiteState("finished", contributors=SEATS[:2])] * 2, FINISHED)
+    assert main(["report", "study.yaml"]) == 0
+    files = ("0004-study/report.html", "0004-study/table.md", "0004-study/methods.md", "experiments/table.md")
+    assert all("of berlin, hamburg, without oslo" in Path(f"runs/lungs-{name}").read_text() for name in files)
+    assert "without oslo" not in Path("runs/lungs-0001-study/report.html").read_text()

@@ -1,0 +1,24 @@
+"""A study's queue as a part of the dashboard's first page; the table is that of `degan status`."""
+
+from __future__ import annotations
+
+from markupsafe import Markup
+
+from degan.reports.blocks import Cell, Row, Table
+from degan.reports.page import html_of
+from launch.status import queue
+from launch.study.organiser import Overview
+from launch.study.relay_queue import OUT
+
+TONES = {"finished": "good", "blocked": "bad", queue.WORDS["waiting"]: "doubt", "-": "none"} | dict.fromkeys(OUT, "bad")
+
+
+def html_of_queue(study: str, overview: Overview) -> Markup:
+    """Render the newest experiment first, and the notes below."""
+    (head, *texts), notes = queue.table_of(overview)
+    rows: list[Row] = [
+        [number, *(Cell(word, css=TONES.get(word, "")) for word in states), Cell(settings, css="none" * (not settings))]
+        for number, *states, settings in reversed(texts)
+    ]
+    table = Table([*head[:-1], Cell(head[-1], css="left")], rows, f"The queue of {study}", css="stacked")
+    return html_of([table, Table((), [[note] for note in notes], css="notes") if notes else None])
