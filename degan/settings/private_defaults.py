@@ -138,9 +138,11 @@ def _fixed(settings: Experiment, mode: Federated) -> dict[str, tuple[object, obj
         "run.share_verdict": (run.share_verdict, False),
         "run.share_curves": (run.share_curves, False),
         "run.share_classes": (run.share_classes, False),
-        "bus.begin_with": (settings.bus.begin_with, None),
         "bus.on_isolation": (settings.bus.on_isolation, "wait"),
     }
+    if settings.privacy.has_secure_sum or settings.deals_samples or settings.bus.begin_with == 1:
+        # Only sites that add the full noise to sums of their own data can do without the others.
+        fixed["bus.begin_with"] = settings.bus.begin_with, None
     blocks: dict[str, tuple[msgspec.Struct, msgspec.Struct]] = {
         "mode": (mode, Federated(**MODE)),
         "optimiser": (settings.optimiser, Optimiser(ema_decay=0.0) if is_generator else Optimiser()),

@@ -14,6 +14,8 @@ ABSENT = "DEGAN_ABSENT"
 MIN_PATIENTS = "DEGAN_MIN_PATIENTS"
 # A worker with fewer patients creates this file in its run folder.
 TOO_FEW_PATIENTS = "too-few-patients"
+# A worker whose ledger refuses a charge creates this file beside the file of `ABSENT`.
+EMPTY_BUDGET = "empty-budget"
 
 
 def absent_workers() -> list[int]:
@@ -21,6 +23,13 @@ def absent_workers() -> list[int]:
     with contextlib.suppress(KeyError, OSError, msgspec.DecodeError):
         return msgspec.json.decode(Path(os.environ[ABSENT]).read_bytes(), type=list[int])
     return []
+
+
+def note_empty_budget() -> bool:
+    """Tell the service that the policy's budget has ended its worker; returns whether there is a service."""
+    with contextlib.suppress(KeyError, OSError):
+        Path(os.environ[ABSENT]).with_name(EMPTY_BUDGET).touch()
+    return ABSENT in os.environ
 
 
 def min_patients() -> int:

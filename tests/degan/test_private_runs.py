@@ -26,9 +26,11 @@ from degan.research.privacy.generator_recipe import SHARES
 from degan.research.privacy.site import PrivateSite
 from degan.runtime import connect
 from degan.runtime.gate import Gate
+from degan.runtime.on_rounds.leader import Leader
+from degan.runtime.private_rounds import SUMS, PrivateRounds
 from degan.settings.loading import for_sites
 from degan.settings.private_defaults import ROUNDS
-from degan.storage.runs import outgoing, protection
+from degan.storage.runs import contributors, outgoing, protection
 from tests.support.pictures import make, save
 from tests.support.pretrained import RANDOM, random_resnet
 
@@ -86,6 +88,8 @@ def experiment(roots=("a", "b"), network=CLASSIFIER, **privacy):
         ({"data": {"name": "own"}}, "data.name: own"),
         ({"data": {"name": "digits", "split": {"kind": "all"}}}, "data.split.kind"),
         ({"data": {"name": "digits", "validation": 0.2}}, "data.validation"),
+        ({"data": {"name": "digits"}, "bus": {"begin_with": 2}}, "bus.begin_with"),
+        ({"bus": {"begin_with": 1}}, "bus.begin_with"),
         ({"privacy": {}}, "needs privacy.epsilon"),
         ({"privacy": {"budget": 3}}, "privacy.budget"),
         ({"privacy": {"epsilon": 3, "colluders": 1}}, "privacy.colluders"),
@@ -214,6 +218,47 @@ def test_an_empty_budget_stops_a_run_which_continues_once_it_is_raised(sites, le
     degan.train(experiment(sites[:1], GENERATOR, budget=budget), out=tmp_path / "run", processes=False, resume=True)
     assert json.loads(account.read_text())["0"] == pytest.approx((1 + repeated) * mu**2)
     assert generate.main([str(tmp_path / "run"), "--out", str(tmp_path / "grid.png")]) == 0
+
+
+@pytest.mark.slow
+def test_after_a_void_round_each_new_answer_is_charged_and_a_resent_one_is_not(sites, ledger, tmp_path, monkeypatch):
+    """The second round is void, and worker 1 then forgets its answer, as in a restart."""
+    answer, merge, answers = PrivateRounds.answer, PrivateRounds.merge, defaultdict(list)
+
+    def answering(self, asked):
+        if (self.worker, self.t) == (1, 3):
+            self._answered = None
+        given = answer(self, asked)
+        answers[self.worker].append(given[SUMS].tobytes())
+        return given
+
+    monkeypatch.setattr(PrivateRounds, "answer", answering)
+    monkeypatch.setattr(PrivateRounds, "merge", lambda self, *given: given[0] if self.t == 2 else merge(self, *given))
+    settings = experiment(sites, GENERATOR, budget=9)
+    settings["run"] |= {"steps": 6, "checkpoint_every": 0}
+    degan.train(settings, out=tmp_path / "run", processes=False)
+
+    assert answers[0][1] == answers[0][2] and [len(set(answers[worker])) for worker in (0, 1)] == [5, 6]
+    charges = sorted(json.loads(path.read_text())["0"] / mu_of(3, 1e-5) ** 2 for path in ledger.glob("*.json"))
+    assert charges == pytest.approx([1, 1 + SHARES["radius"] + SHARES["feature means"]])
+
+
+@pytest.mark.slow
+def test_a_site_that_misses_the_first_stage_adds_nothing_and_is_not_charged(sites, ledger, tmp_path, monkeypatch):
+    monkeypatch.setattr(noisy_sum, "secret_normal", lambda size: np.random.default_rng(size).normal(size=size))
+    monkeypatch.setitem(ROUNDS, "classifier", 4)
+    choose = Leader._choose
+    monkeypatch.setattr(Leader, "_choose", lambda self, live: choose(self, live[: 2 if self._state.step == 1 else 3]))
+    late, weights = make(tmp_path / "site2", "dark/a.png", "dark/b.png", "light/c.png", size=16), []
+    for name, roots, more in (("two", sites, {}), ("three", [*sites, late], {"bus": {"begin_with": 2}})):
+        settings = experiment(roots, budget=9) | more
+        settings["run"] |= {"steps": 4, "checkpoint_every": 0}
+        run = degan.train(settings, out=tmp_path / name, processes=False)
+        weights.append(run.network(len(roots) - 1).state_dict())
+
+    torch.testing.assert_close(*weights, rtol=1e-4, atol=1e-5)
+    assert len(list(ledger.glob("*.json"))) == 2 and contributors.read(run.folder / "w2") == ("0", "1")
+    assert "from the data of 0, 1, without 2" in (run.folder / "report.html").read_text()
 
 
 @pytest.mark.slow

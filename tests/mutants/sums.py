@@ -9,9 +9,16 @@ MUTANTS = (
     Mutant(
         "a worker adds up the terms that have come",
         "degan/runtime/sums.py",
-        "        if len(self._terms) < len(workers):\n            return None\n",
+        "        if not self._terms.keys() >= set(workers):\n            return None\n",
         "        workers = sorted(self._terms)\n",
         f"{SUMS}::test_without_a_term_of_the_same_experiment_there_is_no_total",
+    ),
+    Mutant(
+        "each site decides by itself which sites are absent",
+        "degan/runtime/sums.py",
+        "may_add and self._vote.is_unanimous(workers, self._incarnations)",
+        "may_add",
+        f"{SUMS}::test_sites_that_differ_on_who_is_absent_wait_until_they_agree",
     ),
     Mutant(
         "the second moment is computed in float32",

@@ -31,6 +31,7 @@ from degan.research.privacy.gaussian import epsilon_of, mu_of
 from degan.utils.atomic import PRIVATE, beside
 from degan.utils.locks import acquire
 from degan.utils.paths import expand
+from degan.utils.service_terms import note_empty_budget
 
 VARIABLE, DEFAULT = "DEGAN_LEDGER", "~/.local/state/degan/ledger"
 LOCK_TIMEOUT_S = 120.0
@@ -102,10 +103,11 @@ class Ledger:
         most, spent = self._most(amount)
         if most > mu_of(self.budget, self._delta) ** 2 * (1 + ROUNDING):
             before, needed = self._as_epsilon(self._most(0.0)[0]), self._as_epsilon(self._most(planned)[0])
+            fix = "set the policy's budget to " if note_empty_budget() else "add --set privacy.budget="
             raise BudgetError(
                 f"privacy.budget: {self.budget:g} is not enough: epsilon {before:.2f} has been spent on this data "
                 f"(the ledger is {self.folder}), and this run would make it {needed:.2f}; if this site allows that, "
-                f"add --set privacy.budget={math.ceil(100 * needed - 1e-6) / 100:g}"
+                f"{fix}{math.ceil(100 * needed - 1e-6) / 100:g}"
             )
         return spent
 

@@ -306,7 +306,9 @@ def _may_sum(settings: Experiment) -> bool:
 
 
 def _sums(settings: Experiment) -> list[str]:
-    passed_on = "; the total of all sites" + ", and the sums of other sites" * settings.mode.traits.gossips
+    passed_on = (
+        "; the total, and which sites it is over" + ", and the sums of other sites" * settings.mode.traits.gossips
+    )
     if isinstance(settings.classifier, Pretrained):
         return [
             "once, how many images of each class it has, the sum of their pretrained features by class, and the second "
@@ -500,7 +502,7 @@ KINDS = (
         ("sums",),
         "once, before training: of a pretrained classifier, the number of images and the sum of their features by "
         "class, and the second moment of all features; of `degan.Standardise`, the count, the sum and the sum of "
-        "squares of each input; and the total of all sites",
+        "squares of each input; the total, and which sites it is over",
         "`classifier.name: pretrained`; a custom model with `degan.Standardise`",
         _may_sum,
         details=_sums,

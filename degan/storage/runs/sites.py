@@ -66,6 +66,8 @@ class SiteRecord(msgspec.Struct, frozen=True):
     # Taken from the site's report or from its live metrics, whichever is newer.
     history: History | None = None
     by_class: ByClass | None = None
+    # From the site's service; see `degan.storage.runs.contributors`.
+    contributors: tuple[str, ...] = ()
 
 
 class Study(msgspec.Struct, frozen=True):
