@@ -129,7 +129,7 @@ def _run(
 
         command = [code_option.parted(arguments.code)[0], *settings.script.arguments, *arguments.script_words]
         if starting is None:
-            return run.follow(settings, number, command)
+            return run.follow(incarnation, command)
         code = run.run(incarnation, command, starting, arguments.dry_run)
     elif arguments.dry_run:
         incarnation.dry_run()

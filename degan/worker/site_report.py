@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from degan.runtime import connect, final_model
+from degan.settings import Experiment
 from degan.storage.runs import attendance, choice, model_tests, outgoing, provenance, verdict
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
@@ -38,24 +40,32 @@ def leave(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]
 def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
     """Like `leave`, on an open bus. Raises PeersError."""
     settings = setup.settings
-    marked = final_model.own_provenance(bus, settings)
     if step is None:
-        if marked is not None:  # The report of a finished site stays true.
-            return
-        report = _failure(run / f"w{setup.worker}", settings.run.log_every)
-        models = {}
-    else:
-        record = attendance.read(run / f"w{setup.worker}", settings.run.log_every)
-        if marked is not None and not marked.is_taken and record.giver is not None and not record.took_part:
-            # This seat has trained in another folder, and that report describes the model.
-            return
-        report = _report(setup, run, step)
-        # The metrics belong to the current weights, even if the finish mark lists different weights.
-        has_model = marked is not None and final_model.BOARD in marked.models
-        models = final_model.models_of(settings, setup.learner, {}, step) if has_model else {}
-        models = {**marked.models, **models} if marked is not None and has_model else models
+        send_failure(bus, settings, run / f"w{setup.worker}", setup.facts)
+        return
+
+    marked = final_model.own_provenance(bus, settings)
+    record = attendance.read(run / f"w{setup.worker}", settings.run.log_every)
+    if marked is not None and not marked.is_taken and record.giver is not None and not record.took_part:
+        # This seat has trained in another folder, and that report describes the model.
+        return
+    report = _report(setup, run, step)
+    # The metrics belong to the current weights, even if the finish mark lists different weights.
+    has_model = marked is not None and final_model.BOARD in marked.models
+    models = final_model.models_of(settings, setup.learner, {}, step) if has_model else {}
+    models = {**marked.models, **models} if marked is not None and has_model else models
 
     mine = provenance.of(settings, setup.worker, setup.facts, models, marked is not None and marked.is_taken)
+    _store(bus, report, mine)
+
+
+def send_failure(bus: Bus, settings: Experiment, home: Path, facts: Mapping[str, Any] = provenance.NOTHING) -> None:
+    """Report that the site has failed, unless it has finished: that report stays true. Raises PeersError."""
+    if final_model.own_provenance(bus, settings) is None:
+        _store(bus, _failure(home, settings.run.log_every), provenance.of(settings, bus.worker, facts))
+
+
+def _store(bus: Bus, report: SiteReport, mine: provenance.Provenance) -> None:
     bus.leave_report(msgspec.json.encode(msgspec.structs.replace(report, provenance=mine)), final_model.STUDY_MARK_S)
 
 

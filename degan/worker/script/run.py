@@ -5,47 +5,29 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-import runpy
 import signal
-import subprocess
-import sys
-import threading
-import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.runtime import connect
-from degan.runtime.driver import is_authors
-from degan.settings import Experiment
-from degan.settings.script import LONGEST_PASS_S
-from degan.utils.import_names import importing_from
 from degan.worker.incarnation import Incarnation
-from degan.worker.script import environment, rounds, site
-from degan.worker.script.place import at_line
-from degan.worker.script.site import ScriptSite, StopScript
+from degan.worker.script import early_failure, environment, rounds, site
+from degan.worker.script.execute import error_of, execute
+from degan.worker.script.other_ranks import OtherRanks, run_rank
+from degan.worker.script.site import ScriptSite
 from degan.worker.script.starting import StartupLock
-from peers.errors import PeersError
 
-# How long the other ranks may keep running after rank 0 has ended.
-RANKS_END_S = 60.0
-POLL_S, SAME_ERROR_S = 0.2, 10.0
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
-def follow(settings: Experiment, worker: int, command: Sequence[str]) -> int:
+def follow(first: Incarnation, command: Sequence[str]) -> int:
     """Run the script as a rank other than 0; returns the exit code."""
-    os.environ.update(environment.of_site(settings, worker))
+    os.environ.update(environment.of_site(first.settings, first.worker))
     # torchrun forwards a signal to all ranks, and rank 0 ends the others after the pass.
     for number in SIGNALS:
         signal.signal(number, lambda number, frame: None)
     _reset_signals_in_forks({})
-    ending = _execute(command)
-    if isinstance(ending, StopScript):
-        return int(ending.code or 0)
-    if (error := _error_of(ending, command[0])) is not None:
-        raise error
-    return 0
+    return run_rank(first.folder, command)
 
 
 def run(first: Incarnation, command: Sequence[str], starting: StartupLock, is_dry: bool = False) -> int:
@@ -71,12 +53,16 @@ def _run(here: ScriptSite, first: Incarnation, command: Sequence[str], starting:
     first.signals.install(is_site=settings.security.study is not None)
     _reset_signals_in_forks(handlers)
     first.console.write("stage", f"starting: running {Path(script).name}")
-    with _other_ranks(here):
-        ending = _execute(command)
+    other_ranks = OtherRanks(here)
+    with other_ranks.running():
+        ending = execute(command)
+        cause = other_ranks.first_error()
         starting.end()
         if isinstance(ending, KeyboardInterrupt) and not here.has_started:
             raise ending
-        error = here.failure or _error_of(ending, script)
+        error = here.failure
+        if error is None and (own := error_of(ending, script)) is not None:
+            error = cause or own
         if error is None and not here.has_started:
             unused = "never iterates over" if rounds.current() else "never calls"
             error = UsageError(
@@ -89,57 +75,13 @@ def _run(here: ScriptSite, first: Incarnation, command: Sequence[str], starting:
 @contextlib.contextmanager
 def _announcing_failure(here: ScriptSite) -> Iterator[None]:
     """A context in which an error before the loop tells the other workers not to wait for this one."""
+    early_failure.withdraw(here)
     try:
         yield
     except UsageError:
         if not here.has_started:
-            _announce_failure(here)
+            early_failure.announce(here)
         raise
-
-
-def _announce_failure(here: ScriptSite) -> None:
-    if not connect.skips_failed_workers(here.settings):
-        return
-    # A launcher's Redis ends with the run. On any other Redis, a lasting notice would mislead the next attempt.
-    is_launched = here.console.is_launched or environment.LAUNCHED in os.environ
-    seconds = int(LONGEST_PASS_S) if is_launched else None
-    with (
-        contextlib.suppress(PeersError, UsageError),
-        contextlib.closing(connect.open_briefly(here.settings, here.worker, here.home)) as bus,
-    ):
-        # Without the error's text, which may quote the data.
-        bus.leave_notice("its script has failed before degan.rounds; see its log", seconds)
-
-
-def _execute(command: Sequence[str]) -> BaseException | None:
-    """Run a script with its arguments; returns the exception that has ended it."""
-    saved_argv = sys.argv
-    sys.argv = list(command)
-    try:
-        with importing_from(Path(command[0]).resolve().parent):
-            runpy.run_path(command[0], run_name="__main__")
-    except BaseException as ending:
-        return ending
-    finally:
-        sys.argv = saved_argv
-    return None
-
-
-def _error_of(ending: BaseException | None, script: str) -> UsageError | None:
-    """Turn the exception that ended a script into a one-line error. Prints the traceback from user code down."""
-    if ending is None or isinstance(ending, StopScript) or isinstance(ending, SystemExit) and not ending.code:
-        return None
-    frames = traceback.extract_tb(ending.__traceback__)
-    if isinstance(ending, UsageError):
-        return at_line(frames, str(ending), script)
-    if isinstance(ending, SystemExit):
-        return at_line(frames, f"the script has exited with {ending.code!r}", script)
-
-    trace = ending.__traceback__
-    while trace is not None and not is_authors(trace.tb_frame.f_code.co_filename):
-        trace = trace.tb_next
-    traceback.print_exception(type(ending), ending, trace)
-    return at_line(frames, ": ".join(filter(None, [type(ending).__name__, str(ending)[:500]])), script)
 
 
 def _reset_signals_in_forks(handlers: Mapping[signal.Signals, object]) -> None:
@@ -152,39 +94,3 @@ def _reset_signals_in_forks(handlers: Mapping[signal.Signals, object]) -> None:
             signal.signal(number, signal.SIG_IGN if is_ignored else signal.SIG_DFL)
 
     os.register_at_fork(after_in_child=reset)
-
-
-@contextlib.contextmanager
-def _other_ranks(here: ScriptSite) -> Iterator[None]:
-    """A context in which this process is rank 0 of `script.ranks`. Raises UsageError: another rank has failed."""
-    count = here.settings.script.ranks
-    if count == 1 or environment.is_under_torchrun():
-        yield
-        return
-
-    first, *others = environment.of_ranks(count)
-    children = [environment.start(here.command, {**os.environ, **own}) for own in others]
-    os.environ.update(first)
-    is_over = threading.Event()
-    threading.Thread(target=_watch, args=(here, children, is_over), name="degan-ranks", daemon=True).start()
-    try:
-        yield
-        for child in children if (loop := rounds.current()) and loop.is_finished else ():
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                child.wait(RANKS_END_S)
-    finally:
-        is_over.set()
-        for child in children:
-            child.kill()
-            child.wait()
-
-
-def _watch(here: ScriptSite, children: Sequence[subprocess.Popen[bytes]], is_over: threading.Event) -> None:
-    """End the process if a rank fails before the loop, where rank 0 would wait half an hour for it."""
-    while not is_over.wait(POLL_S) and rounds.current() is None:
-        for rank, child in enumerate(children, start=1):
-            # Rank 0 usually hits the same error a moment later, and reports it properly.
-            if child.poll() and not is_over.wait(SAME_ERROR_S):
-                here.console.error(f"rank {rank} of the script has failed before its loop; see its lines above")
-                _announce_failure(here)
-                os._exit(2)
