@@ -54,7 +54,7 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
 
     def learner_for(form: final_model.NetworkShape) -> Learner:
         if settings.is_script:
-            return SharedWeights(Layout.unpacked(form.blueprint))
+            return SharedWeights(Layout.unpacked(form.blueprint), is_personal=bool(settings.keep_local))
         return build.build(settings, form.sample_shape, form.classes, 0, torch.device("cpu"))
 
     study = sites.read(run) or sites.Study([])
@@ -120,7 +120,7 @@ def _save(
     write_atomically(
         checkpoints.folder.parents[1] / SHARDS, json.dumps({"classes": settings.data.classes, "counts": []})
     )
-    if learner.is_personal or settings.is_script and settings.keep_local:
+    if learner.is_personal:
         _warn(f"{', '.join(settings.keep_local)} stayed at the sites (keep_local), and is untrained here")
 
 

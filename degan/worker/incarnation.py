@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -155,12 +156,10 @@ class Incarnation:
                 if mode is not None:
                     mode.close()
 
-            if settings.is_script:
-                # The code after the script's loop may take hours, or fail.
-                site_report.leave(setup, self.out, step, self.console.warn)
-            setup.finish(None if loop.has_left else step)
+            report = functools.partial(site_report.leave, setup, self.out, step, self.console.warn)
+            setup.finish(None if loop.has_left else step, report)
             self.console.record("stopped" if loop.has_left else "finished")
-            site_report.leave(setup, self.out, step, self.console.warn)
+            report()
             if loop.is_outdated:
                 fix = "start a new run" + ", or raise run.steps" * (not settings.is_discriminant)
                 self.console.warn(
@@ -174,7 +173,7 @@ class Incarnation:
                     (self.conclude or verdict.conclude)(setup, self.out, step, self.console, self.signals)
             if (settings.run.share_verdict or settings.run.cross_test) and not loop.has_left:
                 # The first report did not wait for the verdict, which may take hours.
-                site_report.leave(setup, self.out, step, self.console.warn)
+                report()
             return 0
 
     def _test_only(self, setup: Setup) -> int | None:

@@ -270,8 +270,7 @@ class Loop:
 
     def _share_cores(self) -> None:
         """Divide the cores again, because more workers may have started on this host."""
-        # Threads compute one at a time, and a script sets its own thread count.
-        if not self._setup.origin.is_thread and not self._settings.is_script:
+        if self._setup.shares_cores:
             self._cores.share(1 + (len(self._mode.bus.here) if self._mode.bus is not None else 0))
 
     # --- checkpoints --------------------------------------------------------------------------

@@ -290,8 +290,23 @@ class Setup:
     def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
         """Receive the function that records a step's metrics. Only a script's setup uses it."""
 
-    def finish(self, step: int | None) -> None:
-        """A hook after the loop; `step` is the final model's step, or None if the worker left early."""
+    def finish(self, step: int | None, report: Callable[[], None]) -> None:
+        """A hook after the loop.
+
+        Args:
+            step: the final model's step, or None if the worker left early.
+            report: sends the site's report ahead of work that may take long.
+        """
+
+    @property
+    def patients(self) -> int:
+        """The number of patients that the worker trains on; without patient IDs, each sample counts."""
+        return len(np.unique(self.shard.groups))
+
+    @property
+    def shares_cores(self) -> bool:
+        """Whether the worker sets its own number of threads. Workers that are threads compute one at a time."""
+        return not self.origin.is_thread
 
     def _has_the_samples_of(self, checkpoint: Checkpoint) -> bool:
         before = checkpoint.agreed.get(SEATS, self.settings.workers)

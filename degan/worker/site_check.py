@@ -7,8 +7,6 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 
-import numpy as np
-
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.guesses import as_yaml
 from degan.errors import DataError
@@ -40,8 +38,7 @@ def check_patients(setup: Setup, out: Path) -> None:
     """
     if not (least := service_terms.min_patients()):
         return
-    patients = len(setup.shard) if setup.settings.is_script else len(np.unique(setup.shard.groups))
-    if patients < least:
+    if (patients := setup.patients) < least:
         (out / service_terms.TOO_FEW_PATIENTS).touch()
         raise DataError(
             f"min_patients: this site's policy needs {least:,}, and it has {patients:,}; lower min_patients"

@@ -73,6 +73,7 @@ class ScriptSetup(Setup):
     learner: ScriptLearner
     script: ScriptSite
     record: Callable[[int, list[Metric]], None] = lambda step, metrics: None
+    _has_begun: bool = False
 
     @classmethod
     def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: ScriptSite) -> ScriptSetup:
@@ -147,13 +148,28 @@ class ScriptSetup(Setup):
         return {name: one.numpy() for name, one in below(MODE, checkpoint.optimiser).items()}, values["mode"]
 
     def begin_step(self, step: int) -> None:
+        # A first round that is repeated may find the result of a pass in the learner.
+        if step == 1 and not self._has_begun:
+            self.learner.note_initial()
+        self._has_begun = True
         self.script.next_step = step
 
     def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
         self.record = record
 
-    def finish(self, step: int | None) -> None:
+    def finish(self, step: int | None, report: Callable[[], None]) -> None:
+        # The code after the script's loop may take hours, or fail.
+        report()
         self.script.await_exit(step)
+
+    @property
+    def patients(self) -> int:
+        return len(self.shard)
+
+    @property
+    def shares_cores(self) -> bool:
+        # The script sets its own thread count.
+        return False
 
     def conclude(self, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
         """After the script has ended with the final model: compute the verdict."""

@@ -16,6 +16,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
 
+import safetensors.torch
+
 from degan import user_code
 from degan.errors import UsageError
 from degan.metrics.metric import Metric
@@ -23,7 +25,8 @@ from degan.settings.script import with_steps
 from degan.training.kept_state import Kept
 from degan.training.protocol import LeftError
 from degan.training.script_learner import ScriptLearner
-from degan.training.script_tensors import ScriptTensors
+from degan.training.script_tensors import ScriptTensors, Tensors
+from degan.utils.atomic import write_atomically
 from degan.worker.console import Console
 from degan.worker.incarnation import Incarnation
 from degan.worker.process.signals import Signals, ThreadSignals
@@ -31,6 +34,9 @@ from degan.worker.script.setup import ScriptSetup
 from degan.worker.script.starting import StartupLock
 from degan.worker.script.turns import Ended, Exited, Finished, Left, Stopped, ToScript, ToWorker, Train, Trained, Turns
 from degan.worker.setup import Setup
+
+# In a worker's folder: the shared weights with which the run has begun. The lone model begins with them too.
+INITIAL = "initial.safetensors"
 
 
 class StopScript(SystemExit):
@@ -98,6 +104,7 @@ class ScriptSite:
         """Make the learner; `at_call` adds the user's line to an error. Raises UsageError: the tensors are unusable."""
         self._at_call = at_call
         self.learner = ScriptLearner(tensors, samples, self._take_pass, is_alone=self.settings.workers == 1)
+        self.learner.keep_initial = self._keep_initial
         user_code.give_classes(vars(sys.modules["__main__"]))
         shared = (*tensors.layout.trained, *tensors.layout.statistics)
         wide = [one for one in shared if one.dtype in ("float64", "complex128")]
@@ -181,6 +188,12 @@ class ScriptSite:
     def _conclude(self, _: Setup, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
         assert self._setup is not None, "the worker has trained"
         self._setup.conclude(run, step, console, signals)
+
+    def _keep_initial(self, tensors: Tensors) -> None:
+        try:
+            write_atomically(self.home / INITIAL, safetensors.torch.save(tensors))
+        except OSError as error:
+            self.console.warn(f"warning: cannot keep the initial weights for the verdict: {error}")
 
     def _take_pass(self) -> dict[str, float]:
         answer = self._turns.to_script(Train(self.next_step))

@@ -32,15 +32,16 @@ from degan.storage.runs import verdict as record
 from degan.storage.runs.folder import WITHOUT_PEERS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import number
-from degan.storage.runs.verdict import ALONE, Personal, Verdict
+from degan.storage.runs.verdict import ALONE, OfClass, Personal, Verdict
 from degan.utils.logs import EVENTS
+from degan.utils.sweeper import removed_if_killed
 from degan.worker import verdict as of_any_learner
 from degan.worker.console import Console
 from degan.worker.process.signals import Signals, ThreadSignals
 from degan.worker.progress import LINE_S
 from degan.worker.script import environment, own_files, rounds, without_peers
 from degan.worker.script.evidence import ScoreTracker
-from degan.worker.script.site import ScriptSite
+from degan.worker.script.site import INITIAL, ScriptSite
 from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
 
 POLL_S = 0.1
@@ -49,6 +50,10 @@ OTHER_CASES = (
 )
 SAME_CASES = (
     "the script tests on its validation cases, on which the lone model is chosen; score other cases after the loop"
+)
+OWN_INITIAL = (
+    "warning: this worker has not received the run's initial weights, so the lone model begins with the script's own; "
+    "if only some sites load pretrained weights, the verdict includes their effect"
 )
 
 
@@ -105,7 +110,7 @@ def _judge(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[
     gc.collect()
     if torch.cuda.is_initialized():
         torch.cuda.empty_cache()
-    with tempfile.TemporaryDirectory(prefix="degan-") as folder:
+    with tempfile.TemporaryDirectory(prefix="degan-") as folder, removed_if_killed(Path(folder)):
         reruns = _Reruns(site, step, Path(folder), together, evidence.has_repeated, tick)
         alone = reruns.run("alone", step)
         progress = reruns.progress()
@@ -116,7 +121,22 @@ def _judge(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[
         chosen = reruns.personal(alone) if isinstance(alone, Scores) and site.settings.run.personal else None
     if isinstance(overall, str):
         return Verdict(step=step, why_not=overall, personal=chosen)
-    return Verdict(step=step, overall=overall, batches=progress.passes, best_batches=progress.best_at, personal=chosen)
+    return Verdict(
+        step=step,
+        overall=overall,
+        classes=_by_class(alone, together) if isinstance(alone, Scores) else [],
+        batches=progress.passes,
+        best_batches=progress.best_at,
+        personal=chosen,
+    )
+
+
+def _by_class(alone: Scores, together: Scores) -> list[OfClass]:
+    """A row for each logit, named by its label. degan does not see which classes the script trains on."""
+    if [one.cases for one in alone.by_class] != [one.cases for one in together.by_class]:
+        return []
+    pairs = enumerate(zip(alone.by_class, together.by_class, strict=True))
+    return [OfClass(str(label), None, lone.cases, lone.accuracy, joint.accuracy) for label, (lone, joint) in pairs]
 
 
 class _Reruns:
@@ -166,7 +186,11 @@ class _Reruns:
         site = self._site
         work = self._home / name / "files"
         output = self._home / f"{name}.txt"
-        plan = RerunPlan(name, self._step, site.learner.samples, self.progress().validated_at or 0, self._has_repeated)
+        initial = str(site.home / INITIAL) if (site.home / INITIAL).exists() else ""
+        if name == ALONE and not initial:
+            site.console.warn(OWN_INITIAL)
+        validated_at = self.progress().validated_at or 0
+        plan = RerunPlan(name, self._step, site.learner.samples, validated_at, self._has_repeated, initial)
         (self._folder / PLAN).write_bytes(msgspec.json.encode(plan))
         (self._folder / PROGRESS).unlink(missing_ok=True)
         purpose, about = ("verdict", "") if name == ALONE else ("personal model", "about ")

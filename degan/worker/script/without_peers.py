@@ -2,7 +2,7 @@
 
 | run | its passes | the model after the loop |
 | --- | --- | --- |
-| `alone` | as many as the run has, from the script's own initial weights | the best on the validation cases |
+| `alone` | as many as the run has, from the run's initial weights | the best on the validation cases |
 | `personal` | a short fine-tuning of the joint model, then one for each other candidate | the chosen candidate |
 
 Only the script can validate a model. So a candidate gets a pass in which its weights are restored after each optimiser
@@ -53,6 +53,7 @@ class RerunPlan(msgspec.Struct):
         passes, samples: the first run's numbers of passes and samples.
         validated_at: the index of a pass in which the script validates.
         has_repeated: whether the first run has repeated its validation after the loop.
+        initial: the file with the run's initial weights; "" to begin with the script's own.
     """
 
     name: Name
@@ -60,6 +61,7 @@ class RerunPlan(msgspec.Struct):
     samples: int
     validated_at: int = 0
     has_repeated: bool = False
+    initial: str = ""
 
 
 class RerunProgress(msgspec.Struct):
@@ -154,6 +156,9 @@ class RoundsWithoutPeers(Rounds):
         self._load(joint.weights)
 
     def _advance(self, has_trained: bool) -> None:
+        if not has_trained and self._plan.name == ALONE and self._plan.initial:
+            # Not before, because the script may have loaded weights since it called `rounds`.
+            self._load(self.evidence.tensors() | safetensors.torch.load_file(self._plan.initial))
         self._progress.passes += has_trained
         done = self._progress.passes
         self._write(PROGRESS, self._progress)

@@ -12,8 +12,8 @@ from safetensors.torch import load_file, save_file
 import degan
 from degan.errors import UsageError
 from degan.metrics import scores
-from degan.storage.runs.verdict import Personal
-from degan.worker.script import environment, evidence, rounds
+from degan.storage.runs.verdict import OfClass, Personal
+from degan.worker.script import environment, evidence, rounds, verdict
 from degan.worker.script.site import StopScript
 from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, RerunPlan, RerunProgress
 
@@ -79,6 +79,13 @@ def test_the_personal_model_is_the_best_candidate(again, tmp_path, how, joint, c
     weights = {"alone": 6, "joint": joint, "fine-tuned": joint + 1, "blend": (6 + joint) / 2}
     assert (record.chosen, record.cases) == (chosen, CASES)
     assert record.validation == pytest.approx({name: abs(one - 10) for name, one in weights.items()}, abs=0.01)
+
+
+def test_the_rows_by_class_need_the_same_labels_in_both_runs():
+    labels = torch.tensor([0, 0, 1])
+    alone, together = (scores.scores_of(torch.tensor(one), labels, "accuracy") for one in ([2.0, -2, 2], [-2.0] * 3))
+    assert verdict._by_class(alone, together) == [OfClass("0", None, 2, 0.5, 1), OfClass("1", None, 1, 1, 0)]
+    assert verdict._by_class(alone, scores.scores_of(torch.full((3,), 2.0), 1 - labels, "accuracy")) == []
 
 
 def test_a_script_with_other_data_than_before_is_refused(again):

@@ -56,6 +56,9 @@ def test_two_workers_begin_alike_get_the_weighted_mean_and_export_it(sites, tmp_
         torch.testing.assert_close(run.saved("top1", 1)[name], (2000 * large[name] + 200 * small[name]) / 2200)
     assert_equal(run.saved("final", 1), run.saved("final", 0))
     assert '"initial"' in (run.run / "w0" / "sent.jsonl").read_text()
+    for worker in (0, 1):
+        kept = load_file(run.run / f"w{worker}" / "initial.safetensors")
+        assert_equal({name.removeprefix("classifier."): one for name, one in kept.items()}, run.saved("top0", 0))
 
     assert export.main([str(run.run), "--out", str(tmp_path / "model.safetensors")]) == 0
     assert_equal(load_file(tmp_path / "model.safetensors"), run.saved("final"))
@@ -173,6 +176,13 @@ def test_the_others_begin_at_once_without_a_script_that_does_not_fit(sites, line
     assert said in last and (run.line_of("for epoch in") in last or "never" in said)
 
 
+def test_a_run_that_needs_all_workers_ends_at_once_and_names_the_failed_script(sites):
+    run = sites(2, "connect_timeout_s=3600", before="os.environ['DEGAN_LAUNCHED'] = '1'\nif W == 1: 1 / 0")
+    assert run.train() == [2, 2]
+    assert "worker 1 has failed" in run.started[0].text.splitlines()[-1]
+    assert "ZeroDivisionError" not in run.started[0].text
+
+
 def test_workers_of_one_folder_wait_for_a_script_that_is_still_reading_its_data(sites):
     before = (
         "import time, degan.worker.script.starting as starting; starting.TELL_AFTER_S = 0; save('ready')\n"
@@ -200,6 +210,7 @@ def test_a_late_worker_joins_during_a_long_pass_with_the_shared_weights(sites):
 
     assert (first.end(), late.end()) == (0, 0) and "rejoining" not in first.text
     assert not run.has_saved("top0", 1)
+    assert_equal(*(load_file(run.run / f"w{worker}" / "initial.safetensors") for worker in (0, 1)))
     assert_equal(run.saved("top5", 1), run.saved("top5", 0))
     lines = [json.loads(line) for line in (run.run / "w0" / "stats.jsonl").read_text().splitlines()]
     assert lines[-1]["answered"] == 2
@@ -239,6 +250,14 @@ def test_a_local_network_stays_and_frozen_parameters_are_not_sent(sites):
     layers = [torch.nn.Linear(4, 4), torch.nn.Linear(4, 6), torch.nn.BatchNorm1d(6), torch.nn.Dropout()]
     model = torch.nn.Sequential(*layers, torch.nn.Linear(6, 1))
     assert_equal(degan.load(run.run, worker=1, model=model).state_dict(), second)
+
+
+@pytest.mark.slow
+def test_the_error_of_another_rank_is_the_workers_error(sites):
+    run = sites(1, "script.ranks=2", before="torch.distributed.init_process_group('gloo')", inside="1 / (1 - RANK)")
+    assert run.train() == [2]
+    assert f"rank 1: {run.line_of('1 - RANK')}: ZeroDivisionError" in run.started[0].text.splitlines()[-1]
+    assert not list(run.run.glob("w0/rank-*"))
 
 
 @pytest.mark.slow
