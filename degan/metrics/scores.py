@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 import numpy as np
@@ -49,6 +49,13 @@ class _ScriptCases(Cases):
         return self.numbers
 
 
+class ClassScore(NamedTuple):
+    """The number of cases of one class, and the accuracy on them; None without cases."""
+
+    cases: int
+    accuracy: float | None
+
+
 @dataclass(frozen=True)
 class Scores:
     """The scores of one model on a set of cases.
@@ -59,11 +66,13 @@ class Scores:
         patients: integers (n,), equal for the cases of one patient.
         identity: a digest of the patients, or else of the targets; it differs if two models were scored on different
             cases.
+        by_class: in the order of the labels; empty unless a built-in metric has declared the outputs to be logits.
     """
 
     statistics: dict[str, PerCase | WholeSet]
     patients: np.ndarray
     identity: str
+    by_class: tuple[ClassScore, ...] = ()
 
     @property
     def rows(self) -> Rows:
@@ -103,7 +112,7 @@ class Scores:
         for name, one in self.statistics.items():
             kind = kind_of(name)
             left_out = {"left_out": one.left_out} if isinstance(one, PerCase) and one.left_out else {}
-            shown = name if is_test else custom_name(VALIDATION + kind.word, kind.better, ranks=False)
+            shown = name if is_test else custom_name(VALIDATION + kind.word, kind.better, False, is_validation=True)
             records.append(Metric(shown, one.value, 0.0, details=counts | left_out))
         return records
 
@@ -117,6 +126,7 @@ def scores_of(
 ) -> Scores:
     """Compute the scores for `degan.score`. Raises UsageError; errors of the user's function propagate."""
     stated: dict[str, Better] = {}
+    by_class: tuple[ClassScore, ...] = ()
     if targets is None and metrics is None:
         if not isinstance(outputs, Mapping) or not outputs:
             raise _refusal('expected values for each case, as {"dice": values}, or outputs, targets and metrics=')
@@ -138,8 +148,9 @@ def scores_of(
             if twice := found.keys() & statistics.keys():
                 raise _refusal(f"two metrics are named {min(twice)}; name them: metrics={{'a': f, 'b': g}}")
             statistics |= found
+        by_class = _by_class(*rows, _built_ins_of(metrics))
 
-    return Scores(_named(statistics, stated, better), codes, identity)
+    return Scores(_named(statistics, stated, better), codes, identity, by_class)
 
 
 def _refusal(why: str) -> UsageError:
@@ -249,7 +260,26 @@ def _computed(metric: Any, outputs: Any, targets: Any) -> Any:
     return metric.compute()
 
 
-def _built_in(name: str, outputs: Any, targets: Any) -> Any:
+def _built_ins_of(metrics: Any) -> set[str]:
+    """The built-in metrics among those that `_functions` has accepted."""
+    if isinstance(metrics, str):
+        return {metrics}
+    inner = metrics if isinstance(metrics, list | tuple) else metrics.values() if isinstance(metrics, Mapping) else ()
+    return {name for one in inner for name in _built_ins_of(one)}
+
+
+def _by_class(outputs: Any, targets: Any, built_ins: set[str]) -> tuple[ClassScore, ...]:
+    # AUROC takes any score of class 1, whose threshold is unknown.
+    if not built_ins or built_ins == {"auroc"} and math.prod(outputs.shape[1:]) == 1:
+        return ()
+    answers = _answers(min(built_ins), outputs, targets, may_warn=False)
+    classes = answers.scores.shape[1]
+    counts = np.bincount(answers.labels, minlength=classes).tolist()
+    accuracies = measures.mean_by_class(answers.is_right, answers.labels, classes)
+    return tuple(ClassScore(count, one if count else None) for count, one in zip(counts, accuracies, strict=True))
+
+
+def _answers(name: str, outputs: Any, targets: Any, may_warn: bool = True) -> measures.Answers:
     are_arrays = all(isinstance(one, torch.Tensor | np.ndarray) for one in (outputs, targets))
     if not are_arrays or outputs.ndim > 2 or targets.shape[1:] not in ((), (1,)):
         raise _refusal(f"{name} needs logits (cases, classes) and labels (cases,); for other shapes pass a function")
@@ -257,19 +287,23 @@ def _built_in(name: str, outputs: Any, targets: Any) -> Any:
     if not given.is_floating_point():
         raise _refusal(f"{name} needs logits, and the outputs are {given.dtype}; pass the model's outputs, not classes")
     logits = given.double()
-    _warn_of_odd(name, logits)
+    if may_warn:
+        _warn_of_odd(name, logits)
     if logits.shape[1] == 1:  # The logit of class 1, as for a binary cross entropy.
         logits = torch.cat([torch.zeros_like(logits), logits], dim=1)
     if labels.dtype.kind not in "buif" or not np.isin(labels, np.arange(logits.shape[1])).all():
         raise _refusal(f"{name} needs labels from 0 to {logits.shape[1] - 1} for logits of this shape")
+    return answers_of(logits, labels.astype(np.int64))
 
-    answers = answers_of(logits, labels.astype(np.int64))
+
+def _built_in(name: str, outputs: Any, targets: Any) -> Any:
+    answers = _answers(name, outputs, targets)
     if name == "accuracy":
         return answers.is_right
     if name == "auroc":
         return measures.auroc(answers)
     # NaN would leave the case out, and so improve the mean.
-    return np.nan_to_num(-answers.scores[np.arange(len(labels)), answers.labels], nan=math.inf, posinf=math.inf)
+    return np.nan_to_num(-answers.scores[np.arange(len(answers.labels)), answers.labels], nan=math.inf, posinf=math.inf)
 
 
 def _warn_of_odd(name: str, logits: torch.Tensor) -> None:
@@ -357,6 +391,7 @@ class _StoredScores(msgspec.Struct):
     value: float
     of_cases: list[float] | None = None
     of_resamples: dict[str, float] = {}
+    by_class: tuple[ClassScore, ...] = ()
 
 
 def write(path: Path, scores: Scores) -> None:
@@ -366,7 +401,7 @@ def write(path: Path, scores: Scores) -> None:
         OSError: the file cannot be written.
     """
     name, first = next(iter(scores.statistics.items()))
-    stored = _StoredScores(name, scores.patients.tolist(), scores.identity, first.value)
+    stored = _StoredScores(name, scores.patients.tolist(), scores.identity, first.value, by_class=scores.by_class)
     if isinstance(first, PerCase):
         stored.of_cases = first.values.tolist()
     elif math.isfinite(first.value):
@@ -382,7 +417,7 @@ def read(path: Path) -> Scores:
     first: PerCase | WholeSet = WholeSet(stored.value, lambda places: stored.of_resamples[_key(places)])
     if stored.of_cases is not None:
         first = PerCase(np.array(stored.of_cases))
-    return Scores({stored.name: first}, np.array(stored.patients), stored.identity)
+    return Scores({stored.name: first}, np.array(stored.patients), stored.identity, stored.by_class)
 
 
 def _key(places: np.ndarray) -> str:

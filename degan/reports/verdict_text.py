@@ -62,7 +62,7 @@ def _single_worker_sentence(name: str, verdict: Verdict) -> str:
     text = f"Training together was {WORDS[overall.outcome]} for {name}: {word(overall)} {_figures(overall)}"
     if overall.doubt:
         return f"{text}; it is unclear because of {overall.doubt}."
-    if not verdict.classes and own is None:
+    if own is None and all(each.train is None for each in verdict.classes):
         return f"{text}."
     if own is not None:
         return f"{text}; on its own {_classes(len(_held(verdict)))} it was {WORDS[own.outcome]}: {_figures(own)}."

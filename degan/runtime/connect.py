@@ -182,12 +182,6 @@ def begin_with(settings: Experiment) -> int | None:
     return settings.bus.begin_with
 
 
-def skips_failed_workers(settings: Experiment) -> bool:
-    """Whether a run begins without waiting for a failed worker. A study waits: the site may still restart it."""
-    may_begin_without = (begin_with(settings) or settings.workers) < settings.workers
-    return settings.is_script and may_begin_without and settings.security.study is None
-
-
 def norm_gate(settings: Experiment) -> float:
     """`bus.norm_gate`, widened for FedAvg with `local_time_s`, where a fast worker's update is legitimately larger."""
     if settings.has_epsilon:
@@ -198,8 +192,12 @@ def norm_gate(settings: Experiment) -> float:
     return settings.bus.norm_gate * (SPEED_RATIO if is_plain else 1)
 
 
-def limits(settings: Experiment) -> dict[str, Any]:
-    """The timeouts and limits for dealing with peers, by their names in `peers.options.Options`."""
+def limits(settings: Experiment, learner: Learner | None = None) -> dict[str, Any]:
+    """The timeouts and limits for dealing with peers, by their names in `peers.options.Options`.
+
+    Args:
+        learner: for a pattern in which a joiner waits for a peer's step; an `own_pass` may outlast a lease.
+    """
     bus = settings.bus
     # A worker that joins, or is not in the cohort, waits for a whole round.
     training_s = optional(settings.mode).local_time_s or 0.0
@@ -212,7 +210,7 @@ def limits(settings: Experiment) -> dict[str, Any]:
         "timeout_s": settings.connect_timeout_s,
         "stall_timeout_s": bus.stall_timeout_s + 2 * training_s,
         "finish_timeout_s": bus.finish_timeout_s,
-        "step_s": bus.stall_timeout_s if settings.is_script else 0.0,
+        "step_s": bus.stall_timeout_s if learner is not None and learner.own_pass is not None else 0.0,
     }
 
 

@@ -40,6 +40,7 @@ class FirstWeights:
             with contextlib.suppress(BusError):
                 if state := fetch_state(self._bus, self._layout, peer, RoundQuery(incarnation, 0, 0, INITIAL)):
                     self._learner.load(state[0], state[1].get("counters", {}))
+                    self._learner.note_initial()
                     return True
         return False
 

@@ -62,6 +62,7 @@ HARMLESS = frozenset(
         "get_state",
     }
     | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
+    | {"withdraw_notice"}
 )
 # The board for a joiner is named after the joiner's incarnation.
 INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")

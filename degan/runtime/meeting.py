@@ -12,8 +12,9 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from degan.runtime.connect import fingerprint, places, skips_failed_workers
+from degan.runtime.connect import fingerprint, places
 from degan.runtime.context import Context
+from degan.runtime.failure_notice import failed_peers
 from degan.runtime.final_model import FinishWatch
 from degan.runtime.first_weights import FirstWeights
 from degan.runtime.sums import SumOverSites
@@ -84,6 +85,7 @@ class Meeting(Generic[Pattern]):
         self._bus, self._log, self._is_awaited = bus, context.log, is_awaited
         self._options, self._follows_all = options, follows_all
         self._first = None if context.learner.starts_alike else FirstWeights(bus, context.learner, fingerprint(agreed))
+        self._may_be_joined = settings.workers > 1
         self._pattern: Pattern | None = None
         self._failure: BaseException | None = None
         summed = context.learner.summed
@@ -93,6 +95,8 @@ class Meeting(Generic[Pattern]):
                 "data: warning: this worker scales its images by their own range, which with mode.noise it does not "
                 "compare with its peers'; declare data.window, so that all scale alike"
             )
+        # A learner with a loop of its own has a long timeout. A study still waits, as a refused site may start again.
+        skips_refused = context.learner.own_pass is not None and settings.security.study is None
         self.rendezvous = Rendezvous(
             bus,
             agreed,
@@ -106,7 +110,8 @@ class Meeting(Generic[Pattern]):
             peers=near,
             watch=FinishWatch(bus, settings) if is_awaited or settings.security.study else tuple,
             changed=changed_at_site(settings),
-            absent=bus.with_notice if skips_failed_workers(settings) else absent_workers,
+            absent=bus.with_notice if skips_refused else absent_workers,
+            failed=lambda: failed_peers(bus, settings),
         )
 
     @property
@@ -125,15 +130,20 @@ class Meeting(Generic[Pattern]):
         start = self.rendezvous.meet(checkpoints, followed or {})
         if self._sum is not None:
             self._sum.gather(start, self.lease.check)
-        if self._first is not None and start.incarnations and not step_to_load(start, checkpoints):
+        if self._first is not None and not step_to_load(start, checkpoints):
             with self.joining():
                 self._begin_alike(self._first, start)
         return start
 
     def _begin_alike(self, first: FirstWeights, start: Start) -> None:
         """Fetch the common initial weights, or post them."""
+        if not start.incarnations:
+            if self._may_be_joined:
+                first.give()
+            return
+
         if start.kind != "together":
-            # A joiner needs them only while no round has been merged; a replay always needs them.
+            # A joiner needs them until a round has been merged, and for its lone model; a replay always needs them.
             if not first.take(start.incarnations) and start.kind == "replay":
                 raise StalledError("no peer has the initial weights of this worker's first incarnation")
             return

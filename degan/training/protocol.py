@@ -162,6 +162,9 @@ class Learner:
         """Load the given vectors and counters only. Raises ValueError: a name is unknown, or a size is wrong."""
         raise NotImplementedError
 
+    def note_initial(self) -> None:
+        """Called when the learner holds the initial weights that it has got from a peer (see `starts_alike`)."""
+
     def average(self, section: Section, steps: int = 1) -> None:
         """Update the EMA, if there is one, after `steps` steps of a section."""
 

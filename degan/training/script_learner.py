@@ -28,7 +28,7 @@ class SharedWeights(Learner):
     """The shared tensors of a script without its networks, as the organiser of a study has them.
 
     Attributes:
-        layout: as given.
+        layout, is_personal: as given.
     """
 
     starts_alike = False
@@ -37,8 +37,9 @@ class SharedWeights(Learner):
     sample_shape = ()
     device = torch.device("cpu")
 
-    def __init__(self, layout: Layout):
+    def __init__(self, layout: Layout, is_personal: bool = False):
         self.layout = layout
+        self._is_personal = is_personal
         self.local_networks = []
         self._entries = {CLASSIFIER: layout.trained, STATISTICS: layout.statistics}
         self.sizes = {name: sum(one.size for one in entries) for name, entries in self._entries.items()}
@@ -61,6 +62,10 @@ class SharedWeights(Learner):
             "model (digest of the layers)": self.layout.digest,
             "model (digest of the frozen parameters)": self.layout.frozen or "none",
         }
+
+    @property
+    def is_personal(self) -> bool:
+        return self._is_personal
 
     @property
     def blueprint(self) -> bytes:
@@ -122,6 +127,9 @@ class ScriptLearner(SharedWeights):
         own_pass: lets the script take one pass, between `push` and `pull`; returns its losses.
         is_alone: whether the run has no other worker. Tensors more precise than float32 are then not rounded.
 
+    Attributes:
+        keep_initial: receives the shared tensors with which the run has begun.
+
     Raises:
         UsageError: a shared value is not finite.
     """
@@ -131,7 +139,12 @@ class ScriptLearner(SharedWeights):
     ):
         super().__init__(tensors.layout)
         self.tensors, self.samples, self.own_pass, self._is_alone = tensors, samples, own_pass, is_alone
+        self.keep_initial: Callable[[State], None] = lambda tensors: None
         self.pull()
+
+    def note_initial(self) -> None:
+        if not self._is_alone:
+            self.keep_initial(super().model_tensors())
 
     @property
     def modules(self) -> dict[str, nn.Module]:

@@ -26,6 +26,7 @@ from degan.utils.command_names import INVITED
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
+from degan.utils.sweeper import removed_if_killed
 from launch import processes
 from launch.hosts import nodes
 from launch.interrupts import handling
@@ -122,7 +123,9 @@ def run(
         own_words = ["--", *script_words] if script_words else []
         if is_check:
             dry = [*command, "--dry-run", *own_words]
-            return check.run(experiment, invited.worker, changed, unread, lambda: _wait(dry, invited.until), log)
+            return check.run(
+                experiment, invited.worker, changed, unread, lambda: _wait(dry, invited.until, Path(secrets)), log
+            )
         if unread:
             raise UsageError(unread)
 
@@ -132,6 +135,7 @@ def run(
         exit_code = _wait(
             [*command, "--resume", "latest", *own_words],
             invited.until,
+            Path(secrets),
             changed,
             tend=lambda: seat.restore_secrets(Path(secrets), files),
         )
@@ -306,17 +310,21 @@ def _follow_seat_number(folder: Path, invited: invitation.Invitation, code: str 
 
 
 def _wait(
-    command: list[str], until: float, changed: Sequence[str] = (), tend: Callable[[], None] = lambda: None
+    command: list[str],
+    until: float,
+    secrets: Path,
+    changed: Sequence[str] = (),
+    tend: Callable[[], None] = lambda: None,
 ) -> int:
     """Run a worker in the foreground; signals to this process are forwarded to it.
 
     Args:
         until: when the worker has to leave (seconds since 1970). The relay checks the date for new connections only.
+        secrets: the folder with the keys. If this process is killed, the folder goes when the worker has ended too.
         changed: the result of `_changed_keys`.
         tend: called repeatedly while the worker runs.
     """
     environment = {**processes.environment_for_degan(), INVITED: " ".join(changed)}
-    child = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=environment, stdin=None)
     signalled_s: list[float] = []
 
     def forward(number: int) -> None:
@@ -329,11 +337,14 @@ def _wait(
     ending = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2]
     # Under nohup SIGHUP is ignored, and stays so.
     forwarded = [one for one in ending if one == signal.SIGINT or signal.getsignal(one) != signal.SIG_IGN]
-    with handling(forwarded, forward):
-        while child.poll() is None and time.time() < until:
-            tend()
-            time.sleep(processes.POLL_S)
-        child.terminate()
-        code = child.wait()
+    with removed_if_killed(secrets) as held:
+        bond = processes.Bond.IN_OUR_GROUP
+        child = processes.start(command, None, None, bond=bond, environment=environment, stdin=None, passed=[held])
+        with handling(forwarded, forward):
+            while child.poll() is None and time.time() < until:
+                tend()
+                time.sleep(processes.POLL_S)
+            child.terminate()
+            code = child.wait()
     # A worker that is still starting has no handler, and nothing to save.
     return 0 if -code in ending and signalled_s and signalled_s[-1] - signalled_s[0] <= SAME_REQUEST_S else code

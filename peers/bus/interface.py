@@ -222,8 +222,11 @@ class Bus(Protocol):
     def tell(self, news: bytes) -> None:
         """Set the status that external observers see. It is written with the next lease renewal."""
 
-    def with_notice(self) -> Collection[int]:
-        """Return the peers that had a notice (`leave_notice`) at the last `leases` call. A new claim deletes it."""
+    def with_notice(self) -> Mapping[int, str]:
+        """Return each peer's notice (`leave_notice`), as of the last `leases` call. A new claim deletes a notice."""
+
+    def withdraw_notice(self) -> None:
+        """Delete this worker's notice. Needs no lease, and never fails."""
 
     def leave_notice(self, line: str, seconds: int | None = None) -> None:
         """Write a notice for the peers' logs that says why this worker was refused. Needs no lease, and never fails."""

@@ -102,6 +102,8 @@ class Rendezvous:
             them. It may raise to end the wait.
         changed: in a study, the keys of `agreed` in which this worker departs from the study's settings; else None.
         absent: returns the workers that are known not to start. With `begin_with` they are not awaited.
+        failed: returns the peers that have failed before the rendezvous. They count as absent, and without `begin_with`
+            they end the wait.
 
     Attributes:
         lease: this worker's lease.
@@ -122,8 +124,10 @@ class Rendezvous:
         watch: Callable[[], Collection[int]] = tuple,
         changed: Collection[str] | None = None,
         absent: Callable[[], Collection[int]] = tuple,
+        failed: Callable[[], Collection[int]] = tuple,
     ):
         self._known_absent = absent
+        self._known_failed = failed
         self._bus = bus
         self._agreed = agreed
         self._peers = tuple(peer for group in bus.servers for peer in group if peers is None or peer in peers)
@@ -188,7 +192,7 @@ class Rendezvous:
 
         Raises:
             DisagreementError: a peer runs a different experiment; the message names the key.
-            AbsentError: a peer did not start in time.
+            AbsentError: a peer did not start in time, or has failed.
             BusError, LeaseExpiredError: another incarnation has taken this number, or Redis has lost the lease.
         """
         deadline = time.monotonic() + self._timeout_s
@@ -233,6 +237,7 @@ class Rendezvous:
                 heard = self._heard
             now = time.monotonic()
             missing = [peer for peer in self._peers if leases.get(peer) is None]
+            self._check_failed(leases, missing)
             if now >= deadline and self._begin_with is None:
                 raise self._absent(leases, missing)
             if now >= next_line and (missing or self._unaware(leases) or self._unheard()):
@@ -243,8 +248,18 @@ class Rendezvous:
 
     def _are_all_others_absent(self, leases: Mapping[int, Lease | None]) -> bool:
         """Whether nobody else can come, so that waiting for the timeout is pointless."""
-        absent = {worker for worker in self._known_absent() if leases.get(worker) is None}
+        absent = {worker for worker in (*self._known_absent(), *self._known_failed()) if leases.get(worker) is None}
         return self._begin_with is not None and bool(absent) and self._everybody <= self._heard | absent
+
+    def _check_failed(self, leases: Mapping[int, Lease | None], missing: list[int]) -> None:
+        """Raise AbsentError if the run needs all workers and one has failed, unless there may be a run to join."""
+        has_begun = any(lease is not None and lease.phase not in ("waiting", "ready") for lease in leases.values())
+        failed = sorted(set(self._known_failed()).intersection(missing))
+        if failed and self._begin_with is None and not has_begun:
+            raise AbsentError(
+                f"worker {_names(failed)} has failed before the start, and the run needs all workers; start it again "
+                f"and then this one, or set {term('begin_with')}"
+            )
 
     def _until(self, left_s: float) -> str:
         """Describe how long the wait will last, for the log."""

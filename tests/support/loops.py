@@ -175,6 +175,7 @@ class StandInSetup:
         self.history, self.changes = None, ""
 
     begin_step = Setup.begin_step
+    shares_cores = Setup.shares_cores
 
     def sample_reals(self, count: int) -> torch.Tensor:
         return torch.ones(count, 1, 2, 2)

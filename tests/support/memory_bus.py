@@ -246,8 +246,11 @@ class MemoryBus:
     def tell(self, news: bytes) -> None:
         pass  # Nobody looks into a process from outside.
 
-    def with_notice(self) -> Collection[int]:
-        return ()
+    def with_notice(self) -> Mapping[int, str]:
+        return {}
+
+    def withdraw_notice(self) -> None:
+        pass
 
     def leave_notice(self, line: str, seconds: int | None = None) -> None:
         pass  # This bus has no log.

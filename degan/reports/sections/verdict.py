@@ -120,7 +120,9 @@ def by_class(run: Run) -> list[Block]:
         if verdict.classes and len(verdict.classes) == len(classes):
             names += [f"{name} alone", f"{name} together"]
             values += [[each.alone for each in verdict.classes], [each.together for each in verdict.classes]]
-    table = Matrix(names, classes, by_place(values), percent, darkest=1.0).table("", "A dash: no test samples.")
+    table = Matrix(names, classes, by_place(values), percent, darkest=1.0).table(
+        "", "Accuracy. A dash: no test samples."
+    )
     return [Fold("The verdict by class", [table])] if table else []
 
 

@@ -54,12 +54,12 @@ def layout_of(settings: Experiment, learner: Learner, fingerprint: bytes = bytes
     )
 
 
-def options_of(settings: Experiment, layout: ExchangeLayout) -> Options:
+def options_of(settings: Experiment, layout: ExchangeLayout, learner: Learner | None = None) -> Options:
     mode = settings.mode_as(PartialExchange)
     run = settings.run
     round_bytes = sum(payloads_of(layout.largest.size, layout.codec))
     return Options(
-        **limits(settings),
+        **limits(settings, learner),
         slack=mode.slack,
         exchange=mode.exchange,
         own=mode.own,

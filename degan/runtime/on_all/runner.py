@@ -80,7 +80,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         mode = self._mode = settings.mode_as(PartialExchange)
         agreed = agreement(settings, learner, context.facts)
         self._layout = layout_of(settings, learner, fingerprint(agreed))
-        self._options = options_of(settings, self._layout)
+        self._options = options_of(settings, self._layout, learner)
         round_bytes = sum(payloads_of(self._layout.largest.size, self._layout.codec))
         log(
             f"{learner.size:,} values in {mode.parts} parts of at most {round_bytes / 1024:,.0f} KiB; "

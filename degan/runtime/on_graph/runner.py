@@ -143,7 +143,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         self._exchange_s = 0.0
 
         self.rounds_per_step = self.rehearsal.exchanges * self.way.rounds
-        chosen = limits(settings) | self.way.options()
+        chosen = limits(settings, learner) | self.way.options()
         self._options = Options(**chosen, slack=graph_mode(settings).slack, rounds_per_step=self.rounds_per_step)
         self.meeting = Meeting(context, bus, agreed, self._options, near=graph.acquaintances(bus.worker))
         context.log(f"{self.describe()}; {_needs(settings, learner, graph, self.rehearsal)}")

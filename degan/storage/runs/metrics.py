@@ -8,8 +8,9 @@ A new metric is one row in `KINDS`, and one function with its family's name in `
 the log, the tables, the pages and the trackers take everything else from the row. A metric of a run folder that has a
 sample count and no row is shown after the others, under the name of its family.
 
-A custom metric has no row. Its records in metrics.jsonl have the name that the user chose, plus `better` and `ranks`.
-In memory the name encodes both fields (`custom_name`), so it cannot clash, and `kind_of` needs only the name.
+A custom metric has no row. Its records in metrics.jsonl have the name that the user chose, plus `better` and `ranks`,
+and `is_validation` if the name could be that of a script's validation. In memory the name encodes these fields
+(`custom_name`), so it cannot clash, and `kind_of` needs only the name.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ FLOOR, BY_CLASS = "_floor", "_by_class"
 CLASSES, SEARCHED = "classes", "searched_dinov2"
 # Followed by a feature network's name: the number of test samples, logged if there are too few for a distance.
 TEST_SAMPLES = "test_samples_"
-# The prefix of a metric that a script has measured inside its loop.
+# The prefix with which a metric is shown that a script has measured inside its loop. A user's name may have it too.
 VALIDATION = "validation "
 
 Better = Literal["lower", "higher"]
-_CUSTOM = re.compile(r"(.+)([↓↑])(\*?)")
+_CUSTOM = re.compile(r"(.+)([↓↑])(\*?)(~?)")
 _ARROWS: dict[Better, str] = {"lower": "↓", "higher": "↑"}
 
 Network = Literal["classifier", "inception"]
@@ -209,12 +210,12 @@ class Name(NamedTuple):
 
 def is_validation(name: str) -> bool:
     """Whether a script has measured this metric inside its loop."""
-    return kind_of(name).word.startswith(VALIDATION)
+    return (custom := _CUSTOM.fullmatch(name)) is not None and bool(custom[4])
 
 
-def custom_name(word: str, better: Better, ranks: bool) -> str:
+def custom_name(word: str, better: Better, ranks: bool, is_validation: bool = False) -> str:
     """Build the in-memory name of a custom metric; `ranks` says whether it ranks models."""
-    return f"{word}{_ARROWS[better]}{'*' * ranks}"
+    return f"{word}{_ARROWS[better]}{'*' * ranks}{'~' * is_validation}"
 
 
 def is_custom(name: str) -> bool:
@@ -229,7 +230,10 @@ def plain(name: str) -> str:
 def as_fields(name: str) -> dict[str, Any]:
     """The fields that a JSON record needs in addition to the `plain` name."""
     kind = kind_of(name)
-    return {"better": kind.better, "ranks": kind.is_principal} if is_custom(name) else {}
+    if not is_custom(name):
+        return {}
+    part = {"is_validation": is_validation(name)} if kind.word.startswith(VALIDATION) else {}
+    return {"better": kind.better, "ranks": kind.is_principal, **part}
 
 
 def name_in(line: Mapping[str, Any]) -> str:
@@ -239,7 +243,12 @@ def name_in(line: Mapping[str, Any]) -> str:
     if better not in ("lower", "higher"):
         return name
     # The record may come from another site.
-    return custom_name("".join(char if char.isprintable() else "?" for char in name), better, line.get("ranks") is True)
+    word = "".join(char if char.isprintable() else "?" for char in name)
+    ranks = line.get("ranks") is True
+    # Records from before the field existed have only the prefix.
+    return custom_name(
+        word, better, ranks, line.get("is_validation", word.startswith(VALIDATION) and not ranks) is True
+    )
 
 
 def parse(name: str) -> Name:

@@ -645,7 +645,8 @@ KINDS = (
     ),
     MessageKind(
         ("notice",),
-        "if it is refused, the reason, with the agreed values that differ; that its script has failed",
+        "if it is refused, the reason, with the agreed values that differ; that its script has failed, in a study "
+        "with its seat and a digest of its settings",
         "always",
         _has_peers,
         WithNoise.PUBLIC,

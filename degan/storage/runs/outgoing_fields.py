@@ -29,7 +29,7 @@ OF_EXCHANGE = ("dropped", "offences", "banned", "behind", "neighbours", "swapped
 # The fields of a statistics record that do not depend on the data.
 PROGRESS = ("step", "sent_bytes", "received_bytes", "live_peers", "retries")
 OF_METRIC = (
-    *("step", "worker", "images", "metric", "value", "seconds", "better", "ranks"),
+    *("step", "worker", "images", "metric", "value", "seconds", "better", "ranks", "is_validation"),
     *("cases", "patients", "left_out", "mean_of_batches", "best_step", "of_all_folds"),
 )
 # Also sent if the kind `by_class` is allowed.

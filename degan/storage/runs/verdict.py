@@ -68,10 +68,13 @@ class Comparison(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class OfClass(msgspec.Struct, frozen=True):
-    """One class at a worker: its training and test sample counts, and its accuracies (None without test samples)."""
+    """One class at a worker: its training and test sample counts, and its accuracies (None without test samples).
+
+    `train` is None if degan does not read the training data, as with a script.
+    """
 
     name: str
-    train: Count
+    train: Count | None
     test: Count
     alone: Share | None
     together: Share | None
@@ -156,12 +159,12 @@ def read(home: Path) -> Verdict | None:
     return verdict if verdict.overall or verdict.why_not else None
 
 
-def scarce(classes: Sequence[str], train: Sequence[int], test: Sequence[int]) -> str:
+def scarce(classes: Sequence[str], train: Sequence[int | None], test: Sequence[int]) -> str:
     """A line that names the tested classes with too few samples; "" if there is none."""
     small = [
-        f"{name} ({trained} + {tested})"
+        f"{name} ({'?' if trained is None else trained} + {tested})"
         for name, trained, tested in zip(classes, train, test, strict=True)
-        if tested and (tested < FEW_SAMPLES or 0 < trained < FEW_SAMPLES)
+        if tested and (tested < FEW_SAMPLES or 0 < (trained or 0) < FEW_SAMPLES)
     ]
     if not small:
         return ""

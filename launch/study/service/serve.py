@@ -22,6 +22,7 @@ from degan.storage.runs import lock, protection
 from degan.storage.runs.outgoing import disclosure
 from degan.utils.command_names import INVITED
 from degan.utils.logs import LOG, Log
+from degan.utils.sweeper import removed_if_killed
 from launch import processes
 from launch.hosts import nodes
 from launch.interrupts import Interrupts
@@ -202,7 +203,7 @@ def _check(site: ServiceSite, log: Log) -> int:
 
 
 def _run(service: Service, site: ServiceSite, log: Log) -> None:
-    with Interrupts() as interrupts, contextlib.closing(service):
+    with Interrupts() as interrupts, removed_if_killed(site.secrets), contextlib.closing(service):
         while not interrupts.count and time.time() < site.invited.until:
             seat.restore_secrets(site.secrets, _files_of(site.invited))
             service.turn()

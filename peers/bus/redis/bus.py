@@ -141,6 +141,7 @@ class RedisBus:
         self.renew = self._lease.renew
         self.tell = self._lease.tell
         self.leave_notice = self._lease.leave_notice
+        self.withdraw_notice = self._lease.withdraw_notice
         self.release = self._lease.release
         self._notices = Notices(self._authenticator, log)
 
@@ -210,7 +211,7 @@ class RedisBus:
     def strangers(self) -> dict[int, str]:
         return dict(self._authenticator.strangers)
 
-    def with_notice(self) -> Collection[int]:
+    def with_notice(self) -> Mapping[int, str]:
         return self._notices.present
 
     def sightings(self, missing: Collection[int]) -> list[str]:

@@ -7,7 +7,7 @@ node, which the others read along with the leases.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from peers.bus.redis.authenticate import Authenticator
@@ -35,22 +35,24 @@ class Notices:
         self._log = log
         self._now = now
         self._logged: dict[int, Any] = {}
-        self.present: frozenset[int] = frozenset()
+        # The notices by peer. Replaced and never modified, because other threads read it.
+        self.present: Mapping[int, str] = {}
         self._beats: dict[int, int] = {}
         self._clocks_off: set[int] = set()
 
     def note_refusal(self, peer: int, key: str, value: Any) -> None:
         """Log a peer's notice if it is new and passes authentication."""
         if value is None and self._logged.pop(peer, None) is not None:
-            self.present -= {peer}
+            self.present = {other: line for other, line in self.present.items() if other != peer}
         if value is None or self._logged.get(peer) == value:
             return
         self._logged[peer] = value
         cipher = self._authenticator.cipher(key)
         line = value if cipher is None else cipher.open_field("", value)
         if line is not None:
-            self.present |= {peer}
-            self._log(f"worker {peer} was refused, and reports: {printable(bytes(line), MAX_CHARACTERS)}")
+            text = printable(bytes(line), MAX_CHARACTERS)
+            self.present = {**self.present, peer: text}
+            self._log(f"worker {peer} was refused, and reports: {text}")
 
     def note_clock(self, lease: Lease) -> None:
         """Log a large clock skew. Only a lease renewed since the last poll carries a current timestamp."""

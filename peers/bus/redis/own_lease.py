@@ -142,6 +142,10 @@ class OwnLease:
                 key, self._authenticator.encrypt_field(key, "", line.encode()), ex=seconds or NOTICE_S
             )
 
+    def withdraw_notice(self) -> None:
+        with contextlib.suppress(redis.RedisError):
+            self._node.client.delete(self._keys.notice(self._worker))
+
     def release(self) -> None:
         key = self._keys.lease(self._worker)
         try:

@@ -10,6 +10,7 @@ from sklearn import metrics as sklearn
 from degan.errors import UsageError
 from degan.metrics import paired, scores
 from degan.metrics.scores import scores_of
+from degan.storage.runs import metrics as table
 
 RANDOM = torch.Generator().manual_seed(0)
 LABELS = torch.tensor([0] * 30 + [1] * 8 + [2] * 22)
@@ -51,7 +52,25 @@ def test_nan_leaves_a_case_out_and_validation_ranks_nothing():
     found = scores_of({"dice": [torch.tensor(0.5), float("nan"), 1]})
     (test,), (valid,) = found.metrics(is_test=True), found.metrics(is_test=False)
     assert (test.name, test.value, test.details["left_out"]) == ("dice↑*", 0.75, 1)
-    assert valid.name == "validation dice↑"
+    assert valid.name == "validation dice↑~"
+
+
+def test_a_field_of_the_record_tells_a_validation_from_a_metric_that_is_named_like_one():
+    found = scores_of({"dice": [1.0], "validation gap": [0.5]}, better={"validation gap": "lower"})
+    names = [one.name for is_test in (True, False) for one in found.metrics(is_test)]
+    assert [table.name_in({"metric": table.plain(name), **table.as_fields(name)}) for name in names] == names
+    assert list(map(table.is_validation, names)) == [False, False, True, True]
+    assert table.name_in({"metric": "validation dice", "better": "higher", "ranks": False}) == names[2]
+
+
+def test_the_accuracy_by_class_is_the_recall_of_scikit_learn(tmp_path):
+    logits = torch.cat([LOGITS, torch.full((60, 1), -9.0)], dim=1)
+    scores.write(tmp_path / "scores", scores_of(logits, LABELS, {"f1": f1, "error": "loss"}, PATIENTS))
+    cases, accuracies = zip(*scores.read(tmp_path / "scores").by_class, strict=True)
+    assert cases == (30, 8, 22, 0) and accuracies[3] is None
+    assert accuracies[:3] == pytest.approx(sklearn.recall_score(LABELS, LOGITS.argmax(1), average=None))
+    # Neither a function nor the AUROC of one column says which class is predicted.
+    assert scores_of(LOGITS, LABELS, f1).by_class == scores_of(LOGITS[:, 0], LABELS == 0, "auroc").by_class == ()
 
 
 def test_the_order_of_the_cases_changes_no_pair():

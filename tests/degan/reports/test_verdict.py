@@ -39,6 +39,12 @@ def test_the_sentence(verdicts, words):
     assert verdict_text.for_terminal(named).splitlines()[-1] == verdict_text.sentence(named)
 
 
+def test_nothing_is_said_of_own_classes_if_the_training_data_is_unknown():
+    classes = [OfClass("0", None, 797, 0.25, 0.7), OfClass("1", None, 3, 0, 1)]
+    text = verdict_text.for_terminal({"a": Verdict(step=1, overall=GAIN, classes=classes)})
+    assert "a, all 2 classes" in text and "1 (? + 3)" in text and text.endswith("+41.0 to +49.0).")
+
+
 def test_it_opens_the_report_and_names_classes(tmp_path):
     run = make_run(tmp_path / "run")
     verdict.write(run / "w0", of(GAIN, LOSS))

@@ -238,7 +238,7 @@ def test_join_passes_a_signal_on_and_restores_its_secrets(tmp_path, number, proc
             ready.unlink()
             signal.raise_signal(number)
 
-    assert join._wait([sys.executable, "-c", worker], time.time() + 60, tend=tend) == 7
+    assert join._wait([sys.executable, "-c", worker], time.time() + 60, secrets, tend=tend) == 7
     assert (secrets / "run.key").read_text() == "ab" and not (secrets / "run.key").stat().st_mode & 0o077
 
 

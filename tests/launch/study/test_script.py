@@ -12,7 +12,9 @@ from safetensors.numpy import load_file
 
 import degan.settings
 from degan.storage.runs import verdict
+from degan.storage.runs.lines import read_lines
 from launch.__main__ import main
+from launch.status import remote
 from launch.study import invitation, relay, study_folder
 from tests.launch.study.test_join import started  # noqa: F401
 from tests.launch.study.test_study import make  # noqa: F401
@@ -32,7 +34,8 @@ import degan
 
 level, samples = map(int, (degan.data_root() / "level").read_text().split())
 model = torch.nn.Linear(1, 1, bias=False)
-torch.nn.init.zeros_(model.weight)
+# Only the first site's initial weight counts, also for the lone model.
+torch.nn.init.constant_(model.weight, level - 2)
 for epoch in degan.rounds(model, samples=samples):
     model.weight.data += float(sys.argv[1]) * (level - model.weight.data)
     open(f"weight-{level}", "w").write(str(model.weight.item()))
@@ -88,16 +91,24 @@ def test_a_study_needs_its_number_of_rounds_and_hears_of_packages(study, capsys)
 
 
 @pytest.mark.slow
-def test_the_organiser_gets_the_model_and_each_verdict(study):
+def test_the_organiser_gets_the_model_and_each_verdict_and_sees_a_script_that_fails_before_its_loop(study):
+    settings = study.file.read_text().replace("berlin]", "berlin, paris]")
+    study.file.write_text(settings + "bus: {begin_with: 2}\nconnect_timeout_s: 3600\n")
     study.relay()
     sites = {}
-    for site, level in {"hamburg": "2 30", "berlin": "10 10"}.items():
+    for site, level in {"hamburg": "2 30", "berlin": "10 10", "paris": "Mrs-Smith 1"}.items():
         Path(f"{site}-data").mkdir()
         Path(f"{site}-data/level").write_text(level)
         study.invite(site, "--script", "train.py", "--", "0.5")
         sites[site] = study.join(site, "--script", "train.py", "--root", f"{site}-data")
-    for child in sites.values():
-        assert child.wait(4 * DEADLINE_S) == 0, read_text(child.log)
+    for child, code in zip(sites.values(), (0, 0, 2), strict=True):
+        assert child.wait(4 * DEADLINE_S) == code, read_text(child.log)
+
+    look = next(remote.looks("study.yaml"))
+    assert [one["state"] for one in look["workers"]] == ["finished", "finished", "failed"]
+    assert "Mrs-Smith" in read_text(sites["paris"].log)
+    assert "Mrs-Smith" not in json.dumps(look) + read_text(sites["berlin"].log)
+    assert {line["kind"] for line in read_lines(Path("runs/paris/w2/sent.jsonl"))} == {"report", "notice"}
     assert main(["report", "study.yaml", "--out", "report"]) == 0
 
     # Together the level is 4, and two half steps reach three quarters of a level.
