@@ -30,6 +30,7 @@ class Context(NamedTuple):
         evaluator: computes metrics on the test set.
         shard: this worker's samples.
         is_leaving: whether this worker has been asked to stop.
+        check_cancelled: called while this worker waits for its peers to start; raises to end the wait.
         tell: called with the mode's current stage after the last step, for the progress line.
         attack: makes this worker byzantine; None to use the attack in `DEGAN_FAULTS`, if any.
         site: with `privacy.epsilon`, the `degan.research.privacy.site.PrivateSite`; untyped as its module loads scipy.
@@ -48,6 +49,7 @@ class Context(NamedTuple):
     evaluator: Evaluator | TaskEvaluator | None = None
     shard: Shard | None = None
     is_leaving: Callable[[], bool] = lambda: False
+    check_cancelled: Callable[[], None] = lambda: None
     tell: Callable[[str], None] = lambda stage: None
     attack: Attack | None = None
     site: object = None

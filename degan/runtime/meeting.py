@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
 from degan.runtime.connect import fingerprint, places
@@ -97,6 +97,12 @@ class Meeting(Generic[Pattern]):
             )
         # A learner with a loop of its own has a long timeout. A study still waits, as a refused site may start again.
         skips_refused = context.learner.own_pass is not None and settings.security.study is None
+        finished = FinishWatch(bus, settings) if is_awaited or settings.security.study else tuple
+
+        def watch() -> Collection[int]:
+            context.check_cancelled()
+            return finished()
+
         self.rendezvous = Rendezvous(
             bus,
             agreed,
@@ -108,7 +114,7 @@ class Meeting(Generic[Pattern]):
             places=places(settings),
             workers=None if follows_all else settings.workers,
             peers=near,
-            watch=FinishWatch(bus, settings) if is_awaited or settings.security.study else tuple,
+            watch=watch,
             changed=changed_at_site(settings),
             absent=bus.with_notice if skips_refused else absent_workers,
             failed=lambda: failed_peers(bus, settings),

@@ -99,7 +99,10 @@ def _flush() -> None:
 
 
 def open_streams() -> None:
-    """Open /dev/null for closed streams (`>&-`) before a file takes their descriptor; make any text printable."""
+    """Open /dev/null for closed streams (`>&-`) before a file takes their descriptor; make any text printable.
+
+    Call it before other threads use the streams: two concurrent calls of `reconfigure` crash the interpreter.
+    """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115

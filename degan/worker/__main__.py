@@ -57,7 +57,8 @@ def main(argv: list[str], origin: ProcessContext = OWN_PROCESS) -> int:
     Returns:
         0 when finished or stopped; 1 when the run failed; 2 for a usage error; 3 when the worker lost all its peers.
     """
-    open_streams()
+    if not origin.is_thread:
+        open_streams()
     own_words, script_words = code_option.split_words(argv)
     arguments = _parser().parse_args(own_words, argparse.Namespace(script_words=script_words))
     console = Console(arguments.quiet, arguments.log_json, origin.stream)

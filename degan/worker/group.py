@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TextIO
 
+from degan.utils.console import open_streams
 from degan.worker.console import Console
 from degan.worker.process.signals import Signals, ThreadSignals
 from peers.vectors.turns import TURNS
@@ -76,6 +77,7 @@ class WorkerThread:
 
 def run(jobs: Sequence[ThreadJob]) -> int:
     """Run the workers until all have ended, or are asked to leave; returns 0. Must be called from the main thread."""
+    open_streams()
     TURNS.begin()
     signals = Signals()
     # The main thread only polls, so a signal need not interrupt it.

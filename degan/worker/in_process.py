@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import io
 import logging
 import signal
 import tempfile
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -22,18 +22,19 @@ from degan.settings.loading import FILE
 from degan.storage.runs import lock
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
+from degan.utils.console import open_streams
 from degan.utils.logs import LOG, undated
 from degan.worker import __main__ as program
 from degan.worker.process.origin import OWN_PROCESS, ProcessContext
-from degan.worker.process.signals import Signals, ThreadSignals
+from degan.worker.process.signals import CancelledError, Signals, ThreadSignals
 
 HOST = "127.0.0.1"
 # The number of log lines quoted in a failed worker's error, unless its own error is longer.
 LAST = 12
 ERROR = "degan.worker: "
 POLL_S = 0.1
-# The time that an abandoned worker has to release its folder.
-ABANDON_S = 2.0
+# How long to wait for cancelled workers. One that is still loading its data ends later, without touching its folder.
+CANCEL_S = 10.0
 PLAIN_EVERY_S = 10.0
 
 
@@ -61,6 +62,7 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
     from launch.status import table
     from launch.status.progress import ProgressBoard
 
+    open_streams()
     log = Output()
     signals = Signals()
     errors = list[str]()
@@ -83,10 +85,6 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
         raise KeyboardInterrupt
     if errors:
         raise RunError(errors[0])
-
-
-class _Abandoned(BaseException):
-    """Raised in a thread that has not started training when the run ends; the counterpart of Ctrl-C in a process."""
 
 
 class _Thread(threading.Thread):
@@ -114,15 +112,11 @@ class _Thread(threading.Thread):
         return undated("".join(self._stream.getvalue().splitlines()[-1:])).removeprefix("starting: ")
 
     def run(self) -> None:
-        with contextlib.suppress(_Abandoned):
-            self._train()
-
-    def _train(self) -> None:
         origin = ProcessContext(signals=self.signals, stream=self._stream)
         try:
             code = _work(self.number, self._file, self._folder, self._resume, origin)
-        except _Abandoned:
-            raise
+        except CancelledError:
+            return None
         except BaseException:  # An uncaught exception, `sys.exit` included, would end the thread silently.
             self._stream.write(traceback.format_exc())
             return self._fail("failed")
@@ -131,13 +125,6 @@ class _Thread(threading.Thread):
         if not has_checkpoint(self._folder, self.number):
             return self._fail("ended before its first step")
         self._outcome = "finished"
-
-    def abandon(self) -> None:
-        """End a worker that waits for others. It would otherwise still lock its folder when a notebook cell reruns."""
-        if not self._outcome:
-            # Python has no other way to interrupt a thread.
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self.ident or 0), ctypes.py_object(_Abandoned))
-        self.join(ABANDON_S)
 
     def _fail(self, how: str) -> None:
         self._errors.append(f"worker {self.number} {how}:" + _ending(self._stream.getvalue().splitlines()))
@@ -151,8 +138,7 @@ def _wait(workers: Sequence[_Thread], signals: Signals, tick: Callable[[], None]
     while alive := [worker for worker in workers if worker.is_alive()]:
         if signals.is_leaving and not any(worker.signals.has_begun for worker in alive):
             # They have nothing to save.
-            for worker in alive:
-                worker.abandon()
+            _cancel(alive)
             break
         try:
             tick()
@@ -160,6 +146,15 @@ def _wait(workers: Sequence[_Thread], signals: Signals, tick: Callable[[], None]
         except KeyboardInterrupt:
             signals.is_leaving = is_interrupted = True
     return is_interrupted
+
+
+def _cancel(workers: Sequence[_Thread]) -> None:
+    """End workers that wait for others. They would otherwise still lock their folders when a notebook cell reruns."""
+    for worker in workers:
+        worker.signals.is_cancelled = True
+    deadline_s = time.monotonic() + CANCEL_S
+    for worker in workers:
+        worker.join(max(0.0, deadline_s - time.monotonic()))
 
 
 def _work(worker: int, file: Path, folder: Path, resume: bool, origin: ProcessContext) -> int:

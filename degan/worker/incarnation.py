@@ -102,7 +102,9 @@ class Incarnation:
         """
         settings = self.settings
         log = self.console.log
+        self.signals.check_cancelled()
         setup, faults = self._set_up()
+        self.signals.check_cancelled()
         if settings.data.is_test_only:
             return self._test_only(setup)
         if self.worker == 0:
@@ -128,6 +130,7 @@ class Incarnation:
         steps = self._resumable(checkpoints, setup)
         site = self._private_site(setup)
 
+        self.signals.check_cancelled()
         # Install the handlers before writing the pid, whose reader may send a signal.
         self.signals.install(is_site=settings.security.study is not None)
         reading = contextlib.closing(setup.shard)
@@ -277,6 +280,7 @@ class Incarnation:
             evaluator=setup.evaluator,
             shard=setup.shard,
             is_leaving=self._is_stopped,
+            check_cancelled=self.signals.check_cancelled,
             tell=progress.tell,
         )
 

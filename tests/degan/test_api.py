@@ -144,6 +144,7 @@ def test_a_worker_that_fails_before_the_others_are_there_ends_the_run(tmp_path, 
 
     forever, parts = threading.Event(), {"generator": generator, "discriminator": discriminator, "data": POINTS}
     monkeypatch.setattr("degan.worker.__main__.main", main)
+    monkeypatch.setattr("degan.worker.in_process.CANCEL_S", 0.01)
     with pytest.raises(degan.RunError, match="(?s)worker 1 failed:.*TypeError: a defect"):
         degan.train(SETTINGS, **parts, out=tmp_path / "run", processes=False)
     forever.set()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import html
+import io
 import itertools
 import os
 import sys
+import threading
 import types
 from pathlib import Path
 
@@ -17,6 +19,9 @@ from torch.utils.data import TensorDataset
 import degan
 from degan import user_code
 from degan.errors import UsageError
+from degan.worker import __main__ as program
+from peers.session.rendezvous import Rendezvous
+from tests.support.workers import wait_for
 
 POINTS = TensorDataset(torch.linspace(-1, 1, 600).view(200, 3), torch.arange(200) % 2)
 SETTINGS = {"peers": 2, "data": {"batch_size": 8}, "run": {"steps": 2, "evaluate_every": 2}}
@@ -71,6 +76,53 @@ def test_a_cell_runs_again_after_one_worker_has_failed_while_the_other_waited():
     with pytest.raises(degan.RunError, match="the first worker"):
         degan.train(SETTINGS, classifier=network, data=POINTS, out="run", processes=False)
     assert train(out="run", processes=False).metrics()
+
+
+def test_a_worker_that_waits_for_a_failed_one_has_ended_when_the_error_is_raised(monkeypatch):
+    real_main, threads = program.main, []
+
+    def main(words, origin):
+        threads.append(threading.current_thread())
+        if words[0] == "0":
+            return real_main(words, origin)
+        assert is_waiting.wait(60)
+        raise KeyError("the second worker")
+
+    is_waiting, meet = threading.Event(), Rendezvous.meet
+    monkeypatch.setattr(Rendezvous, "meet", lambda *arguments: is_waiting.set() or meet(*arguments))
+    monkeypatch.setattr(program, "main", main)
+    with pytest.raises(degan.RunError, match="the second worker"):
+        train(out="run", processes=False)
+    assert [thread.is_alive() for thread in threads] == [False, False]
+
+
+def test_a_failed_worker_does_not_interrupt_another_that_holds_a_lock():
+    calls, lock = itertools.count(), threading.Lock()
+
+    def network():
+        if next(calls) == 0:
+            raise KeyError("the first worker")
+        # As `logging` takes its lock: no `finally` covers the next line.
+        lock.acquire()
+        wait_for(lambda: threading.current_thread().signals.is_cancelled, "the cancellation")
+        lock.release()
+        return nn.Linear(3, 2)
+
+    with pytest.raises(degan.RunError, match="the first worker"):
+        degan.train(SETTINGS, classifier=network, data=POINTS, out="run", processes=False)
+    assert not lock.locked()
+
+
+def test_only_the_calling_thread_reconfigures_the_streams(monkeypatch):
+    threads = set()
+
+    class Stream(io.TextIOWrapper):
+        def reconfigure(self, **options):
+            threads.add(threading.current_thread())
+
+    monkeypatch.setattr(sys, "stdout", Stream(io.BytesIO(), encoding="utf-8"))
+    train(processes=False)
+    assert threads == {threading.current_thread()}
 
 
 def test_a_long_error_keeps_its_first_line():

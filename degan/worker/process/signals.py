@@ -12,6 +12,10 @@ from typing import Any
 HANGUP_S = 1.0
 
 
+class CancelledError(BaseException):
+    """Ends a worker's thread before its first step; the counterpart of KeyboardInterrupt in a process."""
+
+
 class Signals:
     """The requests to the process: leave alone (Ctrl-C, SIGTERM, SIGHUP, SIGUSR1) or stop all together (SIGUSR2).
 
@@ -47,6 +51,9 @@ class Signals:
         if hasattr(signal, "SIGUSR2"):
             signal.signal(signal.SIGUSR2, self._leave_gently if is_site else self._stop)
 
+    def check_cancelled(self) -> None:
+        """Do nothing: the handlers interrupt the main thread themselves."""
+
     def _leave(self, number: int, frame: Any) -> None:
         # A second signal's handler may run during any call, so no call lies between reading and setting the flag.
         now_s = self._now()
@@ -74,11 +81,15 @@ class ThreadSignals:
     """The signals of a process, for a worker that is one of its threads; see `Signals`.
 
     The main thread of the process installs the handlers, and ends a worker that has not begun.
+
+    Attributes:
+        is_cancelled: set by the main thread. The worker polls it, because an asynchronous exception could strike
+            between `acquire` and `try`, and so leave a lock of the whole process held, such as that of `logging`.
     """
 
     def __init__(self, process: Signals):
         self._process = process
-        self.has_begun = False
+        self.has_begun = self.is_cancelled = False
 
     @property
     def is_leaving(self) -> bool:
@@ -90,3 +101,8 @@ class ThreadSignals:
 
     def install(self, is_site: bool = False) -> None:
         pass
+
+    def check_cancelled(self) -> None:
+        """Raise CancelledError if the run has ended without this worker."""
+        if self.is_cancelled:
+            raise CancelledError
