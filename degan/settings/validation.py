@@ -21,6 +21,13 @@ from degan.settings.schema.experiment import Experiment
 from degan.utils.spelling import near
 
 # The block whose values may have a password: a message does not quote them.
+# How to name the members of a union beside its literals.
+_OTHER_VALUES: dict[Any, tuple[str, ...]] = {
+    bool: ("true", "false"),
+    **dict.fromkeys((int, float), ("a number",)),
+    **dict.fromkeys((list, tuple), ("a list",)),
+    dict: ("a mapping",),
+}
 _SECRET = "peers"
 _WORDS = {
     "int": "whole number",
@@ -104,7 +111,8 @@ def _check_choice(kind: Any, value: Any, path: str) -> None:
     if not choices or isinstance(value, list | dict) or not (is_only or isinstance(value, str)):
         return
     if not any(value == choice and type(value) is type(choice) for choice in choices):
-        known = choices if is_only else [*choices, "a number"]
+        others = (_OTHER_VALUES.get(get_origin(part) or part, ()) for part in parts)
+        known = list(dict.fromkeys([*choices, *(text for texts in others for text in texts)]))
         raise SettingsError(f"{path}: unknown value {shown(value).removeprefix('text ')}{one_of(value, known)}")
 
 
@@ -243,7 +251,8 @@ def readable(message: str, data: Any, struct: type[msgspec.Struct]) -> str:
     got = f", got {value}" if value and ", got " not in problem else ""
     if got and problem.startswith("Expected text") and isinstance(_at(data, path), bool):
         got += " (yes, no, on and off are true or false; quote a text)"
-    if re.match("Expected (whole )?number", problem) and (number := _number_of(_at(data, path))):
+    numeric = re.match("Expected (whole )?number", problem)
+    if numeric and (number := _number_of(_at(data, path), is_whole=bool(numeric[1]))):
         got += f"; write {number}"
     return f"{path or 'settings'}: {problem[:1].lower()}{problem[1:]}{got}"
 
@@ -257,9 +266,14 @@ def _patterns(kind: Any) -> Iterator[tuple[str, str]]:
         yield from _patterns(inner)
 
 
-def _number_of(value: Any) -> str:
-    """The number that a string probably means, if it is quoted or has a decimal comma; else ""."""
-    text = value.strip().replace(",", ".") if isinstance(value, str) else ""
+def _number_of(value: Any, is_whole: bool) -> str:
+    """The number that a string probably means, if it is quoted or has a comma; else ""."""
+    text = value.strip() if isinstance(value, str) else ""
+    if re.fullmatch(r"[1-9][0-9]{0,2}([,.][0-9]{3})+", text) and is_whole:
+        return re.sub("[,.]", "", text)
+    if re.fullmatch(r"[1-9][0-9]{0,2},[0-9]{3}", text):
+        return f"{text.replace(',', '')} or {text.replace(',', '.')}"
+    text = text.replace(",", ".")
     return text if re.fullmatch(r"[-+]?[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?", text, re.ASCII) else ""
 
 

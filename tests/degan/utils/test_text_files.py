@@ -111,6 +111,12 @@ def test_a_non_breaking_space_is_a_space_where_yaml_needs_one(tmp_path):
     [
         ("optimiser.generator_lr='0,0002'", "expected number, got text '0,0002'; write 0.0002"),
         ("seed='3'", "expected whole number, got text '3'; write 3"),
+        ("run.steps=1,000", "; write 1000"),
+        ("run.steps=1.000.000", "; write 1000000"),
+        ("optimiser.generator_lr=1,500", "; write 1500 or 1.500"),
+        ("optimiser.generator_lr=0,001", "; write 0.001"),
+        ("optimiser.mixed_precision=half", "true, false"),
+        ("mode.parts=many", "known: auto, a number"),
         ("seed=many", "expected whole number, got text 'many'"),
     ],
 )
