@@ -165,7 +165,7 @@ def _state(home: Path, number: int) -> dict[str, Any]:
     last_output = processes.last_lines(home / f"w{number}.txt") if code else []
     pid = holder(home / "run" / f"w{number}" / "pid")
     # Convert to Python's convention: a shell's 137 is signal 9, or -9.
-    return {"code": 128 - code if code and code > 128 else code, "pid": pid, "said": last_output}
+    return {"code": 128 - code if code and 128 < code < 128 + signal.NSIG else code, "pid": pid, "said": last_output}
 
 
 def send(folder: str, number: int, signal_number: int) -> dict[str, Any]:

@@ -31,6 +31,7 @@ def hosts_of(given: str, python: str, ssh: str, brings_code: bool = False) -> li
         UsageError: the file cannot be read, or a line is invalid.
     """
     by_target: dict[str, Host] = {}
+    options: dict[tuple[str, str], str] = {}
     hosts = []
     ssh_words = tuple(processes.words_of("--ssh", ssh))
     for number, line in _lines_of_hosts(given):
@@ -39,11 +40,16 @@ def hosts_of(given: str, python: str, ssh: str, brings_code: bool = False) -> li
         where = f"--hosts {given}, line {number}"
         if not _TARGET.fullmatch(target) or words.keys() - {"address", "python"} or not all(words.values()):
             raise UsageError(f"{where}: expected HOST [address=NAME[:PORT]] [python=PATH], got {line.strip()!r}")
-        host = Host(target, _name_of(target), words.get("python", python), ssh_words, brings_code)
+        for name, value in words.items():
+            if (earlier := options.setdefault((target, name), value)) != value:
+                raise UsageError(f"{where}: {target} has {name}={earlier} on an earlier line; a host has one {name}")
+
+        host = by_target.setdefault(target, Host(target, _name_of(target), python, ssh_words, brings_code))
+        host.python = words.get("python", host.python)
         if "address" in words:
             host.has_address = True
             host.address, host.port = _address(words["address"], where)
-        hosts.append(by_target.setdefault(target, host))
+        hosts.append(host)
     if not hosts:
         raise UsageError(f"--hosts {given}: names no host; list at least one")
     return hosts

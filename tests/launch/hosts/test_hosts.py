@@ -44,6 +44,15 @@ def test_hosts_as_a_list_and_as_a_file(tmp_path):
     ]
 
 
+def test_the_options_of_a_repeated_host_count_on_any_of_its_lines(tmp_path):
+    (tmp_path / "hosts").write_text("a\na address=10.0.0.2 python=/opt/py\na python=/opt/py\n")
+    found = hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+    assert [(host.address, host.python) for host in found] == [("10.0.0.2", "/opt/py")] * 3
+    (tmp_path / "hosts").write_text("a python=/one\na python=/two\n")
+    with pytest.raises(UsageError, match="line 2.*python=/one"):
+        hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+
+
 @pytest.mark.parametrize(
     "content",
     [
