@@ -109,10 +109,12 @@ def numbers_of_parts(
 
 def by_parts(given: Mapping[Any, Any]) -> Mapping[Any, Any]:
     """Convert npz-style `{"x_train": x, "y_train": y, ...}` to `{"train": {"x": x, "y": y}, ...}`."""
-    by_split = {}
-    for part in ("train", *TESTS):
-        names = [name for name in map(str, given) if part in name and part != name]
-        by_split[part] = {name.replace(part, "").strip("_"): given[name] for name in names}
+    by_split: dict[str, dict[str, Any]] = {part: {} for part in ("train", *TESTS)}
+    for name in map(str, given):
+        # Only the first match counts: "val" is also in "x_valid" and in "pixel_values_train".
+        part = next((part for part in by_split if part in name), name)
+        if part != name:
+            by_split[part][name.replace(part, "").strip("_")] = given[name]
     return {part: columns for part, columns in by_split.items() if columns} if by_split["train"] else given
 
 

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset, random_split
 
 from config import UsageError
 from degan import user_code
-from degan.data.custom.forms import datasets_of
+from degan.data.custom.forms import by_parts, datasets_of
 from degan.data.custom.source import of_datasets
 from tests.support.pictures import everything, own_record, own_source
 
@@ -285,3 +285,10 @@ def test_a_list_that_is_given_again_is_looked_at_again():
     items += PAIRS
     after = read(items)[2]
     assert sum(after.train + after.test) == 2 * sum(before.train + before.test)
+
+
+@pytest.mark.parametrize("column", ["x", "pixel_values"])
+@pytest.mark.parametrize("other", ["test", "validation", "valid", "val"])
+def test_each_key_of_an_npz_belongs_to_one_split(column, other):
+    splits = by_parts({f"{column}_train": 1, "y_train": 2, f"x_{other}": 3, f"y_{other}": 4})
+    assert splits == {"train": {column: 1, "y": 2}, other: {"x": 3, "y": 4}}
