@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import logging
 import sys
 import weakref
@@ -253,7 +254,7 @@ def join(
 
     invited = invitations.read(Path(invitation))
     folder = run_folder(None if out is None else str(out), f"{invited.study}-{invited.site}")
-    overrides = [f"{name}={value}" for name, value in settings.items()]
+    overrides = [f"{name}={_as_yaml(value)}" for name, value in settings.items()]
     code_file, data = (None if one is None else str(one) for one in (code, root))
     with called_as("degan"), backend_flags.passed_to_children():
         exit_code = joining.run(str(invitation), data, str(folder), overrides, code_file, Output())
@@ -262,6 +263,12 @@ def join(
             f"{invited.site} has left the study with the code {exit_code}" + last_lines(folder, invited.worker)
         )
     return Run(folder)
+
+
+def _as_yaml(value: Any) -> str:
+    """A value as `--set` reads it; `str` would turn None and tuples into text."""
+    is_structured = value is None or isinstance(value, list | tuple | dict)
+    return json.dumps(value, ensure_ascii=False, default=str) if is_structured else str(value)
 
 
 def load(run: str | Path, worker: Any = None, best: bool = False, name: str | None = None, **parts: Any) -> Any:

@@ -16,6 +16,6 @@ def add_option(parser: argparse.ArgumentParser) -> None:
 
 
 def _device(word: str) -> str:
-    if not re.fullmatch(r"[a-z]+(:[0-9]{1,4})?", word):
+    if not re.fullmatch(r"[a-z_]+(:[0-9]{1,4})?", word):
         raise argparse.ArgumentTypeError("expected auto, cpu, or an accelerator such as cuda, cuda:1 or mps")
     return word

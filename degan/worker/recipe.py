@@ -282,11 +282,13 @@ def _private(
     warnings = [] if data.classes else ["data.classes has the labels of these images, and is public; check it"]
     groups = np.arange(len(source)) if source.groups is None else source.groups
     patients = statistics.median(len(np.unique(groups[source.labels == label])) for label in range(classes))
-    signal = patients * mu_of(epsilon, Privacy().delta) / math.sqrt(workers)
-    if signal < (least := MIN_SIGNAL["classifier" if classify else "generator"]):
+    needed = (
+        MIN_SIGNAL["classifier" if classify else "generator"] * math.sqrt(workers) / mu_of(epsilon, Privacy().delta)
+    )
+    if patients < needed:
         warnings.append(
             f"a typical class has {patients:,.0f} patients (or images), so the noise will drown much of the model; at "
-            f"epsilon {epsilon:g} with {workers} workers it needs about {round(patients * least / signal, -1):,.0f}"
+            f"epsilon {epsilon:g} with {workers} workers it needs about {round(needed, -1):,.0f}"
         )
     what = "a private classifier on pretrained features" if classify else "a private generator of 32 x 32 pixels"
     blocks = {"data": {"classes": list(found.classes), "channels": found.channels}}

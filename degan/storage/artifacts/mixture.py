@@ -160,7 +160,7 @@ class Mixture:
             networks=networks,
             origins=[(member.cell, member.place, member.generation) for member in listing.members],
             sample_shape=listing.sample_shape,
-            score=listing.score or math.nan,
+            score=math.nan if listing.score is None else listing.score,
             cell=listing.cell,
         )
 
@@ -221,7 +221,7 @@ def _scores(run: Path) -> dict[int, float]:
     for path in run.glob(f"w[0-9]*/{FILE}"):
         with contextlib.suppress(UsageError, ValueError):
             score = _read(path, _MixtureScore).score
-            scores[int(path.parent.name[1:])] = score if score and math.isfinite(score) else math.inf
+            scores[int(path.parent.name[1:])] = score if score is not None and math.isfinite(score) else math.inf
     if not scores:
         raise UsageError(f"{run} has no mixture yet; {WHEN}")
     return scores

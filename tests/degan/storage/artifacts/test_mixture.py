@@ -53,6 +53,9 @@ def test_the_best_cell_is_that_with_the_lowest_score(run):
     assert best_cell(run) == 2 and "mixture: w2/mixture.yaml" in (run / BEST).read_text()
     assert drawn(run) == [0.5] * 10
 
+    write(run / "w3", [MixtureMember(1.0, 3, 0, 1, generator(0.75))], (2,), score=0.0, cell=3)
+    assert best_cell(run) == 3 and Mixture.load(run).score == 0
+
 
 @pytest.mark.parametrize(
     ("old", "new"),
