@@ -193,7 +193,7 @@ def train(
         else:
             in_process.run_all(settings, folder, resume)
     networks = _NETWORKS_BY_RUN[folder.resolve()] = {name: parts[name] for name in NETWORKS if name in parts}
-    # A dataset without a root parameter cannot read new data, and may be large, so it is not kept.
+    # Keep the dataset only if it takes a root: otherwise it cannot read new data, and it may be large.
     make = user_code.optional("dataset")
     functions = {"loss": loss, "collate_fn": collate_fn, "dataset": make if make is not None and make.root else None}
     _FUNCTIONS_BY_RUN[folder.resolve()] = functions

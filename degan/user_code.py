@@ -97,7 +97,7 @@ class LoadedCode(NamedTuple):
         name: the name of the source file.
         parts: functions, classes or objects by part name; see the module docstring.
         digest: the hash of the file, on which all workers must agree; "" if the parts were passed as objects.
-        unread: the parts that only running the file reveals. The settings, which only parse it, do not know of them.
+        unread: the parts that are defined only at run time. The settings miss them, since they only parse the file.
         classes: all classes of the file by name; its algorithms are among them.
         is_listed: whether the user listed the parts explicitly. If not, a function may have a part's name by chance.
     """
@@ -349,7 +349,7 @@ def check_used(settings: Experiment) -> None:
 
 
 def pass_over(name: str, error: UsageError) -> None:
-    """Only warn about a failed part if it may be a helper that has this name by chance; otherwise raise `error`."""
+    """Raise `error` for a failed part, or only warn if it may be a helper that happens to have a part's name."""
     code = _Process.code
     if code.is_listed or is_task(code.parts) or name not in code.parts:
         raise error

@@ -285,7 +285,7 @@ def _data_settings(overrides: Sequence[str]) -> dict[str, Any]:
 
 
 def _length(text: str, workers: int, minutes: float | None, log: Log) -> dict[str, Any]:
-    """Return the `run` settings that fit into `minutes` on this machine, and print the expected duration."""
+    """Return the `run` settings for a run of at most `minutes` on this machine, and print the expected duration."""
     command = [sys.executable, "-m", "degan.worker.duration", text, str(workers), json.dumps(minutes)]
     done = processes.run(command, environment=processes.environment_for_degan())
     if done.code:
@@ -297,7 +297,7 @@ def _length(text: str, workers: int, minutes: float | None, log: Log) -> dict[st
 
 
 def _say_untimed(why: str, minutes: float | None, log: Log) -> None:
-    """Report that the run cannot be timed. Raises UsageError if the user asked for a duration."""
+    """Report that the duration cannot be estimated. Raises UsageError if the user asked for a duration."""
     if minutes is not None:
         raise UsageError(f"--minutes: the run cannot be timed ({why}); leave it out, and set run.steps in the file")
     log.show(f"the run cannot be timed ({why}); once it trains, it shows the time left")

@@ -68,7 +68,7 @@ def _attack(arguments: argparse.Namespace) -> int:
 
 
 def _rows(findings: Iterable[AttackFinding]) -> Iterator[str]:
-    """A row for each case, with the measures over all workers and classes."""
+    """One row per attack and case, with the metrics over all workers and classes."""
     whole = [finding for finding in findings if finding.is_whole and finding.value is not None]
     for (attack, case), some in itertools.groupby(whole, lambda finding: (finding.attack, finding.case)):
         yield f"{attack:<12} {case:<13} {'  '.join(map(_formatted, some))}"

@@ -104,7 +104,7 @@ def check_preprocessing(settings: Experiment, saved: Saved) -> None:
 
 
 def _with_classes(settings: Experiment, saved: Saved, external: bool = False) -> Experiment:
-    """The settings that read the data into the model's classes and channels."""
+    """Return settings that map the data to the model's classes and channels."""
     values = msgspec.structs.asdict(settings.data)
     values["external"] = external
     is_of_site = saved.settings.data.name in OF_SITES

@@ -345,7 +345,7 @@ def _judge(
 
 
 def _share_a_root(run: Path) -> bool:
-    """Whether several workers of this folder have read the same data, with their Redis servers on one host."""
+    """Whether this folder has several workers, and all read the same data, with their Redis servers on one host."""
     settings = settings_of(run)
     records = [read_object(home / DATA) for home in worker_folders(run).values()]
     is_local = settings.place_on_host(settings.workers - 1) == settings.workers - 1 and not settings.seats

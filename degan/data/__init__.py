@@ -4,7 +4,7 @@ A dataset has a training, a test and optionally a validation split, which identi
 `split` and `data.split` partition the training set between the workers. Call `prepare` once, `load` the training set,
 `split` it by its labels, and iterate with a `Shard`:
 
-    found = prepare(settings.data)                 # the summary: classes, counts, sizes, what was left out
+    summary = prepare(settings.data)               # classes, counts, sizes and skipped files
     source = load(settings.data, image_size, "train")
     parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
     shard = Shard(source, parts[worker], settings.seed, worker, settings.data.batch_size)

@@ -18,7 +18,7 @@ from degan.errors import DataError
 from degan.utils import memory
 
 Indices = Sequence[int] | np.ndarray
-# The input of a digest.
+# The bytes and arrays that are hashed into a digest.
 Content = Iterable[bytes | np.ndarray]
 
 _RESIZE_CHUNK = 2000

@@ -91,7 +91,7 @@ class DataSet:
 
 
 def root_of(data: Data, wanted: str) -> Path:
-    """Return `data.root` with ~ expanded. If it is not set, raises DataError, which describes it as `wanted`."""
+    """Return `data.root` with ~ expanded. If unset, raises DataError saying that `wanted` is needed."""
     if data.folder is None:
         raise DataError(f"data.root is not set; {data.name} needs {wanted}")
     return expand(data.folder, "data.root")

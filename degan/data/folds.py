@@ -8,7 +8,7 @@ Invariants:
 * A sample on which the initial weights were trained is in no fold; it is always trained on.
 * A sample keeps the split that the run's history records, so resuming with more data never tests on a trained sample.
 
-Patients are assigned greedily, largest first, each to the fold that has the least of its classes, as in scikit-learn's
+Patients are assigned greedily, largest first, each to the fold where its classes are rarest, as in scikit-learn's
 `StratifiedGroupKFold`. With differential privacy, a patient's fold depends only on that patient's digest, so that no
 patient affects another's fold.
 """
@@ -79,7 +79,7 @@ def with_fold(read: Reader, data: Data) -> DataSet:
     if before is not None and not pool.is_random:
         tested = {entry.content for entry in (*before.entries, *before.removed) if entry.is_test}
         trained = before.used
-        # Equal rows of a table may be in both splits, and identify no sample.
+        # Identical rows of a table may be in both splits, so ignore digests that occur in both.
         is_test |= np.isin(patients, patients[pool.is_among(tested - trained)])
         is_test &= ~np.isin(patients, patients[pool.is_among(trained - tested)])
     if is_test.all():

@@ -56,7 +56,7 @@ def reachable(root: object) -> list[Any]:
         elif issubclass(type(one), ModuleType):
             if not str(vars(one).get("__file__") or "<frozen").startswith(_LIBRARIES):
                 namespaces[id(vars(one))] = vars(one)
-        # A logger leads to every handler of the process.
+        # Skip loggers, which reference every handler in the process.
         elif not issubclass(type(one), logging.Logger):
             referents = [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
             # Push so that they pop in order; the garbage collector lists a sequence backwards.

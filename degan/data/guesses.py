@@ -22,7 +22,7 @@ class Guesses:
     """The guesses made during one read of the data.
 
     Attributes:
-        warnings: one sentence for each guess, with the line to write.
+        warnings: one sentence for each guess, with the setting that would confirm it.
     """
 
     def __init__(self) -> None:

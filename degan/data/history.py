@@ -118,7 +118,7 @@ class Matches(NamedTuple):
 
 
 def hashed(name: bytes) -> str:
-    """Return a short hash that replaces a name."""
+    """Return the first 16 hex digits of the SHA-256, to store instead of a name or content."""
     return hashlib.sha256(name).hexdigest()[:16]
 
 
@@ -205,9 +205,10 @@ def match(history: History | None, names: Sequence[str], contents: Sequence[str]
 
 
 def continued(before: History | None, now: History, matches: Matches) -> tuple[History, str]:
-    """Return the new history, with the earlier digests if the data continues `before`, and describe the changes.
+    """Return the new history and a summary of the changes. Earlier digests are kept if the data is compatible.
 
-    Data continues if it has the same classes and most of its samples, and no sample has changed its content or split.
+    It is compatible if the classes are the same, at least half of the samples remain, and no sample has changed its
+    content or split.
     """
     if before is None:
         return now, ""

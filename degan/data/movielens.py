@@ -13,7 +13,7 @@ A sample is a cell of the user-by-film table, with both numbered in the order of
 ratings are held out for testing, the same for every seed and worker, so all users are trained on.
 
 Source: Harper and Konstan, "The MovieLens Datasets: History and Context" (2015). The split follows decentralizepy,
-except that it redraws the split in each process.
+but is fixed; decentralizepy redraws it in each process.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ def copies(contents: Sequence[str], is_measured: Sequence[bool], used: Collectio
 
 
 def others(values: Sequence[T], are_copies: Sequence[bool]) -> list[T]:
-    """Return the values of the samples that are not left out."""
+    """Return the values whose entry in `are_copies` is False."""
     return [value for value, is_copy in zip(values, are_copies, strict=True) if not is_copy]
 
 

@@ -29,7 +29,7 @@ _TURNS = {
 }
 GREY, COLOUR, INTEGERS, FLOATS = "grey", "colour", "integers", "floats"
 WIDE = (INTEGERS, FLOATS)
-# Wide values whose file defines black and white.
+# Values of more than 8 bits whose display range comes from their own file's header.
 OWN_RANGE = "DICOM values"
 # DICOM values that are Hounsfield units. A dataset has one scale for all of them.
 CT = "CT"

@@ -74,7 +74,7 @@ class SamplePool:
     def patients(self, joins_copies: bool = True) -> np.ndarray:
         """Return patient IDs from 0, int64 `(n,)`; the slices of a volume, and duplicates, also share an ID."""
         source, contents = self.source, self.contents
-        # The writers of LEAF and the users of MovieLens appear in every split.
+        # LEAF's writers and MovieLens's users appear in every split, so they are not treated as patients.
         has_groups = source.groups is not None and source.people is None
         numbers = np.asarray(source.groups).tolist() if has_groups else range(len(source))
         names = [b"%d" % number for number in numbers]

@@ -2,7 +2,7 @@
 
 A worker minimises its loss + mu / 2 * (distance to the shared model)^2. With mu 0 this is FedAvg.
 
-Invariant: as in FedAvg; a worker keeps nothing between rounds, so it is pulled to the model of this round alone.
+Invariant: as in FedAvg; a worker keeps nothing between rounds, so the term depends only on this round's model.
 
 Source: Li et al., "Federated Optimization in Heterogeneous Networks", MLSys 2020, algorithm 2. Departure: a worker's
 sample count weights the mean, as in FedAvg, and not its sampling probability.

@@ -3,7 +3,7 @@
 `control` is the mean gradient of a worker's newest merged answer, the paper's c_i.
 
 Invariant: the shared `control` is the mean of the workers' controls, also in a round without some of them. A dead
-worker keeps counting with its last one, which preserves some of what its data has taught; an empty seat does not count.
+worker's last control stays in the mean, so its data still has some influence; an empty seat does not count.
 A new leader knows no controls: the shared one stands in for each live worker's, until that worker answers.
 
 Source: Karimireddy et al., "SCAFFOLD: Stochastic Controlled Averaging for Federated Learning", ICML 2020, algorithm 1.

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 LOSS = "loss"
 LONGEST_NAME = 64
-# A loss that trains on patches may exhaust the memory on a whole volume.
+# Above this sample size the loss may be skipped: one written for patches can run out of memory on a whole volume.
 _LARGE_CASE_BYTES = 2**20
 
 
@@ -64,7 +64,7 @@ class CustomMetrics:
 
         Args:
             network: in evaluation mode; it is not modified.
-            for_interval: whether only the primary metric is needed, and it will be resampled.
+            for_interval: whether this is for a confidence interval, which needs only the primary metric.
             may_skip: whether a classifier may skip custom metrics that fail here and have never worked.
 
         Raises:
@@ -116,7 +116,7 @@ class CustomMetrics:
         self._skips_metrics = True
 
     def _named(self, statistics: dict[str, Statistic], given: Any, network: nn.Module) -> dict[str, Statistic]:
-        # A LightningModule's steps have no attributes of their own, so read `better` from the module.
+        # A LightningModule's step methods have no attributes of their own, so read `better` from the module.
         owner, word = (network, type(network).__name__) if user_code.optional("metrics") is None else (given, "metrics")
         better = {**self._known.better, **directions.stated(owner, self._keys)}
         named = {}
@@ -127,7 +127,7 @@ class CustomMetrics:
         return named
 
     def _lacks_loss(self, cases: Cases) -> bool:
-        """Whether the loss has failed on such cases, or they are far larger than the training cases."""
+        """Whether to skip the loss: it failed earlier, or these samples are far larger than the training samples."""
         if self._skips_loss or cases.source.sample_shape:
             return self._skips_loss
         size_bytes = bytes_of(cases.source.items(cases.numbers[:1]))

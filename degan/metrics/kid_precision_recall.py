@@ -8,8 +8,8 @@
 | density | how many real neighbourhoods is a generated sample in, relative to the expected number? | 1 |
 | cover | how many real samples have a generated one in their neighbourhood? | 1 |
 
-A sample's neighbourhood reaches to its k-th nearest neighbour of the same set. Precision and recall trust outliers,
-whose neighbourhoods are large; density and cover do not.
+A sample's neighbourhood reaches to its k-th nearest neighbour of the same set. Precision and recall are sensitive to
+outliers, whose neighbourhoods are large; density and cover are not.
 
 Sources: Binkowski et al., "Demystifying MMD GANs", ICLR 2018 (arXiv:1801.01401), equation 4; Kynkaanniemi et al.,
 "Improved Precision and Recall Metric for Assessing Generative Models", NeurIPS 2019 (arXiv:1904.06991), k = 3; Naeem

@@ -22,13 +22,13 @@ from scipy.special import stdtrit
 from degan.metrics.rows import WholeSet
 from degan.storage.runs.verdict import CONFIDENCE
 
-# With fewer patients even a difference in the same direction for all of them has a probability above 5%.
+# With fewer patients, even a unanimous difference is not significant at the 5% level (two-sided sign test).
 MIN_PATIENTS = 6
 RESAMPLES = 200
 # With more patients than this, the jackknife leaves out groups of patients.
 _MAX_GROUPS = 50
-# With fewer than five patients who have an event, a metric that needs events is undefined in a larger fraction of
-# resamples.
+# The largest accepted fraction of resamples with an undefined metric. A metric that needs events exceeds it if fewer
+# than five patients have one.
 _MAX_UNDEFINED = 0.01
 _SEED = 1021
 

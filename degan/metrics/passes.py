@@ -55,7 +55,7 @@ class RowTree(NamedTuple):
 
     @property
     def is_rows(self) -> bool:
-        """Whether all its values belong to single cases."""
+        """Whether every leaf is None or has one row per case."""
         return all(has or one is None for one, has in zip(self.leaves, self.has_rows, strict=True))
 
     def at(self, places: np.ndarray, device: torch.device = _CPU) -> Any:

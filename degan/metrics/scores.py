@@ -106,7 +106,7 @@ class Scores:
         return first.value if kind_of(name).better == "lower" else -first.value
 
     def metrics(self, is_test: bool) -> list[Metric]:
-        """Return the metric records. Validation records are renamed and never rank, so they cannot pass for tests."""
+        """Return the metric records. Validation metrics get a prefix and never rank models, unlike test metrics."""
         counts = self.rows.cases.counts
         records = []
         for name, one in self.statistics.items():

@@ -33,7 +33,7 @@ SMALL_BYTES = 32 * 2**20
 # Joining the rows and selecting from them copies them, and other workers may share the host.
 _SHARE_OF_MEMORY = 1 / 8
 _USUAL_MEMORY_BYTES = 8 * 2**30
-# A function of (model, batch) is tried on each case up to this number; above it, one call on all is faster.
+# Up to this many cases, a function of (model, batch) is called per case; with more, one call on all is faster.
 _FEW_CASES = 256
 _RANDOM_PAIRS, _RANDOM_PAIRS_OF_CONSTANT = 2, 16
 _SHUFFLED_BATCHES = 32
@@ -114,7 +114,7 @@ class _Measurement:
             for key in self._fail_when_shuffled({key: means[key] for key in means.keys() - stream.are_explicit}):
                 del means[key]
         per_case: dict[str, Statistic] = {key: self._per_case(values) for key, values in means.items()}
-        # The same value for every case may be a function's answer to too few cases, such as an AUROC of 0.5.
+        # A constant per-case value proves nothing: it may be a fallback for too few cases, such as an AUROC of 0.5.
         are_sure = {key for key in means if key in stream.are_explicit or not _is_constant(means[key])}
         if stream.error is None and are_sure == stream.of_batches.keys():
             return per_case

@@ -89,7 +89,7 @@ def _form(name: str, network: nn.Module, shapes: list[tuple[int, ...]], classes:
         raise UsageError(f"the forward of your {name} also takes `{second.name}`; {fix}") from None
     form = input_forms.find(network, shapes, classes)
     if form is None and needs_labels:
-        # The trial with the usual form shows the user's own error.
+        # Fall back to integer labels, so that the trial raises the user's own error.
         return InputForm(shapes[0], "numbers")
     if form is None or form == InputForm(shapes[0], None) or (len(form.shape) > 1 and _is_script(name, network)):
         raise error

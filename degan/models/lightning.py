@@ -1,6 +1,6 @@
 """A Lightning-style module as a task, without a `Trainer`; degan does not import Lightning.
 
-Frozen: it serves the code that uses it, and gets no new features. `degan.lightning_callback` runs a real Trainer.
+This adapter is maintained, but gets no new features. `degan.lightning_callback` runs a real Trainer.
 
 | method | becomes |
 | --- | --- |

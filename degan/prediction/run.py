@@ -126,7 +126,7 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
         if not result.count:
             raise _nothing(inputs)
 
-    # The user's code draws the same numbers each time, and the caller's generators stay as they are.
+    # Seed the user's code for reproducibility, and restore the caller's random generators afterwards.
     with user_code.same_numbers():
         if out is None:
             for _ in batches():

@@ -79,7 +79,7 @@ class ComparedRun:
         """The split of the data: `dirichlet 0.5`."""
         block = {key.rpartition(".")[2]: value for key, value in self.settings.items() if key.startswith("data.split.")}
         kind = str(block.pop("kind", ""))
-        # The characteristic number of the split; the other settings only bound the split.
+        # Show only the split's main parameter; its other settings are limits.
         texts = [block[key] for key in ("alpha", "per_worker", "even", "magic_num") if block.get(key) is not None]
         return " ".join([kind, *map(str, texts)]).strip()
 

@@ -54,7 +54,7 @@ def final_results(run: Run) -> FoldRun:
             lines[seat], verdict = _final_metrics(_newest_lines(run, worker), last), run.verdicts.get(worker)
             verdicts |= {seat: verdict} if verdict and verdict.step == last else {}
 
-    # Without evaluations, the verdict has the only result.
+    # If the run had no evaluations, take the result from the verdict.
     for seat, verdict in verdicts.items():
         if (overall := verdict.overall) is not None:
             custom = {"better": overall.better, "ranks": True} if overall.metric else {}

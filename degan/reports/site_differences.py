@@ -26,7 +26,7 @@ MIN_SIZE_RATIO = 1.1
 MIN_LOSS = 0.1
 LOSSES = (Omission.OTHER_LABEL, Omission.NO_LABEL, Omission.UNREADABLE)
 MAX_NAMES = 8
-# For a lower and for a higher value of each feature.
+# By feature, the phrases for a lower and for a higher value.
 WORDS = {
     "brightness": ("darker images", "brighter images"),
     "contrast": ("images of lower contrast", "images of higher contrast"),
@@ -73,7 +73,7 @@ def find(columns: Columns) -> list[Difference]:
 
 
 def not_compared(columns: Columns) -> list[str]:
-    """The columns with images that have no shown class in common with another."""
+    """The columns with images that share no unsuppressed class with any other column."""
     images = {name: summary for name, summary in columns.items() if summary.has_images}
     return [
         name
@@ -189,7 +189,7 @@ def _class_differences(columns: Columns) -> Iterator[Difference]:
     for site, summary in columns.items():
         absent = [one.name for one in summary.classes if not one.samples and not one.is_suppressed]
         if lacking := [name for name in absent if _p_value(summary, others[site], name, True) < MAX_P_OF_NONE]:
-            # A sum has no trace of the classes that its sites have suppressed.
+            # In a sum, a class that the sites have suppressed is indistinguishable from an absent one.
             verb = "has no samples of" if summary.sites == 1 else "has too few patients to report for"
             yield Difference(site, "classes", f"{site} {verb} {_listed(lacking)}.")
         else:

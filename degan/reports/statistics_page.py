@@ -148,7 +148,7 @@ def _tables(statistics: Statistics) -> Iterator[Table]:
             yield table("Brightness by class", by_class(lambda one, _: f"{one.means[0]:.1f}", is_count=False))
 
     def of_size(number: int) -> list[Cell | str]:
-        # A bin of few patients may hold many samples.
+        # A suppressed bin has few patients but may have many samples, so show no upper bound.
         return row(
             size_bin(number), lambda one: _rounded(one.sizes[number], one) if one.sizes[number] else "few/0", True
         )

@@ -135,7 +135,7 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     if len(comparisons) > 1:
         rows.append(_named(f"mean of {len(comparisons)} sites") | _mean(comparisons))
 
-    # The order of the columns is that of the fullest row.
+    # The row with the most cells determines the column order.
     head = list({title: None for row in sorted(rows, key=len, reverse=True) for title in row})
     if all(site.state == "finished" for site in study.sites) and sends_report and len(head) > 2:
         head.remove("state")

@@ -30,7 +30,7 @@ KINDS: dict[str, type] = {
     "float": float,
     "complex": complex,
 }
-# The types that a checkpoint stores as they are; all others are stored as bytes.
+# The dtypes that a checkpoint stores natively; all others are stored as bytes.
 STORED = tuple(map(np.dtype, ("bool", "uint8", "int8", "int16", "int32", "int64", "float16", "float32", "float64")))
 
 

@@ -135,7 +135,7 @@ def _fit(
         due: the batches after which the model is validated; 0 is before the first.
     """
     shard, batches = shard.rewound(), max(due)
-    # Workers that are threads of one process take turns after each batch.
+    # Workers that are threads of one process share the global random generators, one batch at a time.
     generator = WorkerRandomState(spawn_seed(settings.seed, "global", worker), learner.device)
     learner.wrap(generator.hold)
     generator.hold(shard)

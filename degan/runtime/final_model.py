@@ -76,7 +76,7 @@ class PublishedState(NamedTuple):
 
 
 class OfferedModel(NamedTuple):
-    """A model on a board, with the digest of the weights that have arrived."""
+    """A model on a board; `weights` is the digest of the received weights."""
 
     worker: int
     weights: str
@@ -189,7 +189,7 @@ def mark_taken(bus: Bus, settings: Experiment, facts: Mapping[str, Any], models:
         mark(bus, settings, facts, models, is_taken=True)
 
 
-# --- giving ---------------------------------------------------------------------------------------------
+# --- publishing -----------------------------------------------------------------------------------------
 
 
 def give(
@@ -266,7 +266,7 @@ def reoffer(
     return Reoffer(must_mark, must_give)
 
 
-# --- taking ---------------------------------------------------------------------------------------------
+# --- fetching -------------------------------------------------------------------------------------------
 
 
 def take(

@@ -6,7 +6,7 @@
     gan.train_generator({0: feedback})         at the generator: one step with the feedback to the first batch
 
     gan.duel("generator", real, rival)         one step against another worker's discriminator
-    gan.losses(generators, discriminators, latents, real)      who is fitter: all against all
+    gan.losses(generators, discriminators, latents, real)      the losses of all pairs, for fitness
     gan.mix(generators, weights)               at the end: the run's generator is a mixture of these
 
     gan.state("generator"), gan.load_state(...)        a network with its optimiser state, as in a population

@@ -12,7 +12,7 @@ With `mode.noise` the vectors are clipped and noised before they are encoded
 blocks everything else that depends on the data, except the kinds for which the accountant reports no privacy guarantee.
 With `privacy.epsilon` the same holds without exception, and the answers are the noised sums of a recipe.
 
-With `privacy.secure_sum` the table lists no plain answer, loss or metric, so the gate refuses these.
+With `privacy.secure_sum` the table lists no unmasked answer, loss or metric, so the gate refuses these.
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ class Gate:
             self._pass(name.partition(":")[0], EVERYBODY, value)
         self._bus.put_state(fields)
 
-    # --- the lease, and what goes with it -----------------------------------------------------
+    # --- the lease, status and reports --------------------------------------------------------
 
     def claim(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
         return self._bus.claim(self._passed_lease(lease), ttl_s, may_replace)

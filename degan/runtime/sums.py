@@ -1,7 +1,7 @@
-"""A sum over all sites, before the first step: each worker has a term, and all get the same total.
+"""An all-reduce (sum) before the first step: each worker contributes one vector, its term, and all get the total.
 
-    offer     before the rendezvous: our term -> our board; after a resume, the stored total instead
-    gather    after it: all terms, added in worker order; or a peer's total -> our board and folder
+    offer     before the rendezvous, post this worker's term (after a resume, the saved total)
+    gather    after the rendezvous, sum the terms in worker order or copy a peer's total; then save and post it
 
 A worker that cannot read all others takes the total from one that can, such as a leader. On a graph the workers pass
 the terms on. A worker that joins late or restarts takes the total that the others have.
@@ -73,7 +73,7 @@ class SumOverSites:
         self._vote = ContributorsVote(bus, self._layout.fingerprint) if may_omit else None
 
     def offer(self, is_resumed: bool) -> None:
-        """Post this worker's term or stored total, once its number is claimed. Raises BusError, UsageError."""
+        """Post this worker's term or saved total. Call after it has claimed its worker number. Raises BusError, UsageError."""
         home = self._context.home
         # After a vote the total holds even without a checkpoint, because another site may have trained with it.
         stored = Total.read(home) if (is_resumed or self._vote) and home is not None else None

@@ -59,7 +59,7 @@ class Training:
         noted: the names of all notes so far.
         taken: the number of optimiser steps of each section in this step of the algorithm.
         is_fresh: whether the newest gradient of this worker was usable, so that a zero gradient is applied too.
-        is_in_pass: whether the learner's own pass has begun, but has not returned.
+        is_in_pass: whether the user's training loop (`Learner.own_pass`) is running.
         counters: the step counts to load with a `model` that includes the optimisers' moments.
         copies: whether arrays are copied on their way to and from the algorithm; False for a `zero_copy` class.
         is_loading: whether `load` and `load_model` change the networks; False while `start` runs again at a resume.
@@ -244,7 +244,7 @@ class Training:
     # --- local steps --------------------------------------------------------------------------
 
     def _check_steps(self) -> None:
-        """Refuse access to single steps if the learner runs its own pass. Raises ValueError."""
+        """Refuse access to single steps if the user's code runs the training loop. Raises ValueError."""
         if self.learner.own_pass is not None:
             refuse_steps()
 

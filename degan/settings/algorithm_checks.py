@@ -19,7 +19,7 @@ from degan.utils.spelling import near
 ALGORITHMS = ("OnGraph", "OnRounds", "OnAll", "OnEnd", "Algorithm")
 # A class that uses one of these may have attributes that its source does not show.
 UNSEEN = {"setattr", "vars", "__dict__", "__getattr__", "__getattribute__", "__setattr__"}
-# This similarity covers one extra or missing letter, and two swapped letters.
+# This threshold matches a name with one extra or missing letter, or with two swapped letters.
 ALIKE = 0.81
 
 

@@ -160,7 +160,7 @@ def stored(mode: Any) -> Own:
     if base is None:
         return {}
     tag = str(mode.get("name"))
-    # Skip the base's attributes: they are inherited settings, or must not be replaced by a setting.
+    # Skip the base's attributes: they are inherited settings, or names that a setting must not shadow.
     fields = [(key, Any) for key in mode if str(key).isidentifier() and not hasattr(base, key) and key != "name"]
     return {tag: _struct(tag, tag, fields, base, is_own=True)}
 

@@ -1,4 +1,4 @@
-"""The option `--code FILE`: which parts of an experiment the user's functions replace.
+"""The option `--code FILE`: which hooks (definitions that degan calls) the file has, and the settings they imply.
 
 | the file has | settings |
 | --- | --- |
@@ -11,9 +11,9 @@
 
 A function may have another name: `--code my.py:generator=G,discriminator=D,algorithm=Mine`. Only the listed names are
 then used. The names are read without running the file; `degan.user_code` runs it. `degan.settings.helper_names`
-distinguishes a task's parts from helpers of the same names.
+distinguishes a task's hooks from helpers of the same names.
 
-`--script FILE` is passed on as the value `FILE:script`. Only the algorithm classes of a script are parts.
+`--script FILE` is passed on as the value `FILE:script`. A script has no hooks; only its algorithm classes are used.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def split_words(given: Sequence[str]) -> tuple[list[str], list[str]]:
 
 
 def parted(given: str) -> tuple[str, dict[str, str]]:
-    """Split a `--code` value into its file and a map from each part to its name in that file."""
+    """Split a `--code` value into its file and a map from each hook to its name in that file."""
     if is_script(given):
         return given.removesuffix(SCRIPT), {}
     file, colon, listed = given.rpartition(f"{ENDING}:")
@@ -93,7 +93,7 @@ def overrides(given: str | None) -> list[str]:
     """The `--set` overrides that a `--code` file implies; empty without a file.
 
     Raises:
-        UsageError: the file cannot be read, is not valid Python, or defines no part.
+        UsageError: the file cannot be read, is not valid Python, or defines no hook and no algorithm.
     """
     if given is None:
         return []
@@ -216,7 +216,7 @@ def _imported(tree: ast.Module) -> set[str]:
 
 
 def names_in(given: str) -> set[str]:
-    """The parts that a file defines, found without running it; with a list of parts, the listed ones.
+    """The hooks that a file defines, found without running it; with a PART=NAME list, the listed ones.
 
     Raises:
         UsageError: the file cannot be read, or is not valid Python.
@@ -231,7 +231,7 @@ def names_in(given: str) -> set[str]:
 
 
 def bound_in(file: str) -> set[str]:
-    """The entries of `NAMES` that a file binds, as parts or as helpers. Raises like `names_in`."""
+    """The entries of `NAMES` that a file binds, as hooks or as helpers. Raises like `names_in`."""
     path = Path(file).resolve()
     return set(_bound(syntax_trees.parsed(file), path.parent, [path])) & set(NAMES)
 

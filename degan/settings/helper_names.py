@@ -1,9 +1,11 @@
-"""Whether `model`, `loss`, `metrics`, `optimiser` and `collate_fn` in a `--code` file are parts or helpers.
+"""Whether `model`, `loss`, `metrics`, `optimiser` and `collate_fn` in a `--code` file are hooks or helpers.
 
-A part is a definition that degan calls; a helper only has the same name. These names are common for variables and
-helper functions, and version 0.1.0 gave them no meaning. The file is parsed, not run. It defines a task (a custom
-model with its loss) if it has no other network, and its `model` comes with a `loss` or a `training_step`. In any other
-file such a name is a helper if the dataset, a network, the callback, an algorithm or a top-level loop uses it.
+A hook is a definition that degan calls. A helper is the user's own definition that happens to have a hook's name: these
+names are common, and version 0.1.0 gave them no meaning. The file is parsed, not run.
+
+If the file defines `model` with a `loss` or a `training_step`, and no generator, discriminator or classifier, it
+defines a task (a custom model with its loss). Otherwise such a name is a helper if the dataset, a network, the
+callback, an algorithm or a top-level loop uses it.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ VALUES = ast.Constant, ast.JoinedStr, ast.List, ast.Tuple, ast.Dict, ast.BinOp, 
 
 
 def helpers(file: str, bound: Collection[str], algorithms: Collection[str]) -> set[str]:
-    """The names of `TASK` that are helpers rather than parts.
+    """The names of `TASK` that are helpers rather than hooks.
 
     Args:
         bound: the hook names that the file defines or imports.
@@ -49,14 +51,14 @@ def helpers(file: str, bound: Collection[str], algorithms: Collection[str]) -> s
 
 
 def also_used(file: str, names: Collection[str]) -> list[str]:
-    """The parts in `names` that other code in the file also uses, such as its own training loop."""
+    """The hooks in `names` that other code in the file also uses, such as its own training loop."""
     others = [node for node in syntax_trees.parsed(file).body if set(_defined_by(node)).isdisjoint(names)]
     used = {name for node in others for name in _globals_in(node)}
     return [name for name in names if name in used]
 
 
 def _reached(statements: list[ast.stmt], roots: list[str]) -> set[str]:
-    """The roots, the top-level names that their definitions use, and so on."""
+    """The roots, and all top-level names that their definitions use, transitively."""
     reached, waiting = set(roots), list(roots)
     while waiting:
         name = waiting.pop()
@@ -88,7 +90,7 @@ def _globals_in(node: ast.stmt) -> set[str]:
 
 
 def _values(statements: list[ast.stmt]) -> Iterator[str]:
-    """The names whose last definition is a plain value, and the names that are used like a loss tensor."""
+    """The names whose last definition is not callable, and the names that are used like a loss tensor."""
     last: dict[str, ast.expr | None] = {}
     for node in statements:
         match node:

@@ -194,7 +194,7 @@ def dump(experiment: Experiment) -> str:
     if experiment.script == Script():
         del data["script"]
     if experiment.is_script:
-        # These blocks would describe a training that does not take place.
+        # A script trains by itself, so these blocks have no effect.
         data = {key: value for key, value in data.items() if key not in (*OF_GANS, "optimiser", "class_statistics")}
     return yaml_text.dump(data)
 
@@ -212,7 +212,7 @@ def changed(experiment: Experiment, **values: Any) -> Experiment:
 
 def for_sites(experiment: Experiment) -> Experiment:
     """Return a copy to send to the sites, without the settings that describe the organiser's local files."""
-    # No organiser sets a site's budget.
+    # Each site sets its own privacy budget.
     experiment = msgspec.structs.replace(experiment, privacy=msgspec.structs.replace(experiment.privacy, budget=None))
     experiment = msgspec.structs.replace(experiment, data=msgspec.structs.replace(experiment.data, earlier_runs=()))
     if not isinstance(experiment.data.split, Own):
@@ -272,7 +272,7 @@ def _spelled(data: dict[str, Any], own: algorithms.Own) -> dict[str, Any]:
 def _override(data: dict[str, Any], keys: list[str], value: Any, own: algorithms.Own) -> None:
     is_mode = keys == ["mode", "name"]
     value = algorithms.spelled(value, own) if is_mode else value
-    # A whole block may take the place of a mode that is not known.
+    # A top-level override does not look up the mode, so that it can replace the block of an unknown mode.
     kind: Any = Experiment if len(keys) == 1 else algorithms.experiment(value if is_mode else _mode_of(data), own)
     block: dict[str, Any] = data
     for depth, key in enumerate(keys[:-1]):

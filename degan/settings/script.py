@@ -30,7 +30,7 @@ LONGEST_PASS_S = 7 * 86_400.0
 # How long workers wait for a script that has not reached its loop: in general, and under `degan local`, where they can
 # see that it is running.
 START_S, LOCAL_START_S = 600.0, 15.0
-# The built-in algorithms that need more than a script's weights, each with the reason.
+# The built-in algorithms that cannot train a script, which provides only its weights; each with the reason.
 NEEDS = {
     "fedprox": "corrects each gradient",
     "scaffold": "corrects each gradient",
@@ -109,7 +109,7 @@ def _add(block: dict[str, Any], defaults: dict[str, Any]) -> None:
 
 
 def check_algorithm(settings: Experiment) -> None:
-    """Refuse a built-in algorithm that needs more of a script than its weights. Raises SettingsError."""
+    """Refuse a built-in algorithm that needs more than a script's weights. Raises SettingsError."""
     mode = settings.mode
     for kind in type(mode).__mro__ if settings.is_script else ():
         if issubclass(kind, ModeSettings) and not kind.is_own and (need := NEEDS.get(str(kind.__struct_config__.tag))):
@@ -172,7 +172,7 @@ def _changed(given: msgspec.Struct, default: msgspec.Struct, but: str = "") -> l
 
 
 def check_steps(settings: Experiment) -> None:
-    """Refuse a run on several machines whose length only the running script knows. Raises SettingsError."""
+    """Require `run.steps` for a script that runs on several machines. Raises SettingsError."""
     if settings.script.sets_steps:
         raise SettingsError(
             "run.steps: missing; all machines must know the number of passes before they run the script, so set it"
@@ -180,7 +180,7 @@ def check_steps(settings: Experiment) -> None:
 
 
 def on_one_machine(settings: Experiment) -> Experiment:
-    """The settings for `degan local`."""
+    """The settings for `degan local`: a script's default connect timeout is shortened."""
     is_default = settings.is_script and settings.connect_timeout_s == START_S
     return msgspec.structs.replace(settings, connect_timeout_s=LOCAL_START_S) if is_default else settings
 

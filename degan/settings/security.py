@@ -6,7 +6,7 @@
 | worker.crt, worker.key | the certificate that this worker presents, and its key |
 | password               | the password of the Redis user `worker-N` |
 | user                   | the name of that user, if it is not `worker-N` |
-| run.key                | 64 hexadecimal digits that all workers of the run share, for the MACs |
+| run.key                | 64 hexadecimal digits that all workers of the run share, to encrypt their messages |
 
 `python -m launch secure` writes them.
 """

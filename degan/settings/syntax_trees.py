@@ -52,7 +52,7 @@ class ClassSource(NamedTuple):
             yield from base.family() if base else [None]
 
     def members(self) -> Iterator[tuple[str, ast.stmt]]:
-        """The names in the body of the class, with their lines."""
+        """The names in the body of the class, with their statements."""
         for line in self.node.body:
             match line:
                 case ast.FunctionDef(name=name) | ast.AnnAssign(target=ast.Name(id=name)):

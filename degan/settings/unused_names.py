@@ -1,6 +1,6 @@
-"""Warns of unused names in a `--code` file that look like parts of the experiment, such as `optimizer`, `criterion`.
+"""Warns of unused names in a `--code` file that look like misnamed hooks, such as `optimizer`, `criterion`.
 
-The file is parsed, not run. A name is used if it is reachable from a part, an algorithm or a top-level statement.
+The file is parsed, not run. A name is used if it is reachable from a hook, an algorithm or a top-level statement.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from degan.settings import syntax_trees
 from degan.settings.code_option import TASK, algorithms_in, parted
 
-# The names that each part has in tutorials and other frameworks.
+# The names that each hook has in tutorials and other frameworks.
 SYNONYMS = {
     "loss": ("criterion", "loss_fn", "loss_func", "loss_function", "compute_loss", "training_step", "train_step"),
     "metrics": ("metric", "compute_metrics", "metrics_fn", "validation_step"),
@@ -27,11 +27,11 @@ SIMILAR = 0.8
 
 
 def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each unused name that looks like a part.
+    """Yield a warning for each unused name that looks like a hook.
 
     Args:
-        parts: the parts that the file provides.
-        left_out: part names that the file binds to something else, each mapped to its fix or to "".
+        parts: the hooks that the file provides.
+        left_out: hook names that the file binds to something else, each mapped to its fix or to "".
     """
     file, names = parted(given)
     yield from (f"{Path(file).name}: {name} is not used; {fix}" for name, fix in left_out.items() if fix)

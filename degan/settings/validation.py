@@ -143,7 +143,7 @@ def _listed(places: tuple[SettingPath, ...], inner: str) -> str:
 
 
 def one_of(word: Any, known: Iterable[Any]) -> str:
-    """The end of a message about an unknown word: the closest match, and all valid values."""
+    """The end of a message about an unknown value: the closest match, and all valid values."""
     texts = [str(one) for one in known]
     right = near(word, texts) if isinstance(word, str) else ""
     return f"; {f'did you mean {right!r}? ' if right else ''}known: {', '.join(texts)}"
@@ -189,7 +189,7 @@ def _types_of(struct: type) -> dict[str, Any]:
 
 
 def _parts(kind: Any) -> Iterator[Any]:
-    """The types of a union, without their ranges."""
+    """The member types of a union, without their `Annotated` constraints."""
     if get_origin(kind) is Annotated:
         yield from _parts(get_args(kind)[0])
     elif isinstance(kind, types.UnionType) or get_origin(kind) is typing.Union:

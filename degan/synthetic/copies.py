@@ -36,7 +36,7 @@ SURE = 0.4
 # A few held-out images have no reliable first percentile, so the threshold is at most this fraction of their median
 # score.
 _BELOW_MEDIAN = 0.8
-# Less than three grey levels.
+# Images closer than this (under three grey levels) count as duplicates.
 _SAME_DISTANCE = 0.02
 
 # A class is given up if less than this fraction of its replacements passes, after at least this many tries.

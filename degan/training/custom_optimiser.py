@@ -42,7 +42,7 @@ _AS_THEY_ARE = contextlib.nullcontext()
 
 
 class _StateField(NamedTuple):
-    """A tensor or a number in the state of the parameter with this index; `like` has no values if it is a tensor."""
+    """A tensor or a number in the state of the parameter with this index; a tensor's `like` is a meta tensor."""
 
     index_of_parameter: int
     key: Any
@@ -124,7 +124,7 @@ class CustomOptimiser(Descent):
         try:
             self.step()
         except UsageError:
-            # A mistake in the step shows again after the first real pass.
+            # If the step has a bug instead, it raises again after the first real pass.
             self.needs_backward = True
             self._inner.state.clear()
         layout = [

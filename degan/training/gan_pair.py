@@ -201,7 +201,7 @@ class GanPair(GradientLearner):
         return found
 
     def _accumulated(self, networks: Sequence[str], pieces: Sequence[Batch]) -> StepMetrics:
-        """Compute the mean gradients over several batches. No autograd graph is kept: all would not fit in memory."""
+        """Compute the mean gradients over several batches. No autograd graph is kept, to bound the memory use."""
         flats = [self._trained[name] for name in networks]
         has_generator = GENERATOR in networks
         if has_generator:

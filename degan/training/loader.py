@@ -172,7 +172,7 @@ class Loader:
 
         began_s = time.perf_counter()
         result = self._await(began_s + TIMEOUT_S)
-        # More workers would not bring the first batch sooner.
+        # The first batch is not counted as waiting: more loader workers would not speed it up.
         self.wait_s += 0.0 if is_first else time.perf_counter() - began_s
         self._next = number + 1
 

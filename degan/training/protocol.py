@@ -41,7 +41,7 @@ Part = TypeVar("Part")
 
 
 class LeftError(UsageError):
-    """The learner's own pass has ended without a result, and no further pass follows: the worker leaves its peers."""
+    """The user's training loop has ended without finishing its pass, so the worker leaves the run."""
 
 
 class ByClass(NamedTuple):

@@ -6,7 +6,7 @@
 | `degan.Standardise` layers | the count, the sum and the sum of squares of each input |
 
 A learner fits them to its own shard, which suffices for a worker that trains alone. With peers,
-`degan.runtime.sums` adds up the terms of all workers, and the total replaces the worker's own sums.
+`degan.runtime.sums` adds up all workers' sums, and the total replaces the worker's own sums.
 A part that has values already, as with `init_from`, keeps them; a part that `keep_local` names is not summed across
 workers.
 """
@@ -58,7 +58,7 @@ class Summed(ABC):
 
     Attributes:
         what: names the sums for the user.
-        term: this worker's term of the sum over all sites, float64 (values,); None if no sum is needed.
+        term: this worker's contribution to the sum over all sites, float64 (values,); None if no sum is needed.
         facts: values on which all workers must agree.
     """
 
@@ -116,7 +116,7 @@ class DiscriminantHead(Summed):
 
 
 class Standardisers(Summed):
-    """The `degan.Standardise` layers of a network. Their inputs are what the task's loss gives them.
+    """The `degan.Standardise` layers of a network. Their inputs are recorded while the task's loss runs.
 
     Args:
         local: the names of the tensors that stay at this worker.
@@ -248,7 +248,7 @@ class Total(NamedTuple):
 
     Attributes:
         values: float64 (values,).
-        terms: the digest of each term in it, by the name of its seat.
+        terms: the digest of each site's contribution, by seat name.
     """
 
     values: np.ndarray

@@ -1,4 +1,4 @@
-"""A task: the loss that a network learns, the metrics that judge it, and its optimiser.
+"""A task: a network's loss, its evaluation metrics, and its optimiser.
 
 Classification and ratings are the built-in tasks. The user's `loss`, `metrics` and `optimiser` replace the built-in
 ones. `loss` and `metrics` take `(model, batch)` or, in the short form, `(outputs, targets)` for batches of
@@ -56,7 +56,7 @@ class Task(NamedTuple):
 
 
 class Custom(NamedTuple):
-    """The user's functions for a network, as they were given; None for a missing one."""
+    """The user's functions for a network, unwrapped; None for a missing one."""
 
     loss: Callable[..., Any] | None
     metrics: Callable[..., Any] | None

@@ -121,7 +121,7 @@ class TaskLearner(GradientLearner):
         return super().untrained_facts() | digest
 
     def _untrained(self, flat: Flat) -> dict[str, torch.Tensor]:
-        # Until the workers have met, each has the statistics of its own shard.
+        # Before the rendezvous, each worker has the statistics of its own shard.
         own = self._standardisers.tensor_names if self._standardisers else ()
         return {name: one for name, one in flat.untrained().items() if name not in own}
 

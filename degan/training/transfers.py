@@ -12,7 +12,7 @@ BLOCK_VALUES = 4096
 
 
 def has_streams(device: torch.device) -> bool:
-    """Whether a device overlaps copies with computation. Apple's shares memory with the host."""
+    """Whether a device overlaps copies with computation. MPS shares memory with the host."""
     return device.type not in ("cpu", "mps")
 
 

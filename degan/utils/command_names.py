@@ -1,4 +1,4 @@
-"""Spells degan's commands in messages the way the user has called them.
+"""Rewrites the commands in messages to match how the user invoked degan.
 
 The source writes `python -m launch local` or `python -m degan.generate`. Under the console script, messages say
 `degan local` and `degan generate` instead. Child processes inherit the spelling.

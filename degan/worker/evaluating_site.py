@@ -74,7 +74,7 @@ class EvaluatingSite:
 
         Raises:
             StopRequestedError: the worker was stopped, or the training ended without a final model.
-            UsageError, peers.errors.PeersError: the model does not fit, or the relay is unreachable.
+            UsageError, peers.errors.PeersError: the model is incompatible, or the relay is unreachable.
         """
         settings = self.setup.settings
         stored = self._stored_final()
@@ -245,6 +245,6 @@ class EvaluatingSite:
         return model_testing.measured(self.setup, learner, model, step)
 
     def _mark(self, bus: Bus, test: ModelTest) -> None:
-        """Write the finish mark. The model came from other workers, so it does not count in the vote."""
+        """Write the finish mark. This worker's model is a copy, so the majority vote on the final model excludes it."""
         models = {RESULT: Model(test.step, test.weights)}
         final_model.mark(bus, self.setup.settings, self.setup.facts, models, is_taken=True)

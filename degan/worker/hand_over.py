@@ -89,7 +89,7 @@ class HandOver:
         Args:
             step: the last step of the run.
             is_needed: publish it even if another worker publishes the same model.
-            is_taken: whether the models came from another worker.
+            is_taken: whether the models were fetched from another worker.
         """
         bus = self._mode.bus
         best = self._best.choice.best

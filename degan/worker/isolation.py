@@ -10,8 +10,8 @@
 With `on_isolation: wait` the loop begins no step without a peer, so only the step in which the last peer is lost is
 trained alone.
 
-Peers that said goodbye are not lost: they have finished, or the user has stopped them. A worker that ends alone says no
-goodbye, so a peer that still receives its messages also counts it as lost.
+Peers that sent a goodbye message are not lost: they have finished, or the user has stopped them. A worker that ends
+alone sends no goodbye, so a peer that still receives its messages also counts it as lost.
 
 While a worker with `stop` is alone it deletes no checkpoint, because a run can resume only from a step that all workers
 have.

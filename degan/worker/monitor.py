@@ -57,7 +57,7 @@ class Monitor:
     """Records the statistics, metrics and images of one incarnation. Not thread-safe.
 
     Args:
-        best: updates the best round after each evaluation.
+        best: the tracker of the best round, updated after each evaluation.
         run: the run folder.
         report: called with the worker's progress after each step.
     """

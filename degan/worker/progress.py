@@ -80,7 +80,7 @@ class WorkerProgress:
     def __init__(self, console: Console, settings: Experiment, now: Callable[[], float] = time.monotonic):
         self._console = console
         self._now = now
-        # On a sparse graph few workers are peers, so the highest number seen stands for the total.
+        # On a sparse graph few workers are peers, so the total shown is the highest peer count seen so far.
         self._steps = settings.run.steps
         self._peers = 0
         self._unit = settings.unit

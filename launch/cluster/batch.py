@@ -78,7 +78,7 @@ def _run(run: Path, words: list[str]) -> int:
         has_ended_on_request = code in (0, -signal.SIGUSR2) and _step(run, number) < choice.last_step(
             run, settings.run.steps
         )
-        # A script may also leave its loop by itself, and would do so again.
+        # Requeue a script only after a signal: if it left its loop by itself, it would do so again.
         return UNFINISHED if has_ended_on_request and (signals or not settings.is_script) else code
     finally:
         agent.end(str(local_folder), is_done=False)
@@ -93,7 +93,7 @@ def _step(run: Path, number: int) -> int:
 
 
 def _exit_unfinished(number: int, frame: FrameType | None) -> None:
-    """End this task before its worker has started."""
+    """Signal handler until the worker starts: exit with the code that requeues the job."""
     sys.exit(UNFINISHED)
 
 

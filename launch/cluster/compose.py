@@ -62,7 +62,7 @@ def run(
         for name, text in texts.items():
             (target / name).write_text(text, encoding="utf-8")
         (target / "degan.tar.gz").write_bytes(package.archive())
-        # The user of the containers need not be the owner.
+        # The containers may run as a different user than the folder's owner.
         (target / "runs").mkdir()
         (target / "runs").chmod(0o777)
     except FileExistsError:

@@ -89,7 +89,7 @@ class Follower:
 
     def note(self, look: Mapping[str, Any]) -> None:
         """Record what is new in a snapshot of the run that the file itself describes."""
-        # In a study with a queue, that run exists only if sites have used `degan join`.
+        # In a study with a queue, the file's own run exists only if sites have used `degan join`.
         if None in self._folders or experiments.has_records(look) or not organiser.submissions(self._file):
             self._note(None, self._settings, look)
 

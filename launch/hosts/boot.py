@@ -95,7 +95,7 @@ def main(packages: str) -> None:
             unpack(packages)
         folders.insert(0, packages)
     os.environ["PYTHONPATH"] = os.pathsep.join(folders)
-    # It belongs to another Python; this one started without it.
+    # PYTHONHOME may belong to another Python; this interpreter started without it.
     os.environ.pop("PYTHONHOME", None)
     # Leave the home folder, so that its sub-folders cannot shadow degan's packages.
     os.chdir("/")

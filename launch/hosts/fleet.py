@@ -61,7 +61,7 @@ class HostWorker(WorkerProcess):
     @property
     def adopted_pid(self) -> int | None:
         """The pid of a worker that was restarted by hand after it exited."""
-        # With FIX, the worker may have been refused because of another process, which does not belong to this run.
+        # After exit code FIX (a usage error), the pid may belong to an unrelated process that blocked the worker.
         return self.pid if self.code not in (None, FIX) else None
 
     def last_lines(self) -> list[str]:

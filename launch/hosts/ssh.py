@@ -79,7 +79,7 @@ class Host:
         port: the port of its Redis; 0 for any free one.
         brings_code: whether this machine's degan is copied there, instead of using an installed one.
         packages: the remote folder of that copy, once it exists.
-        gives_real_images: whether `fetch` copies real images of the host's own data too.
+        gives_real_images: whether `fetch` also copies real images from the host's private data.
         kept_images: the files with such images that the last `fetch` left on the host.
     """
 

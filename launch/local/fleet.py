@@ -51,7 +51,7 @@ class WorkerProcess:
     @property
     def adopted_pid(self) -> int | None:
         """The pid of a worker that was restarted by hand after the launcher's child exited."""
-        # With FIX, the child may have been refused because of another process, which does not belong to this run.
+        # After exit code FIX (a usage error), the pid may belong to an unrelated process that blocked the child.
         pid = self.live_pid if self.code not in (None, FIX) else None
         # A finished worker's process may still be running other workers.
         return pid if pid != self.process.pid else None

@@ -193,7 +193,7 @@ def make(
     folder = run_folder(out, experiment.name)
     lock.check_free(folder)
     if resume and experiment.script.sets_steps and (folder / SETTINGS).is_file():
-        # Keep the stored number of steps until the script sets its number of passes.
+        # Keep the stored number of steps until the script sets it from its number of epochs.
         experiment = script.with_steps(experiment, degan.settings.load(folder / SETTINGS).run.steps)
     check_folder(folder, experiment, resume)
     if experiment.is_script and per_process is not None:

@@ -188,7 +188,7 @@ class Supervisor:
         return RunOutcome(self._interrupts.exit_code)
 
     def _log_left(self) -> None:
-        """Log the workers restarted by hand. They are the user's processes, so they are signalled but never killed."""
+        """Log the hand-restarted workers that still run. They belong to the user, so they are never killed."""
         for worker in self._fleet.adopted:
             self._log.log(
                 f"worker {worker.number} (pid {worker.adopted_pid}), restarted by hand, still runs; its "

@@ -33,7 +33,7 @@ class Mirror:
         self._settings = settings
         self._digests = dict(digests or {})
         self._labels = Labels.of(settings)
-        # The last recorded state of each worker, and step of each worker and metric ("" for the statistics).
+        # The last recorded state by worker, and the last recorded step by (worker, metric); "" means the statistics.
         self._states: dict[int, str] = {}
         self._noted: dict[tuple[int, str], int] = {}
         folder.mkdir(parents=True, exist_ok=True)
@@ -91,7 +91,7 @@ class Mirror:
 
 
 def _is_lost(known: sites.SiteRecord, now: sites.SiteRecord) -> bool:
-    """Whether the relay no longer has a site's report, and has nothing newer of that site."""
+    """Whether the relay no longer has a site's report, and has no newer record from that site."""
     if now.state in ("missing", "no answer"):
         return True
     if now.state not in remote.AWAY or now.report or now.step > known.step:

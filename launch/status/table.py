@@ -53,7 +53,7 @@ class Column:
             "" for always.
         unless: the column is shown only if no worker's newest record has this key.
         right: whether the text is aligned to the right.
-        spare: the order in which a narrow terminal leaves columns out, highest first; 0 is always shown.
+        spare: the drop priority: a narrow terminal drops the highest first; 0 is always shown.
         width: its minimum width in characters.
     """
 
@@ -77,7 +77,7 @@ def known(value: float | None, text: Callable[[float], str]) -> str:
 
 
 def _step(row: WorkerRow) -> str:
-    # A worker that has taken the final model after an absence has no record of the last step.
+    # A worker that fetched the final model after an absence has no record of the last step.
     step = row.ended or row.total if row.state == "finished" else row.record.step or 0
     return f"{step}/{row.total}"
 
@@ -176,7 +176,7 @@ LIVE = (
     STEP,
     Column("steps/s", lambda row: known(facts.rate(row.record, facts.RECENT), short), width=5),
     _number("round", "round", count, spare=9),
-    # The leader and the answers are the first signs of trouble in a run with rounds.
+    # In a run with rounds, these two columns show problems first, so they are dropped late.
     Column("leader", _leader, needs="leader", spare=1),
     Column("answered", _answered, needs="answered", spare=2),
     *ROUNDS,
@@ -290,7 +290,7 @@ def widths(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> dict[Column,
 
 
 def fitting(sizes: Mapping[Column, int], width: int) -> list[Column]:
-    """The columns that fit side by side into `width` characters, two between them; spare columns are dropped first."""
+    """The columns that fit side by side into `width` characters, two spaces apart; see `Column.spare`."""
     kept = list(sizes)
     while sum(sizes[column] + 2 for column in kept) - 2 > width and any(column.spare for column in kept):
         kept.remove(max(kept, key=lambda column: column.spare))
@@ -331,7 +331,7 @@ def _relabelled(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Co
 
 
 def cost(board: ProgressBoard) -> str:
-    """Compare the bytes that all workers sent with a full exchange; "" if the mode reports no such figures."""
+    """Compare the bytes that all workers sent with a full exchange; "" if the mode does not report both."""
     sent, full = (facts.total(board.records, key) for key in ("sent_bytes", "full_exchange_bytes"))
     if not sent or not full:
         return ""

@@ -1,6 +1,6 @@
 """Which settings a submitted experiment may choose: an allow-list over the resolved settings.
 
-A number, a flag or one of a fixed set of words cannot refer to anything at a site, so an experiment may choose it,
+A number, a boolean or an enumerated value cannot refer to anything at a site, so an experiment may choose it,
 unless the setting is private. Free text could be a path, a URL or a class. Private settings describe one site's machine
 and files. Both must stay at their defaults unless they are listed here, so a new setting of either sort starts out
 refused.

@@ -21,7 +21,7 @@ FOLDER = "earlier"
 
 
 def holds_another_experiment(folder: Path, settings: Experiment, digests: Mapping[str, str]) -> bool:
-    """Whether the folder has a report or a model from different settings, code or initial weights.
+    """Whether the folder has a report or a model produced with different settings, code or initial weights.
 
     Args:
         digests: see `degan.storage.runs.sites.Study`.

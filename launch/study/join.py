@@ -53,7 +53,7 @@ def run(
     script_words: Sequence[str] = (),
     page: str | None = None,
 ) -> int:
-    """Take the seat of an invitation; returns the exit code of the worker.
+    """Join the study as the invited site; returns the exit code of the worker.
 
     Args:
         root: the folder with the site's own data; None if the experiment needs none.
@@ -227,7 +227,7 @@ def _changed_keys(experiment: Experiment, as_invited: Experiment) -> list[str]:
 
 
 def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) -> None:
-    """Refuse settings with which one site could use up the study's steps, or pass for another study.
+    """Refuse settings with which one site could use up the study's steps, or claim another study's identity.
 
     Raises:
         UsageError: names the setting.

@@ -43,7 +43,7 @@ from launch.study.study_folder import (
 )
 
 MEMORY_SHARE = 0.5
-# How long `invite` waits for a first sign of a relay, and for one that is starting.
+# How long `invite` waits for a relay process to appear, and for it to finish starting.
 FIRST_SIGN_S, START_S = 5.0, 60.0
 # Redis and Valkey have no other way to report readiness than this line of their log.
 READY = "Ready to accept connections"

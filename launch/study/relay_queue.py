@@ -182,7 +182,7 @@ class RelayQueue:
 
     def publish(self, index: bytes, experiments: Mapping[int, bytes], files: Sequence[Path]) -> None:
         """Make the relay's queue equal to these records and files. The index comes last. Raises OSError too."""
-        # First make room: a full relay refuses all writes.
+        # Delete unused files first: a full relay refuses all writes.
         needed = tuple(f"{PREFIX}file:{path.name}:".encode() for path in files)
         if unused := [key for key in self.client.keys(f"{PREFIX}file:*") if not key.startswith(needed)]:
             self.client.delete(*unused)

@@ -182,7 +182,7 @@ def update(
 
     has_model = sites.is_mixed_by_organiser(settings) or outgoing.is_sent(settings, "final")
     is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
-    # Without a majority the choice may change with each site that finishes, and a mixture grows.
+    # Without a majority, fetch again: each site that finishes may change the chosen model, or extend a mixture.
     is_settled = votes.agreed is not None and _weights_of(model) == votes.agreed[0].weights
     stored_best_step = choice.of_checkpoint(earlier.manifest_of(model).get("values", {})).best
     is_settled = is_settled and stored_best_step == best_votes.step and (best is None or best.exists())

@@ -66,7 +66,7 @@ def worker_arguments(
 
 def restore_secrets(folder: Path, files: Mapping[str, str]) -> None:
     """Rewrite secrets that a cleaner of temporary files has removed; a worker reads them at each reconnection."""
-    # With a full disk the next call tries again.
+    # If the disk is full, the next call retries.
     with contextlib.suppress(OSError):
         if missing := {name: text for name, text in files.items() if not (folder / name).exists()}:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -57,7 +57,7 @@ from peers.errors import SetupError
 PASSWORDS, RELAY, IDENTITY = "passwords.json", "relay", "identity"
 CODE, WEIGHTS, INPUTS = "code.json", "weights.sha256", "inputs.json"
 ORGANISER_USER = "keeper"
-# The keys of the organiser's and of `launch.study.finish_marks`'s password. No seat can have these names.
+# The keys in passwords.json for the organiser and for `launch.study.finish_marks`. No seat can have these names.
 ORGANISER_ENTRY, MARKS = "(keeper)", "(marks)"
 # The validity of the CA and of the relay's certificate; invitations expire earlier.
 DAYS = 3650
@@ -171,7 +171,7 @@ def load(file: str, code: StudyCode | None, overrides: Sequence[str] = ()) -> Ex
 
 
 def warn_of_dealt_data(experiment: Experiment, log: Log) -> None:
-    """Warn if the split divides one common dataset, as by default: sites with their own folders rarely share one."""
+    """Warn if the split assumes that all sites have the same dataset (the default), which is rare for folders."""
     if experiment.data.name == "folder" and experiment.deals_samples:
         log.warn(
             "warning: data.split divides one dataset, so all sites need the same images; if each has its own, set "

@@ -69,7 +69,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class QueueIndex(msgspec.Struct, frozen=True):
-    """What the organiser has asked of the sites so far.
+    """The state of the queue: the organiser's submissions, stops and model requests so far.
 
     Attributes:
         serial: grows with each change, so a site recognises an older index.

@@ -63,7 +63,7 @@ class Codec(abc.ABC):
     def encode_and_keep(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
         """Encode `values + kept` with error feedback, leaving the encoding error in `kept`.
 
-        A non-finite value is sent, so that the receiver sees it, but not kept, so that it is not sent forever.
+        A non-finite value is sent, so that the receiver sees it, but its residual is zeroed, so that it is sent once.
 
         Args:
             values, kept: float32 (count,); only `kept` is changed.

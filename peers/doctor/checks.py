@@ -22,7 +22,7 @@ from peers.doctor.traces import left_over
 from peers.errors import NotReportedError
 from peers.wording import term
 
-# Larger than any network's MTU.
+# The size of a test PING; larger than any network's MTU.
 LARGE_BYTES = 20_000
 # The major versions that introduced streams, and ACLs with separate read and write key patterns.
 STREAMS_SINCE, OWN_KEYS_SINCE = 5, 7

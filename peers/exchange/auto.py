@@ -25,7 +25,7 @@ from typing import Any
 from peers.vectors.partition import Schedule
 
 CHOICES = (1, 2, 4, 8, 16, 32, 64)
-# With fewer parts a slow link blocks the first steps for minutes; with more, the first measurements say little.
+# With fewer parts a slow link blocks the first steps for minutes; with more, the first measurements are unreliable.
 FIRST = 8
 EARLY_STEPS, EVERY_STEPS = 16, 50
 # The fraction of a step for which the link may be busy, and the headroom required before halving the parts.

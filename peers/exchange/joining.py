@@ -25,8 +25,8 @@ class HelperProgress:
     Attributes:
         round: its latest round.
         applied: the last round whose contributions it has applied.
-        values: the caller's small non-vector values.
-        rule: the exchange rule's small non-vector values.
+        values: the caller's metadata.
+        rule: the exchange rule's metadata.
         stop_at: the step after which the run stops; None to run to the end.
         cursors: how far each peer's stream has been applied.
         parts: the current schedule, if the number of parts is automatic.

@@ -57,7 +57,7 @@ from peers.vectors.reduce import Reduce, add_to, distance, is_finite, mean, minu
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_vector, read_back
 
-# A sum of weights with a smaller norm cannot overflow.
+# If the vectors' norms sum to less than this, adding the vectors cannot overflow float32.
 HUGE = 1e37
 
 
@@ -114,8 +114,8 @@ class ParameterRule:
         self._broken: set[Slice] = set()
         self._made_whole: dict[Slice, int] = {}
         self._is_flushing = False
-        # The helper that this worker joined from, and its round. Up to that round, its parts count as this worker's
-        # own.
+        # The helper whose state this worker adopted, and the round of that state. Up to that round, the helper's parts
+        # count as this worker's own.
         self._origin: tuple[int, int] | None = None
 
     def begin(self, round: int) -> None:

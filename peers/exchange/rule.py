@@ -159,12 +159,12 @@ class ExchangeRule(Protocol):
         """Whether the caller must use the values that `collect` returned for the flush."""
 
     def state(self) -> tuple[State, dict[str, Any]]:
-        """Return the vectors and small non-vector values for a checkpoint."""
+        """Return the vectors and the metadata for a checkpoint."""
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None: ...
 
     def in_flight(self) -> tuple[State, dict[str, Any]]:
-        """Return the state of this worker's unapplied rounds, for a checkpoint under a bound."""
+        """Return the state of this worker's unapplied rounds, for a checkpoint under a staleness bound."""
 
     def load_in_flight(self, arrays: State, values: dict[str, Any]) -> None:
         """The inverse of `in_flight`. Call it after `begin`."""
@@ -173,7 +173,7 @@ class ExchangeRule(Protocol):
         """Return the sizes of the vectors that a joining worker adopts, by name."""
 
     def shared(self) -> tuple[State, dict[str, Any]]:
-        """Return copies of the vectors of `shared_sizes`, and small values."""
+        """Return the state for a joining worker: copies of the vectors of `shared_sizes`, and metadata."""
 
     def applied(self, round: int) -> int:
         """Return the last applied round, once `round` has been collected."""

@@ -115,7 +115,7 @@ class LeaderRounds:
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
         self.messages = Messages(self.roster, deadline, self.screen.note_refused)
         self.session = Session(bus, layout, self.messages, options, log, self.buffers)
-        # The latest valid announcement among the first `_noted` messages, the last of which arrived at `_noted_s`.
+        # The latest valid announcement so far, the number of messages processed, and the latest arrival time.
         self._newest: PeerMessage | None = None
         self._noted, self._noted_s = 0, 0.0
         self._is_caught_up = True

@@ -18,8 +18,8 @@ diameter, and needs no connections beyond the followed peers.
 With `begin_with`, some workers may be absent. The lowest-numbered worker with the latest checkpoint then decides who
 starts, and at which step. The others start with it, or join if they lack a checkpoint of that step, as do workers that
 arrive later. If not all workers follow each other, each decides for itself. A worker with a different experiment is
-left out. It exits only once it is clear that its side has the wrong experiment (`_check_misfits`); until then both
-sides wait for more workers.
+left out. It exits only once its group is known to have the wrong experiment (`_check_misfits`); until then both
+groups wait for more workers.
 
 A dead run's leases take a while to expire. A lease from this host counts as dead if its process is gone. A lease from
 another host counts as training only if it has been renewed since it was first seen.
@@ -247,7 +247,7 @@ class Rendezvous:
             time.sleep(POLL_S)
 
     def _are_all_others_absent(self, leases: Mapping[int, Lease | None]) -> bool:
-        """Whether nobody else can come, so that waiting for the timeout is pointless."""
+        """Whether every missing worker is known not to start, so that waiting for the timeout is pointless."""
         absent = {worker for worker in (*self._known_absent(), *self._known_failed()) if leases.get(worker) is None}
         return self._begin_with is not None and bool(absent) and self._everybody <= self._heard | absent
 
@@ -382,7 +382,7 @@ class Rendezvous:
     def _decide(
         self, checkpoints: list[int], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
-        """Start from the latest step with the workers that have it; None unless this is the lowest-numbered of them."""
+        """Start at the latest checkpoint step with the workers that have it; only the lowest-numbered one decides."""
         steps = {peer: max(agreeing[peer][1], default=0) for peer in aware}
         steps[self._bus.worker] = max(checkpoints, default=0)
         newest = max(steps.values())

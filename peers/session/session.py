@@ -129,7 +129,7 @@ class Session:
     def publish(
         self, kind: str, round: int, content: dict[str, Any] | np.ndarray, extras: dict[str, float] | None = None
     ) -> None:
-        """Publish a message for every worker: a small map, or a whole vector.
+        """Publish a message for every worker: a small dict, or a complete vector.
 
         Args:
             content: a dict or a vector. The sender thread reads a vector later, so pass a copy if it may change before

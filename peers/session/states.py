@@ -72,7 +72,7 @@ def fetch_state(bus: Bus, layout: WholeVectors, peer: int, sought: RoundQuery) -
 def read_state(
     layout: WholeVectors, posted: PostedRound, names: Collection[str], buffers: BufferPool
 ) -> tuple[Vectors, dict[str, Any]]:
-    """Decode a posted state into named float32 vectors and their small values.
+    """Decode a posted state into named float32 vectors and their metadata.
 
     Raises:
         MessageError: the state is corrupted, or its vectors are not `names`.

@@ -56,7 +56,7 @@ ROUNDS = 16
 KEPT = 16
 # A lower probability of drawing a connected graph is refused, because every round would need many draws.
 MIN_CHANCE = 0.1
-# With more workers, the gap is omitted and a static graph's diameter is only bounded: both take cubic time.
+# With more workers, the spectral gap is omitted and a static graph's diameter is only bounded: both take cubic time.
 LARGE = 2048
 # How many rows of the adjacency matrix the digest holds in memory at once; a multiple of 8.
 DIGEST_ROWS = 64
@@ -434,5 +434,5 @@ def _check_degree(kind: str, workers: int, degree: int | None) -> None:
 
 
 def _contraction(weights: np.ndarray) -> float:
-    """Return the largest fraction of the workers' distance from their mean that these weights leave."""
+    """Return the contraction factor: the worst-case ratio of consensus distances after and before one round."""
     return float(np.linalg.norm(weights - weights.mean(axis=0), 2))

@@ -36,7 +36,7 @@ WINDOW = 64
 KNOWN = 8
 FORGIVING = 20
 SPREADS = 6
-# With `gates_early`, the limit is this many times higher until `KNOWN` norms have been seen.
+# With `gates_early`, the limit is this many times higher until there is a running median.
 EARLY = 5
 # Ratios are clamped to this value.
 LARGEST_RATIO = 1e6
@@ -160,7 +160,7 @@ class UpdateFilter:
         return window[len(window) // 2] if len(window) >= KNOWN else 0.0
 
     def _allowance(self) -> float:
-        """Return the limit as a multiple of the typical norm."""
+        """Return the norm limit as a multiple of the median norm."""
         ratios = sorted(self._ratios)
         return max(self._factor, ratios[len(ratios) // 2] ** SPREADS) if len(ratios) >= KNOWN else self._factor
 

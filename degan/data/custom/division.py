@@ -16,7 +16,7 @@ from degan.data.history import History, Rules
 from degan.data.holdout import hold_out
 from degan.settings.schema.data import Data
 
-# With more samples per distinct value, as in a table of a few categories, equal samples are not duplicates.
+# Above this many samples per distinct value (as in categorical data), equal samples do not count as duplicates.
 MAX_COPIES = 10
 
 

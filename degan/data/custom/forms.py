@@ -67,7 +67,7 @@ def datasets_of(given: Any, column: str | None = None) -> list[Any]:
     if isinstance(given, Mapping) and "train" in given:
         tests = [given[name] for name in TESTS if given.get(name) is not None]
         return [_dataset(part, column) for part in (given["train"], *tests[:1])]
-    # Two items are too few to train on, so a list of two is a pair too, as `random_split` returns it.
+    # `random_split` returns a list. Two items are too few to train on, so a list of two also counts as a pair.
     if isinstance(given, tuple | list) and len(given) == 2 and _fields(given) is None:
         first, second = given
         if second is None:

@@ -113,7 +113,7 @@ class RawSource(Source):
 
 
 def is_wanted(given: Sequence[Any], column: str | None) -> bool:
-    """Whether the data stays raw: for `model`, or a custom classifier and loss with `collate_fn` or other targets."""
+    """True for a custom `model`, or for a custom classifier and loss with a `collate_fn` or non-class targets."""
     if user_code.optional("model") is not None:
         return True
     if None in (user_code.optional("classifier"), user_code.optional("loss")):

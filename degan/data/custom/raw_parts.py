@@ -143,7 +143,7 @@ def divided(
 
 
 def labels_of(part: RawPart, key: Any, why: str, instead: str) -> list[Label]:
-    """Return the class labels of a split's items. A missing label raises UsageError, with `why` and `instead`."""
+    """Return the class labels of a split's items. Raises UsageError if a label is missing."""
     labels = []
     for number in part.numbers.tolist():
         label = raw_labels.label_at(user_code.call("dataset", items_of, part.dataset, [number])[0], key)

@@ -123,7 +123,7 @@ def _build_from_results(parts: list[Any], data: Data, ask: Callable[[str], Any])
 
 
 def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[Any], Any]]) -> DataSet | None:
-    """Build the dataset with its one-hot or float labels as classes, if that is what they mean; else None.
+    """Build the dataset with its one-hot or float targets as class labels; None if they must stay raw.
 
     They are classes if an existing run read them that way, or if the classifier's loss accepts them only in that form.
     """

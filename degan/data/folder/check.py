@@ -49,7 +49,7 @@ _MEDICAL_THREADS = 2
 _LOCK_TIMEOUT_S = 1800.0
 _ENDS = {"PNG": b"IEND\xaeB`\x82", "JPEG": b"\xff\xd9", "MPO": b"\xff\xd9", "GIF": b";"}
 _ANIMATIONS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
-# A file can change twice within one tick of the file system's clock, so a recent one is not cached, as in git.
+# As in git, a recently modified file is not cached: it could change again without changing its timestamp.
 _FRESH_NS = 2_000_000_000
 
 

@@ -324,7 +324,7 @@ def _apply_voi_lut(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[n
     if len(table) < count:
         raise ValueError(f"its VOI LUT has only {len(table):,} of {count:,} entries")
 
-    # Some devices state the bits of the word instead of those of the entries, or the reverse.
+    # Some devices report the bit depth of the storage word instead of that of the entries, or the reverse.
     used = int(table[:count].max()).bit_length()
     bits = bits if bits - 4 < used <= bits else used
     return table[(frame - first).clip(0, count - 1)], Scale(0, 2**bits - 1)
@@ -343,7 +343,7 @@ def _rescale(dataset: Any, number: int) -> tuple[float, float]:
 
 
 def _header_scale(dataset: Any, number: int) -> Scale | None:
-    """Return the range of the rescaled values according to the header; None if only the values can show it."""
+    """Return the range of the rescaled values according to the header; None if the header defines none."""
     if window := _window(_item(dataset, number, "FrameVOILUTSequence")):
         return window
     bits = int(dataset.get("BitsStored") or dataset.BitsAllocated)

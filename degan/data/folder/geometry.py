@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-# Indexed by the axis that is normal to them.
+# Indexed by the plane's normal axis (x, y, z).
 PLANES = SAGITTAL, CORONAL, AXIAL = "sagittal", "coronal", "axial"
 # The directions of the image's right and bottom.
 _SHOWN = {

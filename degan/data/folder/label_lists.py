@@ -154,7 +154,7 @@ class LabelLists(Lists):
         return [(tree, path)]
 
     def _read_stylegan(self, place: Folder, path: str) -> None:
-        # Other tools have files of this name too.
+        # Other tools also write a `dataset.json`, so ignore it if there are class folders.
         has_classes = len(place.filled) > 1 and not all(
             PIECE.fullmatch(inner.name) or role(inner.name) for inner in place.filled
         )
@@ -256,7 +256,7 @@ class LabelLists(Lists):
     def _patient_column(self, table: LabelTable, labels: int | None) -> int | None:
         name = self._data.group_by
         if name in (FOLDER, NONE):
-            # Only for the warning about patients in two splits.
+            # The column is then read only to warn of patients in two splits.
             return next((column for column in table.named(_STANDARD["patients"]) if column != labels), None)
         if name is not None and (columns := _titled(table, name)):
             return columns[0]

@@ -421,7 +421,7 @@ def _refuse_doubtful(folder: Folder) -> None:
 
 
 def _refuse_broken(folder: Folder) -> None:
-    """Refuse a broken link that may stand for a folder, because its content is unknown."""
+    """Refuse a broken link whose target may be a folder, which could hold any number of images."""
     for link in folder.broken:
         if not names_a_file(link):
             raise DataError(

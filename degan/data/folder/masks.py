@@ -26,7 +26,7 @@ from degan.settings.schema.data import Data
 _MAX_VALUES = 32
 # Those values cover at least this fraction of its pixels, even after JPEG compression or smooth resizing.
 _MIN_SHARE = 0.85
-# Volumes are slow to read, so if this many agree, the result applies to all with similar names.
+# Volumes are slow to read. If this many give the same result, it is reused for all files with similar names.
 _ENOUGH_VOLUMES = 6
 
 

@@ -197,7 +197,7 @@ def _extras(images: Mapping[ImageFile, ImageMetadata | None], data: Data) -> dic
     if main != ACQUIRED:
         return extras
 
-    # Converted radiographs and photos are secondary captures too, but do not accompany an acquired image.
+    # Converted radiographs and photos are secondary captures too; keep those whose patient has no acquired image.
     acquired = {
         who for file, facts in images.items() if facts and types[file] == ACQUIRED for who in _patient_ids(facts)
     }

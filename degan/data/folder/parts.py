@@ -1,6 +1,6 @@
 """Assigns each image of a folder to a split.
 
-The first of these that applies decides: a split column, the split folders, the run's history, the hold-out. The
+In order of precedence, it uses a split column, the split folders, the run's history, or the hold-out. The
 hold-out keeps together the images of a patient, the slices of a volume, and duplicates. Images that the initial weights
 were trained on are never tested (`degan.data.overlap`).
 """

@@ -113,7 +113,7 @@ class Patients:
         return [self._listed.get(file.path) or self._in_file(file, facts) for file in files]
 
     def named(self, files: Sequence[ImageFile], facts: Mapping[ImageFile, ImageMetadata]) -> list[str]:
-        """Return the patients from a standard column or PatientID, which a different `data.group_by` may split."""
+        """Return the IDs from a standard column or PatientID, to detect leakage under another `data.group_by`."""
         listed = self._listed if self._group_by in (FOLDER, NONE) else {}
         ids = [
             listed.get(file.path) or (facts[file].identifiers[0] if file in facts and facts[file].identifiers else "")
@@ -177,7 +177,7 @@ class Patients:
         return True
 
     def _key_of_files(self) -> str:
-        """Return the value of `data.group_by` that selects the patient IDs in the files' headers or names."""
+        """Return the `data.group_by` value that selects the patient IDs in the files' headers or names."""
         headers = [self._facts[file].identifiers for file in self._files if file in self._facts]
         for number, key in enumerate(dicom.IDENTIFIERS):
             if any(header and header[number] not in self._empty for header in headers):

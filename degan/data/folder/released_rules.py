@@ -183,7 +183,7 @@ FLAGS = {
     **dict.fromkeys(("istest", "istesting"), ("test", "train")),
     **dict.fromkeys(("isval", "isvalid", "isvalidation"), ("valid", "train")),
 }
-# These may just number the rows.
+# Columns with these headers may hold row numbers instead of file names.
 _VAGUE_FILES = ("id", "name")
 _CAPTIONS = ("text", "caption", "captions", "prompt", "description")
 TITLES = {*FILES, *LABELS, *DIAGNOSES, *PATIENTS, *SPLITS}
@@ -223,7 +223,7 @@ def label_columns(table: LabelTable, taken: Sequence[int | None], has_labels: bo
         known = (*taken, *table.named((*_CAPTIONS, *FILES, *PATIENTS)))
         columns = [one for one, title in enumerate(table.titles) if title and one not in known and table.values(one)]
 
-    # A class name next to its number is the same label twice.
+    # Columns that map one-to-one, such as a class name and its index, hold the same label.
     together = {tuple(row[column] for column in columns) for row in table.rows}
     is_same = all(len({one[place] for one in together}) == len(together) for place in range(len(columns)))
     return columns[:1] if columns and is_same and plain(table.titles[columns[0]]) in LABELS else columns

@@ -41,7 +41,7 @@ def of_the_workers(run: Run) -> Iterator[str]:
     witnesses: dict[str, list[str]] = {}
     for worker in present:
         name = labels.name(worker.number)
-        # A worker that still trains is only slow.
+        # A lagging worker that is still training is slow, not faulty.
         if (not worker.lines or worker.number in behind) and state.of_worker(run, worker.number) != "training":
             ended = f"{name} wrote its last line at {labels.step} {worker.step or 0:,}; another reached {reached:,}."
             yield ended if worker.lines else f"{name} wrote no statistics in this folder."

@@ -43,7 +43,7 @@ def section(run: Run) -> list[Block]:
 
 
 def hidden(run: Run) -> list[Block]:
-    """What differential privacy or a secure sum hides, if the run uses either, and what a site sends."""
+    """Describe what differential privacy or a secure sum protects, and what a site sends; empty without either."""
     settings = run.experiment
     if settings is None or not (settings.has_epsilon or settings.privacy.has_secure_sum):
         return []

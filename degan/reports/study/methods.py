@@ -142,7 +142,7 @@ def _model(settings: Experiment) -> str:
 
 
 def _changed(block: msgspec.Struct, always: Iterable[str] = (), without: Iterable[str] = ()) -> list[str]:
-    """`key value` for the keys in `always`, and for those that differ from their defaults."""
+    """Format as `key value` the fields in `always`, and those that differ from their defaults."""
     defaults = {field.name: field.default for field in msgspec.structs.fields(block)}
     values: dict[str, Any] = msgspec.structs.asdict(block)
     keys = dict.fromkeys([*always, *(key for key, value in values.items() if value != defaults[key])])

@@ -17,7 +17,7 @@ AXES: dict[str, tuple[str, Callable[[float], str]]] = {
     "time_s": ("time", text.seconds),
 }
 UNITS = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12, "ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
-# Sums of simulated seconds are rounded.
+# Allows for rounding errors in sums of simulated seconds.
 TOLERANCE = 1e-9
 
 

@@ -36,7 +36,7 @@ PUBLISHED = (
     ("push_sum", "dpsgd", "time_s"),
 )
 SOONER = {"batches": "in fewer batches", "received_bytes": "with fewer bytes", "time_s": "in less simulated time"}
-# Within this relative difference two results are equal: rounding alone makes such differences.
+# Results within this relative difference are a tie: rounding alone can cause it.
 TIE = 0.005
 # A side that exceeds the budget by this fraction has had an unfair advantage.
 OVERDRAWN = 0.05

@@ -337,7 +337,7 @@ class Contest:
         if not forking.why_not_forked(self._descriptors):
             settings = self._entries[0].settings
             if settings.classifier is None and UTILITY.setting not in settings.run.metrics:
-                # The evaluator then finds it in the cache, and this process runs no backward pass.
+                # The evaluator then finds the classifier cached, and this process runs no backward pass.
                 forking.in_fork(lambda: classifier.obtain(self._source), processes.COMMAND)
             _ = self._simulator.metric
         reason = forking.why_not_forked(self._descriptors)

@@ -1,7 +1,7 @@
 """Simulates one cell within its budget.
 
 The batches of a step are known from the rehearsal, and bytes and time only from a run. A run that exceeds its budget
-ends there, and is repeated with the steps that did fit, so that a learning rate schedule has the right length.
+ends there, and is rerun with the steps that fitted, so that a learning rate schedule has the right length.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Simulator:
                 f"reads {shared[0] if len(shared) == 1 else f'{len(shared)} files such as {shared[0]}'}, written "
                 "during the run. All simulated workers share files, unlike real ones, and no bytes are counted for it"
             )
-        # A result that has seen two versions of a file is never reused.
+        # A result is never reused if a file that it read changed during the run.
         digests = {provenance.as_text(file): "" if file in written else digest for file, digest in reads.items()}
         return msgspec.structs.replace(result, remarks=remarks, shared=result.shared + shared, reads=digests)
 

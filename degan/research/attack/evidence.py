@@ -36,7 +36,7 @@ from degan.training.learner import GradientLearner
 from degan.training.task import has_classes, loss_of, on_device
 from degan.utils.seeds import spawn_seed
 
-# Per worker; it gets as many held-out samples.
+# Per worker; each member is paired with one held-out sample.
 MAX_MEMBERS = 1000
 _BATCH = 250
 # Why no attack applies, by the kind of `data.split` or of `mode.share`.

@@ -2,7 +2,7 @@
 
 A sample that every network fits well is no sign of membership. The shadow models have the run's network and are
 trained on halves of the held-out data. The score of a sample is its fit minus the mean fit of the shadow models
-without it. Members are compared with as many shadow models as held-out samples.
+without it. Members and held-out samples use the same number of shadow models.
 
 Source: Carlini et al., "Membership Inference Attacks From First Principles", S&P 2022: the offline attack with one
 variance for all samples, as the paper advises for few shadow models.

@@ -75,7 +75,7 @@ class Cooperation:
         # The last known incarnations: what a worker has made can be read after it exits.
         self._incarnations: dict[int, str] = {}
         self._given: list[int] = []
-        # The seconds of this student's last batch, and the batches of peers that cannot be used.
+        # How long this student's last batch took, and the (peer, batch) pairs that failed validation.
         self._made_s = 0.0
         self._refused = set[tuple[int, int]]()
         folder.mkdir(parents=True, exist_ok=True)
@@ -94,9 +94,9 @@ class Cooperation:
 
         Args:
             number: the batch's index; all earlier batches have been taken.
-            last: the batches below this are needed soon.
+            last: the exclusive upper bound of the batch indices that are needed soon.
             make: makes a batch.
-            tell: called with what this student waits for.
+            tell: called with a progress message while this student waits.
         """
         # The previous batch is in the pool by now.
         self._path(number - 1).unlink(missing_ok=True)

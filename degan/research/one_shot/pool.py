@@ -107,7 +107,7 @@ class ImagePool:
         columns are black for a class that it does not know.
 
         Args:
-            columns: the most images per class; each teacher gets at least one column.
+            columns: the maximum number of images per class; each teacher gets at least one column.
         """
         makers = np.repeat([int(line.get("teacher") or 0) for line in self.lines], self._size)
         labels = np.array(self._part("labels.i2"))

@@ -58,8 +58,8 @@ class Stages:
         own: this worker's shard.
         evaluator: computes test metrics, which are only reported.
         log: called with each log line.
-        tell: called with what is being done, for the progress line.
-        is_leaving: whether to end at the next opportunity.
+        tell: called with a progress message.
+        is_leaving: returns whether a stop has been requested.
         others: the students with which this one makes the images; None to make them all.
 
     Raises:

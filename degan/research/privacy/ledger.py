@@ -82,7 +82,7 @@ class Ledger:
             return self._as_epsilon(self._most(more)[0])
 
     def check(self, amount: float) -> None:
-        """Raises BudgetError: the budget has no room for this mu^2."""
+        """Raise BudgetError if charging this mu^2 would exceed the budget."""
         with self._locked():
             self._checked(amount, amount)
 

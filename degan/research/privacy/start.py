@@ -8,7 +8,7 @@ from typing import Any
 from degan.research.privacy.releases import OF_GOSSIP, Releases, noise_of
 from degan.settings.schema.experiment import Experiment
 
-# Half of the second goes into loading scipy.
+# Importing scipy takes about another half second.
 WAIT_S = 0.5
 
 

@@ -141,7 +141,7 @@ class Bundles:
         assert self._context.home is not None, "a worker has a folder"
         return self._context.home / FOLDER
 
-    # --- our own ------------------------------------------------------------------------------
+    # --- this worker's bundle -----------------------------------------------------------------
 
     def keep(self, vectors: Mapping[str, np.ndarray]) -> None:
         """Write our bundle as the others will read it, and note that this worker has done its steps."""
@@ -193,10 +193,10 @@ class Bundles:
     def _on_board(self) -> WholeVectors:
         return self._layout.on_board(bytes.fromhex(digest_of(self._context)), self._mode)
 
-    # --- those of the others ------------------------------------------------------------------
+    # --- the peers' bundles -------------------------------------------------------------------
 
     def has_finished_site(self, bus: Bus) -> bool:
-        """Whether another site of the study has left a bundle that fits ours. Raises BusError."""
+        """Whether another site of the study has published a compatible bundle. Raises BusError."""
         for peer, incarnation in self._marks(bus).items():
             with contextlib.suppress(BundleError, MessageError):
                 if self._take(bus, peer, incarnation) is not None:
@@ -333,7 +333,7 @@ def _channels(context: Context) -> int:
 
 
 def _look(bus: Bus, missing: set[int], incarnations: dict[int, str], gone_since: dict[int, float]) -> None:
-    """Update the newest incarnation of each missing worker that has a lease, or else since when it has had none."""
+    """For each missing worker, record its newest incarnation, or the time at which its lease was first absent."""
     for server, group in enumerate(bus.servers):
         peers = [peer for peer in group if peer in missing]
         try:

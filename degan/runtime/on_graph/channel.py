@@ -46,7 +46,7 @@ class Boards(Protocol):
 
 
 class VectorParts(NamedTuple):
-    """A vector in its two parts: all that is trained or computed, and the running statistics, which may be empty."""
+    """A vector split into its values and its running statistics (BatchNorm), which may be empty."""
 
     values: np.ndarray
     statistics: np.ndarray

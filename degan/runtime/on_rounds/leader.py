@@ -237,7 +237,7 @@ class Leader:
         if own_s > self._mode.deadline.ceiling_s:
             # A round takes longer than the ceiling, so the others get as long as this worker has needed.
             left_s = max(left_s, own_s)
-        # Peers that are all silent may be dead, which only their leases show.
+        # If no peer answers, all may be dead; wait until their leases would have expired.
         grace_s = 1.5 * self._link.settings.bus.lease_s if self._needs_a_peer else 0.0
         others = [worker for worker in cohort if worker != self._me]
         return AwaitedAnswers("result", step, others, left_s, self._incarnations, grace_s=grace_s, refusal=DECLINE)

@@ -31,7 +31,9 @@ class LeaderState:
 
     Args:
         me: this worker's number.
-        leadership, deadline, choices: hold the term, the response times, and the state of balanced sampling.
+        leadership: holds the election term (as in Raft).
+        deadline: holds the response times.
+        choices: holds the state of balanced sampling.
 
     Attributes:
         step: this worker's current round.
@@ -42,7 +44,7 @@ class LeaderState:
         void_rounds: how many rounds had no quorum.
         stop_at: the round after which all workers stop early, if any.
         joined_at: the round at which this worker has joined; None if it has begun with the others.
-        paused_s: when this worker's newest sync point began to evaluate and to save (monotonic).
+        paused_s: the `time.monotonic()` at which the latest evaluation and checkpoint began.
     """
 
     def __init__(self, me: int, leadership: Leadership, deadline: AdaptiveDeadline, choices: CohortPolicy):

@@ -17,7 +17,7 @@ from degan.runtime.driver import Driver
 from degan.runtime.on_rounds.peer_fields import is_count
 
 FIELD = "merged"
-# In a checkpoint: the receipts, and then the round of this worker's open answer.
+# In a checkpoint: the receipts, and then the round of this worker's pending answer.
 SAVED = "receipts"
 
 

@@ -211,11 +211,11 @@ class SharedVectors(HeldVectors):
         return {"version": list(self.version), "steps_taken": self.steps}
 
     def load_plain(self, values: dict[str, Any]) -> None:
-        """The inverse of `to_plain`. Earlier versions of MD-GAN kept no steps."""
+        """The inverse of `to_plain`. Older MD-GAN checkpoints have no step count."""
         term, round, *_ = map(int, values.get("version") or (0, 0))
         self.version, self.steps = (term, round), int(values.get("steps_taken", round))
 
-    # --- of a round ---------------------------------------------------------------------------
+    # --- a round's vectors --------------------------------------------------------------------
 
     @property
     def named(self) -> Version:

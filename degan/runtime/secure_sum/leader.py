@@ -116,7 +116,7 @@ class SecureLeader(Leader):
         return aggregator, answered
 
     def _open(self, step: int, attempt: Attempt, cohort: list[int], aggregator: SecureAggregator) -> None:
-        """Give the aggregator the seeds of a complete attempt."""
+        """Request the mask seeds of a complete attempt, and add them to the aggregator."""
         self._publish(step, attempt, is_open=True)
         if self._me in cohort:
             aggregator.add(PeerMessage(SEED, self._me, "", step, fields={"seed": self._member.masker.open(attempt)}))

@@ -1,4 +1,4 @@
-"""A member's side of a secure round: train, answer each attempt, and open the last one."""
+"""A member's side of a secure round: train, answer each attempt, and reveal the mask seed of the last one."""
 
 from __future__ import annotations
 

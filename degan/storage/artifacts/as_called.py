@@ -33,7 +33,7 @@ class AsCalled(nn.Module):
     def __init__(self, network: nn.Module, arguments: tuple[Any, ...], named: dict[str, Any]):
         super().__init__()
         self.network = network
-        # A Hugging Face model computes its loss from these.
+        # Drop `labels`, which a Hugging Face model uses only to compute its loss.
         named = {name: value for name, value in named.items() if name != "labels" or not hasattr(network, "config")}
         self._leaves, self._structure = tree_flatten((arguments, named))
         self._places = [place for place, leaf in enumerate(self._leaves) if isinstance(leaf, torch.Tensor)]
@@ -117,7 +117,7 @@ def as_called(saved: Saved) -> tuple[AsCalled, tuple[Input, ...]]:
     called = observed(step, network, batch)
 
     def place_of(tensor: torch.Tensor) -> int | None:
-        """Compares storage, not values: a loss may clamp or replace values that this batch happens to lack."""
+        """Match by storage, not by value: a loss's preprocessing may happen to leave this batch's values equal."""
         same = (tensor.is_set_to(one) and one._version == version for one, version in versions)
         return next((place for place, is_same in enumerate(same) if is_same), None)
 

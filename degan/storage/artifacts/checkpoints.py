@@ -174,7 +174,7 @@ class Checkpoints:
             write_atomically(path, lambda file: save_tensors(file, tensors))
 
     def _write(self, checkpoint: Checkpoint, folder: Path) -> None:
-        # The weights may be passed on without their manifest.
+        # Store the class names in the weights file too, since it may be shared without the manifest.
         named = as_metadata(checkpoint.values.get(CLASS_NAMES, ())) or None
         for name, tensors, metadata in ((MODEL, checkpoint.model, named), (OPTIMISER, checkpoint.optimiser, None)):
             save_tensors(folder / name, tensors, metadata)

@@ -300,7 +300,7 @@ def with_outputs(described: Description, network: nn.Module, is_corrected: bool)
     with contextlib.suppress(UsageError):
         if outputs_of(samples).isfinite().all():
             return msgspec.structs.replace(described, outputs=_meaning(outputs_of, samples, network, is_corrected))
-    # The network may accept only certain values, but it was built with a batch of zeros.
+    # The network may reject random inputs, so fall back to zeros, which it accepted when it was built.
     zeros = torch.zeros_like(samples[:2])
     return msgspec.structs.replace(described, outputs=_meaning(outputs_of, zeros, network, is_corrected))
 

@@ -155,7 +155,7 @@ class OnnxNetwork(nn.Module):
             providers.insert(0, ("CUDAExecutionProvider", {"device_id": device.index or 0}))
 
         options = onnxruntime.SessionOptions()
-        # Its errors are raised, and need not be printed too.
+        # Silence ONNX Runtime's log; its errors are also raised as exceptions.
         options.log_severity_level = 4
         options.intra_op_num_threads = torch.get_num_threads()
         try:

@@ -212,7 +212,7 @@ def _filling(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
     """Yield an empty folder, whose entries are moved to `path` on exit: all of them, or none.
 
     Args:
-        names: yields the entries' names; a list of them would grow with the number of samples.
+        names: returns the entries' names lazily, so that memory use does not grow with the number of samples.
     """
     if not path.exists():
         with atomic_folder(path) as temporary:

@@ -1,7 +1,7 @@
 """The selection of a run's best round from its workers' validation metrics, and its record `wN/validation.json`.
 
 A round replaces the best one if its mean metric, weighted by cases, is better over the workers that evaluated both.
-So a round does not win because a site with hard cases was absent.
+So a round cannot win merely because a site with hard cases was absent.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ def warnings_of(folder: Path) -> list[str]:
 
 
 class Activities:
-    """Follows what the worker of a folder does instead of training steps.
+    """Tracks a worker's current activity outside the training loop.
 
     Attributes:
         name: `evaluation`, `baseline`, or None.

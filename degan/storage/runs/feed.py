@@ -13,7 +13,7 @@ SPARE_LINES = 10
 
 
 class Feed:
-    """Keeps `records` up to date with files; a file that is replaced replaces its records.
+    """Keeps `records` in sync with the log files. If a file is replaced, its records are rebuilt.
 
     Args:
         metrics: the reader of the run's metrics.jsonl.
@@ -32,13 +32,14 @@ class Feed:
     def skip_to_end(self, worker: int, log_every: int) -> None:
         """Skip all but the last lines of a worker, unless it has restarted.
 
-        Counters reset when a run resumes, so their totals then need every line. A steadily growing counter stays below
-        its earlier value for as long as it had run before the reset, and a spot check falls into that interval.
+        Counters reset when a run resumes, so the totals then need every line. To detect a reset, lines are sampled at
+        geometrically growing offsets: a steadily growing counter needs as long again to regain its earlier value, so
+        at least one sample shows the drop.
         """
         tail = self.stats[worker]
         start, last = last_bytes(tail.path, thinning.WHOLE // max(1, log_every) + SPARE_LINES)
         if start < len(last):
-            # The checks would take as long as reading every line.
+            # The file is short, so sampling it would take as long as reading every line.
             return
         checked = WorkerRecord(worker)
         ending = parse(last)[0]

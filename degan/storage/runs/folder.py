@@ -315,7 +315,7 @@ def check_single_run(folder: Path) -> None:
 
 
 def _read_small_files(run: Run, homes: Mapping[int, Path]) -> None:
-    """Read the small files."""
+    """Read everything except the settings, statistics, metrics and images into `run`."""
     run.environment = read_object(run.folder / ENVIRONMENT)
     run.hosts = _read_per_worker(homes, ENVIRONMENT)
     run.data = _read_per_worker(homes, DATA)

@@ -80,7 +80,7 @@ def _lock(path: Path, folder: Path) -> IO[str]:
             f"{folder} is in use by {_holder(path)}; wait until it ends, stop it by Ctrl-C or kill, "
             "or choose another --out"
         )
-    # On a full disk the lock holds without the name.
+    # The lock is still valid if the name cannot be written, as on a full disk.
     with contextlib.suppress(OSError):
         name = f"process {os.getpid()} on {platform.node()} since {time.strftime('%Y-%m-%d %H:%M:%S')}"
         file.truncate(0)

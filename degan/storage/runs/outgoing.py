@@ -322,7 +322,7 @@ def _sums(settings: Experiment) -> list[str]:
 
 def _sends_final_model(settings: Experiment) -> bool:
     mode = settings.mode
-    # Students that learn from the same teachers, and from nothing else, are the same.
+    # Without `own_data`, all sites distil the same student from the same teachers.
     has_student = isinstance(mode, OneShot) and _is_site(settings) and not mode.student.own_data
     # A cell without a neighbourhood never sends its networks.
     has_cell = isinstance(mode, Cellular) and _is_site(settings) and mode.neighbourhood != "none"
@@ -714,7 +714,7 @@ WITH_SECURE_SUM = frozenset(
 WITHOUT_TRAINING = frozenset({"tests", "metrics", "class_metrics", "report", "hello", "lease", "goodbye", "connection"})
 
 
-# --- its readers ----------------------------------------------------------------------------------------
+# --- queries on the table -------------------------------------------------------------------------------
 
 
 def sent_in(settings: Experiment) -> list[MessageKind]:
@@ -785,7 +785,7 @@ def _retention(settings: Experiment) -> str:
 
 def kind_of_file(path: PurePath) -> str:
     """The name of the kind of a file in a run folder. An image counts as real unless it is known to be generated."""
-    # A file that is being written has a hidden name that begins with its own.
+    # Check all suffixes, because a temporary file's name has more after the image suffix.
     is_image = any(suffix.lower() in IMAGE_FILES for suffix in path.suffixes)
     is_generated = any(path.match(pattern) for pattern in GENERATED)
     return "real_images" if is_image and not is_generated else "run_folder"

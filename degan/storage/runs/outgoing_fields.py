@@ -34,7 +34,7 @@ OF_METRIC = (
 )
 # Also sent if the kind `by_class` is allowed.
 OF_METRIC_BY_CLASS = ("classes", "counts")
-# The message kind of each `site_details` record in the news (`Journal.newest`) or a report; then the records' fields.
+# The message kind of each `site_details` record in a status (`Journal.newest`) or a report; then their fields.
 OF_DETAILS = {"history": "curves", "by_class": "class_metrics"}
 OF_HISTORY = ("step", "took_part", "curves", "is_thinned", "versions")
 OF_VERSIONS = ("degan", "torch", "python")
@@ -43,7 +43,7 @@ OF_CLASS = ("name", "samples", "value", "alone")
 
 
 def news_of(news: bytes, kinds: Collection[str]) -> bytes:
-    """Filter the news (`Journal.newest`) down to the fields that these message kinds allow."""
+    """Filter a worker's status (`Journal.newest`) down to the fields that these message kinds allow."""
     newest = json.loads(news)
     stats = newest.get("stats", {})
     if "metrics" not in kinds:
@@ -203,7 +203,7 @@ def _kind_of_fact(name: str, fact: object) -> str:
 
 
 def _is_standard(fact: object) -> bool:
-    # The fix follows in brackets.
+    # Ignore the hint in parentheses that may follow the range.
     return str(fact).partition(" (")[0] in STANDARD_RANGES
 
 

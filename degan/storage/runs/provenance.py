@@ -1,4 +1,4 @@
-"""What a result belongs to: the experiment, the seat, the class names and the weights.
+"""The provenance of a result: its experiment, seat, class names and weights.
 
 A relay has one slot per worker number, and outlives changes to the settings or the seats. So everything that a site
 stores there (its report, its newest metrics, and the mark that says it has finished) carries a `Provenance`, and no
@@ -53,7 +53,7 @@ class Model(msgspec.Struct, frozen=True):
 
 
 class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What one site's result belongs to.
+    """The provenance of one site's result.
 
     Attributes:
         experiment: the digest of the settings that affect the result, the code and the initial weights.

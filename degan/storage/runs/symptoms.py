@@ -1,6 +1,6 @@
 """Detects problems in a GAN's training (symptoms), and describes each in one sentence with advice.
 
-The worker's log, the pages and the tables all call `of_run`. A symptom describes the current state, and disappears when
+The worker's log, the pages and the tables all use it. A symptom describes the current state, and disappears when
 the run recovers. Durations are counted in batches, because in a mode with rounds one step may have many batches.
 """
 
@@ -16,7 +16,7 @@ from degan.storage.runs.records import Records, WorkerRecord, number
 
 # At chance these losses are 1.39, 2 and 0.25. A Wasserstein loss has no lower bound, so it has no entry.
 NEAR_ZERO = {"non_saturating": 0.05, "hinge": 0.05, "least_squares": 0.005}
-# The discriminator dominates if its loss is near zero in `MOSTLY` of the log records of the last `STRETCH_BATCHES`.
+# The discriminator dominates if its loss is near zero in this fraction of the window's log records.
 STRETCH_BATCHES, MOSTLY = 500, 0.9
 # After this many batches, the samples must cover at least this fraction of the classes.
 BEGINNING_BATCHES, COVERED = 1000, 0.7

@@ -1,8 +1,8 @@
 """The privacy accountants among a script's `keep`, which a resume must not roll back.
 
 A resume repeats the passes after the checkpoint, but their updates have been sent and count towards epsilon. So the
-accountants are saved before each update is sent, and that state overrides the checkpoint's. Rank 0's accountants stand
-for all ranks.
+accountants are saved before each update is sent, and that state overrides the checkpoint's. All ranks load the state
+of rank 0's accountants.
 """
 
 from __future__ import annotations

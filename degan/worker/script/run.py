@@ -85,7 +85,7 @@ def _announcing_failure(here: ScriptSite) -> Iterator[None]:
 
 
 def _reset_signals_in_forks(handlers: Mapping[signal.Signals, object]) -> None:
-    """Let SIGTERM end a fork of the script, on which `multiprocessing` relies."""
+    """Restore the default signal handlers in the script's forks; `multiprocessing` relies on SIGTERM ending them."""
 
     def reset() -> None:
         for number in SIGNALS:

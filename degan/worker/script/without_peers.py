@@ -199,7 +199,7 @@ class RoundsWithoutPeers(Rounds):
         self._ranks.share(self.evidence.tensors(), self.evidence.names)
 
     def leave(self) -> None:
-        # A script that stops early by its own rule has trained alone as far as it wants to.
+        # If the script stops early by its own rule, its training counts as finished.
         if not self.evidence.is_closed:
             if self._hook is not None:
                 self._hook.remove()

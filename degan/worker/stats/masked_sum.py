@@ -8,7 +8,7 @@ Invariants:
 
 1. The sum includes only sites that share nothing else. A term that the organiser knows would not hide the others.
 2. A process masks its term once. Terms that were masked for different cohorts do not cancel.
-3. A site is only ever in sums over the same sites, because the difference of two sums would reveal the others.
+3. All sums that include a site have the same members, because the difference of two sums would reveal the others.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ class DeclinedError(Exception):
     Args:
         reason: the explanation sent to the organiser; it must not depend on the site's files.
         cause: details for the site's log only.
-        may_pass: whether the cause may disappear without a change of the policy.
+        may_pass: whether the cause is transient, so that a retry may succeed without a policy change.
     """
 
     def __init__(self, reason: str, cause: str = "", may_pass: bool = False):
@@ -209,7 +209,7 @@ def _weights_override(site: ServiceSite, submission: Submission) -> list[str]:
 
 
 def _applies(key: str, experiment: Experiment, invited: Experiment) -> bool:
-    """Whether one of the site's own settings has a meaning in this experiment."""
+    """Whether the site's override of `key` applies to this experiment."""
     block = key.partition(".")[0]
     if key == "data.root":
         return True

@@ -42,7 +42,7 @@ GRACE_S = 10.0
 FETCH_S = 600.0
 # How long a stopped worker has to save.
 STOP_S = 600.0
-# How long the organiser's request for a final model holds.
+# How long the organiser's request for a final model stays valid.
 WANTED_S = 6 * 3600.0
 MAX_CRASHES = 3
 # With less free space, a worker's failure is attributed to a full disk.
@@ -54,9 +54,9 @@ class RunningWorker:
     """The running worker. Times are monotonic.
 
     Attributes:
-        is_offer: whether it only offers a finished model again.
-        is_disturbed: whether the relay or another site has been away, which may explain a failure.
-        unplanned_s: since when it has been out of the plan.
+        is_offer: whether it only republishes a finished model.
+        is_disturbed: whether the relay or another site has disconnected, which may explain a failure.
+        unplanned_s: when the schedule stopped assigning this experiment to the site; inf while it is assigned.
         fetching_s: since when the other sites' result has been available to fetch.
         stopped_s: when the service asked it to stop.
     """

@@ -9,7 +9,7 @@ from launch.study.submission import Submission
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
 
-# The number of a site's models that the relay keeps: normally, and once its memory is half full.
+# How many models per site the relay keeps: normally, and once its memory is half full.
 KEPT_MODELS = 8
 KEPT_MODELS_WHEN_FULL = 2
 # The small records from which the organiser's report is made.

@@ -66,7 +66,7 @@ def plan(queue: Sequence[Submission], states: States, online: Collection[str]) -
         queue: the experiments, in the order of submission.
     """
     chosen = {seat: number for seat in online for number, one in states.get(seat, {}).items() if one.is_busy}
-    # Fetching a result comes last for a training site, because others may wait for it elsewhere.
+    # For a training site, fetching a result has the lowest priority: another experiment may be waiting for the site.
     to_fetch: dict[str, int] = {}
     for submission in queue:
         number = submission.number

@@ -8,7 +8,7 @@ retain messages), and no Lua. XADD and XREAD carry the vectors, and use the zero
 | --------------------------------- | -------------------------------- |
 | publish, send, post, clear, state | `peers.bus.redis.writer`         |
 | claim, renew, tell, release       | `peers.bus.redis.own_lease`      |
-| retries of the two rows above     | `peers.bus.redis.own_node`       |
+| retries of writes and the claim   | `peers.bus.redis.own_node`       |
 | follow, receive                   | `peers.bus.redis.client`         |
 | look, expect; fetch               | `peers.bus.redis.board`; `fetch` |
 """

@@ -221,7 +221,7 @@ def open_link(client: redis.Redis, buffer_bytes: int, busy: BusyTimer | None = N
 
 
 def open_reading_link(client: redis.Redis, entry_bytes: int, busy: BusyTimer) -> Connection:
-    """Like `open_link`, with a buffer sized for a reply of entries of `entry_bytes`."""
+    """Like `open_link`, with a buffer sized for an XREAD reply whose entries have up to `entry_bytes` each."""
     room = max(64 * 1024, min(2 * REPLY_BYTES, 8 * entry_bytes), entry_bytes + 64 * 1024)
     return open_link(client, room, busy)
 

@@ -1,4 +1,4 @@
-"""Finds workers that are not where `urls` says, to explain why hosts with different settings miss each other.
+"""Finds workers on other nodes than `urls` says, to explain why hosts with different settings never meet.
 
 A worker writes only to its own node. If its host orders `urls` differently or uses another run name, its lease ends up
 where no peer expects it. A waiting worker therefore also searches these places:

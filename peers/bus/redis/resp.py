@@ -219,7 +219,7 @@ def _has_no_views(buffer: bytearray) -> bool:
 
 
 def _use_kernel_timeout(connected: socket.socket) -> None:
-    """Move the timeout into the kernel. Python's own timeout polls before each call, and rules out MSG_WAITALL."""
+    """Use SO_RCVTIMEO and SO_SNDTIMEO: Python's socket timeout polls before each call, and defeats MSG_WAITALL."""
     timeout_s = connected.gettimeout()
     if timeout_s:
         packed = struct.pack("@ll", int(timeout_s), int(timeout_s % 1 * 1e6))

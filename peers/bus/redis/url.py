@@ -46,8 +46,8 @@ class RedisUrl:
         place: the address as the other workers see it.
         is_tls: whether it begins with rediss.
         has_login: whether it has a user or a password.
-        far: the URL for the other workers.
-        near: the URL for the node's own worker.
+        far: the URL through which the other workers connect, without the `socket` option.
+        near: the URL through which the node's own worker connects: the Unix socket if there is one, else `far`.
         tls_options: the options of a rediss:// URL whose names begin with `ssl`.
         bare: the URL without the TLS options, for redis-py.
     """

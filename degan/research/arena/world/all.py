@@ -50,7 +50,7 @@ class Replica(LeaderlessWorker, AllExchange):
         self._replicas, self._me = replicas, worker.number
         self._layout = layout_of(world.settings, world.learner)
         self._options = options_of(world.settings, self._layout)
-        # The newest round that is published, and the one after which this incarnation began.
+        # The latest published round, and the round after which this incarnation started.
         self._round = self._since = 0
         # The parts that are not applied yet, by sender; this worker's own parts are kept for a worker that rejoins.
         self._inbox: dict[int, list[ArrivingPart]] = defaultdict(list)
@@ -170,7 +170,7 @@ class Replica(LeaderlessWorker, AllExchange):
             while parts and parts[0].message.round <= through and parts[0].arrival_s <= now_s:
                 message = parts.pop(0).message
                 if sender != self._me:
-                    # A rule may change what it gets.
+                    # Copied, because a rule may modify the values in place.
                     messages.append(dataclasses.replace(message, values=message.values.copy()))
         sharers = sum(
             peer._since < self._round and (peer.worker.is_here or peer._round >= self._round) for peer in self._peers

@@ -33,7 +33,7 @@ class SimulatedBoard:
         boards: the boards of all workers, by number.
 
     Attributes:
-        sought: the round for which the worker reads.
+        sought: the round whose neighbour states the worker is reading.
         posted: the newest round that it has posted, or that it has missed.
     """
 
@@ -54,7 +54,7 @@ class SimulatedBoard:
         self._neighbours: tuple[int, ...] = ()
 
     def begin(self, round: int) -> None:
-        """Continue after a round."""
+        """Start or resume after `round`."""
         self.posted = round
         self._coming, self._arrived = {}, {}
         self._seek(round + 1)

@@ -72,7 +72,7 @@ class Namespace:
 
     def write(self, values: dict[str, Any]) -> None:
         present = self.read()
-        # A network would take a tensor for a parameter or a buffer.
+        # Bypass `nn.Module.__setattr__`, which would register parameters and submodules.
         kind: Any = object if isinstance(self._owner, nn.Module) else type(self._owner)
         for name in present.keys() - values.keys():
             kind.__delattr__(self._owner, name)
@@ -94,7 +94,7 @@ def modules_of(files: Collection[Path]) -> dict[str, ModuleType]:
 
 
 def import_again(modules: Iterable[ModuleType]) -> None:
-    """Run the code of modules once more, so that their globals are as after an import."""
+    """Execute modules again, to reset their globals to the state after import."""
     for module in modules:
         if module.__spec__ is not None and module.__spec__.loader is not None:
             module.__spec__.loader.exec_module(module)
@@ -141,7 +141,7 @@ class CustomState:
         if isinstance(value, PLAIN) or id(value) in self._kept:
             return value
         if isinstance(value, BuiltinFunctionType) and isinstance(value.__self__, STATEFUL):
-            # `deepcopy` takes it for a function.
+            # `deepcopy` treats it as a function, and would not copy its object.
             return getattr(self._copy(name, value.__self__, memo), value.__name__)
         if _is_empty_cache(value):
             return memo.setdefault(id(value), functools.lru_cache(**value.cache_parameters())(value.__wrapped__))

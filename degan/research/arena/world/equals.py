@@ -29,7 +29,7 @@ class LeaderlessWorker:
         return True
 
     def step(self, step: int) -> None:
-        """One step of the algorithm."""
+        """Run one step of the algorithm."""
         self.driver.step(step, self.worker.next_batch)
         self.training.end()
 

@@ -134,7 +134,7 @@ class SimulatedRounds:
         self._swapped = swaps.names_of(learner, settings, swapped) if swapped else []
 
     def run(self) -> None:
-        """Train."""
+        """Run all rounds."""
         world = self._world
         for step in range(1, world.settings.run.steps + 1):
             self._note_fates(step)
@@ -170,7 +170,7 @@ class SimulatedRounds:
                 self._world.kill(worker)
 
     def _succeed(self) -> bool:
-        """Let the next worker lead; returns False if none can."""
+        """Make the next live candidate the leader; returns False if there is none."""
         world, dead = self._world, self._leader
         successor = next((member for member in self._leaders if member.worker.is_here), None)
         if successor is None:

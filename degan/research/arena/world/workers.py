@@ -68,8 +68,8 @@ class SimulatedWorker:
     """One simulated worker.
 
     Attributes:
-        time_s: when it is done with all that it has computed so far.
-        missed_s: while it is dead, when the others notice that; None while it is alive.
+        time_s: the simulated time at which its computation so far ends.
+        missed_s: the time at which the others notice its death; None while it is alive.
         listeners: tasks that wait for its next message, or its death.
         sends_until_s, receives_until_s: until when its link is busy.
         aside: functions that restore its state in the learner.
@@ -256,7 +256,7 @@ class World:
     # --- metrics ------------------------------------------------------------------------------
 
     def is_sync_point(self, step: int) -> bool:
-        """Whether a real run would save or show something after a step."""
+        """Whether a real run would evaluate, draw samples or checkpoint after a step."""
         run = self.settings.run
         periods = run.evaluate_every, run.snapshot_every, self.settings.checkpoint_every
         return step == run.steps or any(every and step % every == 0 for every in periods)
