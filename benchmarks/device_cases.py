@@ -31,7 +31,7 @@ import config
 import degan
 from benchmarks import plain_loop
 from degan import user_code
-from degan.runtime.on_rounds.runner import peers_of
+from degan.runtime.on_rounds.runner import followed_peers
 from degan.settings.schema.data import Data
 from degan.worker.setup import Setup
 from peers.exchange.auto import queued_s
@@ -142,7 +142,11 @@ def _steps(settings: config.Experiment, steps: int) -> Figures:
     setups = [Setup.build(settings, worker) for worker in range(settings.workers)]
     hub, workers = MemoryHub(), settings.workers
     in_rounds = hasattr(settings.mode, "fraction")
-    buses = [hub.bus(w, peers_of(settings, w), f"a{w}") for w in range(workers)] if in_rounds else memory_buses(workers)
+    buses = (
+        [hub.bus(w, followed_peers(settings, w), f"a{w}") for w in range(workers)]
+        if in_rounds
+        else memory_buses(workers)
+    )
     runners = [new_runner(settings, one.learner, bus, one.peer_info) for one, bus in zip(setups, buses, strict=True)]
     inside, outside_s, waits, totals = [0.0], [], [], []
     learner, barrier = setups[-1].learner, threading.Barrier(workers, lambda: totals.append(fake_device.totals()))

@@ -53,12 +53,12 @@ def payloads(data: str | None, steps: int) -> list[bytes]:
     learner = setup.learner
     mode = dispatch.build(Context(settings, 0, learner, setup.facts, setup.peer_info, lambda line: None))
     mode.begin([], {}, None)
-    sent = names.joined(learner.state()[0])
+    sent = names.concatenate(learner.state()[0])
     schedule, codec, found = Schedule(sent.size, PARTS), build_codec("int8"), list[bytes]()
     feedback = ErrorFeedback(codec, sent.size)
     for step in range(1, steps + 1):
         mode.step(step, setup.shard.next_batch, False)
-        now, part = names.joined(learner.state()[0]), schedule.slice(step)
+        now, part = names.concatenate(learner.state()[0]), schedule.slice(step)
         here = slice(part.start, part.stop)
         difference = now[here] - sent[here]
         sent[here] = now[here]

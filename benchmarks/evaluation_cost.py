@@ -161,11 +161,11 @@ def by_degan(evaluator: TaskEvaluator, models: list[nn.Module]) -> float:
     rows = [evaluator.rows(model, evaluator.test, for_interval=True) for model in models]
     alone, together = (next(iter(one.statistics.values())) for one in rows)
     if isinstance(alone, PerCase) and isinstance(together, PerCase):
-        paired.of_means(alone.values[None], together.values[None], evaluator.test.patients)
+        paired.mean_difference_interval(alone.values[None], together.values[None], evaluator.test.patients)
     else:
         assert isinstance(alone, WholeSet) and isinstance(together, WholeSet), "a mean of batches has no interval"
         with evaluator.isolated(*models):
-            paired.of_wholes(alone, together, evaluator.test.patients)
+            paired.bootstrap_difference_interval(alone, together, evaluator.test.patients)
     return together.value
 
 

@@ -45,7 +45,7 @@ from benchmarks.rivals import BareSocket, Gloo, Rival, ZeroMq
 from benchmarks.table import finish, show
 from degan.training.codecs import build_codec
 from peers.bus.redis.bus import RedisBus
-from peers.codecs.exact import RAW_BYTES
+from peers.codecs.exact import RAW_CHUNK_BYTES
 from peers.exchange.exchange import Exchange, make_rule
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
@@ -127,7 +127,7 @@ def _silent(_: object) -> None:
 
 def _open(method: str, rank: int, urls: list[str], ports: list[int], values: int, run: str) -> Rival:
     if method == "bare socket":
-        entries = KEEP_ROUNDS * -(-4 * values // RAW_BYTES)
+        entries = KEEP_ROUNDS * -(-4 * values // RAW_CHUNK_BYTES)
         return BareSocket(rank, urls, values, entries, BARE_COUNT)
     if method.startswith("gloo"):
         return Gloo(rank, ports[0], values, method.endswith("reduce"))

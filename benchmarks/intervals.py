@@ -89,9 +89,9 @@ def outcome(metric: str, trial: Trial, by_patient: bool = True) -> int:
     if math.isnan(value_of(alone)):
         return 0
     if isinstance(alone, WholeSet) and isinstance(together, WholeSet):
-        interval = paired.of_wholes(alone, together, patients)
+        interval = paired.bootstrap_difference_interval(alone, together, patients)
     else:
-        interval = paired.of_means(alone[None], together[None], patients)
+        interval = paired.mean_difference_interval(alone[None], together[None], patients)
     assert interval.low < interval.high
     return int(interval.low > 0) - int(interval.high < 0)
 

@@ -34,7 +34,7 @@ from benchmarks import heart, heart_task
 from benchmarks.quality import Results
 from benchmarks.table import finish, show
 from degan.data.sources import load
-from degan.storage.artifacts.rebuilding import settings_of
+from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.runs import verdict
 
 TASKS = "heart", "pairs", "dirichlet"
@@ -97,7 +97,7 @@ PRETRAINED = {"classifier": {"name": "pretrained"}, "mode": {"name": "federated"
 @torch.no_grad()
 def by_sklearn(run: degan.Run, task: str, worker: int) -> dict[str, float]:
     """The accuracy of each stored model on a site's test part, and that of its commonest training class."""
-    settings = settings_of(run.folder).at_site(worker)
+    settings = load_settings(run.folder).at_site(worker)
     if task == "heart":
         root = Path(str(settings.data.folder))
         (inputs, labels), trained = heart.rows_of(root, "test"), heart.rows_of(root, "train")[1]

@@ -26,8 +26,8 @@ from degan.models.private_generator import SIDE, Generator
 from degan.research.privacy.classifier_recipe import ClassifierRecipe
 from degan.research.privacy.gaussian import mu_of
 from degan.research.privacy.generator_recipe import GeneratorRecipe
-from degan.research.privacy.noisy_sum import NoisySum, deviation_of
-from degan.research.privacy.recipe import PrivateRecipe, State, tensors_of, unit
+from degan.research.privacy.noisy_sum import NoisySum, noise_std
+from degan.research.privacy.recipe import PrivateRecipe, State, normalise_rows, trainable_tensors
 from degan.settings.schema.data import Data
 from degan.settings.schema.models import RESNET, PrivateGenerator
 
@@ -63,7 +63,7 @@ def released(
             )
             for part in parts
         ]
-        sums = recipe.split(stage, np.sum(answers, axis=0), math.sqrt(sites) * deviation_of(mu, 1, noise_sites))
+        sums = recipe.split(stage, np.sum(answers, axis=0), math.sqrt(sites) * noise_std(mu, 1, noise_sites))
         state = state | recipe.take(stage, state, sums)
     return state
 
@@ -106,17 +106,17 @@ def main() -> None:
             PrivateGenerator(symmetry=options.symmetry, refine_steps=options.refine_steps), network
         )
         print(f"trained on the real images: {utility_of(train, 0):.1%}")
-    inputs, first, rows = inputs_of(recipe, train), recipe.start() | tensors_of(network), [row_of(train)]
+    inputs, first, rows = inputs_of(recipe, train), recipe.start() | trainable_tensors(network), [row_of(train)]
 
     for epsilon in options.epsilon:
         found, began_s = [], time.process_time()
         for run in range(options.runs):
             state = released(recipe, first, inputs, labels, epsilon, options)
             if not isinstance(network, Generator):
-                logits = unit(tested - state["centre"]) @ state["head.weight"].T + state["head.bias"]
+                logits = normalise_rows(tested - state["centre"]) @ state["head.weight"].T + state["head.bias"]
                 found.append(float(np.mean(logits.argmax(axis=1) == truth)))
                 continue
-            network.load_state_dict({name: torch.tensor(state[name]) for name in tensors_of(network)})
+            network.load_state_dict({name: torch.tensor(state[name]) for name in trainable_tensors(network)})
             drawn = torch.arange(classes * SAMPLES_OF_CLASS) % classes
             with torch.no_grad():
                 samples = torch.cat([network(torch.randn(len(one), network.latent), one) for one in drawn.split(256)])

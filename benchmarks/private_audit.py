@@ -21,7 +21,7 @@ from degan.models.private_generator import Generator
 from degan.research.privacy.classifier_recipe import ClassifierRecipe
 from degan.research.privacy.gaussian import epsilon_of, mu_of
 from degan.research.privacy.generator_recipe import GeneratorRecipe
-from degan.research.privacy.noisy_sum import NoisySum, Term, deviation_of, weights_of
+from degan.research.privacy.noisy_sum import NoisySum, Term, noise_std, patient_weights
 from degan.settings.schema.models import RESNET, PrivateGenerator
 
 DELTA, CANARY_IMAGES = 1e-5, 50
@@ -30,7 +30,7 @@ DELTA, CANARY_IMAGES = 1e-5, 50
 def accounted(shares: list[float], mu: float) -> float:
     accountant = PLDAccountant()
     for share in set(shares):
-        accountant.compose(GaussianDpEvent(deviation_of(mu, share, 1)), shares.count(share))
+        accountant.compose(GaussianDpEvent(noise_std(mu, share, 1)), shares.count(share))
     return float(accountant.get_epsilon(DELTA))
 
 
@@ -40,7 +40,7 @@ def audited(shares: list[float], mu: float, trials: int) -> float:
     for canary in (0, CANARY_IMAGES):
         patients = np.concatenate([np.arange(1, 4), np.zeros(canary)])
         rows = np.concatenate([np.full((3, 1), 0.5), np.full((canary, 1), 1e9)])
-        site = NoisySum(weights_of(patients), mu, 1, lambda *amounts: None)
+        site = NoisySum(patient_weights(patients), mu, 1, lambda *amounts: None)
         scores.append([site.release([Term(share, rows) for share in shares]) @ shares for _ in range(trials)])
     return float((np.mean(scores[1]) - np.mean(scores[0])) / np.sqrt(np.var(scores, axis=1).mean()))
 

@@ -106,7 +106,7 @@ def prepare(settings: Experiment) -> int:
     # A fork is safe only while this process has started no pool of threads.
     torch.set_num_threads(1)
     source = load(settings.data, settings.model.image_size, "train")
-    classifier.obtain(source)
+    classifier.load_or_train(source)
     pair = models.build(settings.model, source.sample_shape)
     return sum(weights.numel() for network in pair for weights in network.parameters())
 

@@ -16,8 +16,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from peers.bus.redis.resp import ROOM_BYTES
-from peers.codecs.exact import RAW_BYTES
+from peers.bus.redis.resp import SEND_BUFFER_BYTES
+from peers.codecs.exact import RAW_CHUNK_BYTES
 from tests.support.node_urls import split_socket
 
 FIRST_ID = 10**9  # Every id has ten digits: the length of a reply follows from its number of entries.
@@ -107,9 +107,9 @@ class BareSocket:
         )
         self._vector = memoryview(np.ones(values, np.float32)).cast("B")
         self._keys = [b"bare:%d" % k for k in (rank, 1 - rank)]
-        self._chunks = [self._vector[at : at + RAW_BYTES] for at in range(0, 4 * values, RAW_BYTES)]
+        self._chunks = [self._vector[at : at + RAW_CHUNK_BYTES] for at in range(0, 4 * values, RAW_CHUNK_BYTES)]
         self._max_entries, self._count = max_entries, count
-        self._buffer = memoryview(bytearray((count + 1) * (RAW_BYTES + 4096)))
+        self._buffer = memoryview(bytearray((count + 1) * (RAW_CHUNK_BYTES + 4096)))
         self._added = self._read = self._last = FIRST_ID
         self._header = bytes(60)
 
@@ -188,7 +188,7 @@ def _connected(url: str) -> socket.socket:
     parts = urlsplit(url)
     if parts.scheme == "unix":
         found = socket.socket(socket.AF_UNIX)
-        found.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, ROOM_BYTES)
+        found.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         found.connect(parts.path)
     else:
         found = socket.create_connection((parts.hostname, parts.port))

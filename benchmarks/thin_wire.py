@@ -29,7 +29,7 @@ from benchmarks import processes
 from benchmarks.namespaces import DEVICE, Namespaces, namespaces, refuse_unless_possible
 from benchmarks.processes import Reading, Server
 from benchmarks.table import finish, show
-from peers.exchange.auto import EARLY_STEPS
+from peers.exchange.auto import FIRST_DECISION_STEPS
 
 KEPT = {100.0: 0.90, 20.0: 0.75}  # The least share of the unshaped rate, by link rate in Mbit/s.
 FASTER_THAN_GLOO, THIN_MBIT = 3.0, 20.0  # The bar of the thinnest link, if it is as thin as this.
@@ -90,7 +90,7 @@ class Bench:
             prefixes = [wire.prefix(k) for k in range(options.workers)]
             commands = processes.worker_commands(file, folder / "run", options.workers, prefixes)
             # With slow steps the warm-up in seconds alone would end before the first measurement of the wire.
-            warm_steps = EARLY_STEPS + 1 if options.parts == "auto" else 3
+            warm_steps = FIRST_DECISION_STEPS + 1 if options.parts == "auto" else 3
             return self._read(commands, folder / "run", warm_steps, options.seconds, servers)
 
     def all_reduce(self, mbit: float) -> Reading:

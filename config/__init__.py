@@ -15,7 +15,7 @@ from degan.settings import (
     load,
     parse,
 )
-from degan.utils.import_names import plain_folders
+from degan.utils.import_names import namespace_folders
 
 __all__ = [
     "Experiment",
@@ -32,6 +32,6 @@ __all__ = [
 ]
 
 # Modules in the user's own config/ folder take precedence, even over the names imported above.
-__path__ = [*plain_folders(__name__), *__path__]
+__path__ = [*namespace_folders(__name__), *__path__]
 for _module in pkgutil.iter_modules(__path__):
     globals().pop(_module.name, None)

@@ -43,7 +43,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Protocol, 
 import numpy as np
 
 from degan.settings.schema.base import Fraction, Natural, Positive, Rate, Seconds, Weight
-from degan.utils.integer_vectors import packed, unpacked
+from degan.utils.integer_vectors import pack_integers, unpack_integers
 
 if TYPE_CHECKING:
     from degan.runtime.driver import Driver
@@ -129,17 +129,19 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
             return self._mean(name)
         except KeyError:
             # Integer vectors are packed and sent under a different name.
-            return np.asarray(sum(weight * self[one][name] for one, weight in self.weights.items()), np.float32)
+            return np.asarray(sum(weight * self[worker][name] for worker, weight in self.weights.items()), np.float32)
 
     def sum(self, name: str, workers: Iterable[int] | None = None) -> np.ndarray:
         """Return the unweighted sum of one vector over `workers`. In `OnRounds`, any robust aggregation applies."""
-        terms = [unpacked(self._vectors(worker))[name] for worker in (self.weights if workers is None else workers)]
-        return self._sum(terms) if not terms or terms[0].dtype.kind == "f" else np.sum(terms, axis=0)
+        summands = [
+            unpack_integers(self._vectors(worker))[name] for worker in (self.weights if workers is None else workers)
+        ]
+        return self._sum(summands) if not summands or summands[0].dtype.kind == "f" else np.sum(summands, axis=0)
 
     def total(self, vectors: Iterable[np.ndarray]) -> np.ndarray:
         """Like `sum`, but for arbitrary vectors, such as earlier answers that a leader has stored."""
-        terms = list(vectors)
-        return self._sum(terms) if len(terms) > 1 else terms[0].copy()
+        summands = list(vectors)
+        return self._sum(summands) if len(summands) > 1 else summands[0].copy()
 
     def flow(self, name: str) -> np.ndarray:
         """Return this worker's inflow minus outflow of a vector (`OnGraph` only). All workers' flows sum to zero.
@@ -167,7 +169,7 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
     def __getitem__(self, worker: int) -> dict[str, np.ndarray]:
         if worker not in self.weights:
             raise KeyError(worker)
-        return unpacked(self._vectors(worker))
+        return unpack_integers(self._vectors(worker))
 
     def __iter__(self) -> Iterator[int]:
         return iter(self.weights)
@@ -393,8 +395,8 @@ class OnGraph(Algorithm):
             vectors: the named vectors to send to all neighbours.
         """
         with self._driver.exchanging(*vectors.values()):
-            packed_for = (lambda worker: packed(each(worker))) if callable(each) else each
-            return self._exchange.exchange(packed_for, packed(vectors))
+            pack_for = (lambda worker: pack_integers(each(worker))) if callable(each) else each
+            return self._exchange.exchange(pack_for, pack_integers(vectors))
 
     def offer(self, **vectors: np.ndarray) -> Received:
         """Like `exchange`, but for vectors that seldom change, such as the networks of a population.
@@ -406,7 +408,7 @@ class OnGraph(Algorithm):
         checkpoint, however far ahead the others are.
         """
         with self._driver.exchanging(*vectors.values()):
-            return self._exchange.offer(packed(vectors))
+            return self._exchange.offer(pack_integers(vectors))
 
 
 class OnRounds(Algorithm):

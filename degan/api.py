@@ -30,22 +30,22 @@ from typing import Any
 import degan.settings
 from degan import user_code
 from degan.errors import RunError, UsageError
-from degan.settings.algorithms import Own, of_class, own_defaults, plain
+from degan.settings.algorithms import CustomSettings, class_settings, overridden_defaults, plain
 from degan.settings.code_option import TASK, is_task
 from degan.settings.loading import FILE
-from degan.settings.schema.data import OF_FILES
+from degan.settings.schema.data import FILE_SETTINGS
 from degan.settings.schema.models import AnyOwn
 from degan.storage.runs import events, model_names
 from degan.storage.runs.folder import METRICS, read_run
 from degan.storage.runs.lines import read_lines
 from degan.user_code import SyncPoint
 from degan.utils import backend_flags
-from degan.utils.command_names import as_arguments, called_as
+from degan.utils.command_names import called_as, options_as_arguments
 from degan.utils.logs import LOG
 from degan.utils.paths import run_folder
 from degan.utils.seeds import spawn_seed
 from degan.worker import in_process
-from degan.worker.in_process import last_lines
+from degan.worker.in_process import log_tails
 
 __all__ = ["Run", "RunError", "SyncPoint", "UsageError", "join", "load", "train"]
 
@@ -53,9 +53,9 @@ log = logging.getLogger(__name__)
 
 NETWORKS = "generator", "discriminator", "classifier", "model"
 # The settings of the block `data` that locate and describe a dataset.
-OF_A_DATASET = (
+DATASET_KEYS = (
     *("root", "download", "classes", "channels", "size", "window", "plane", "extra_images", "label_map"),
-    *OF_FILES,
+    *FILE_SETTINGS,
 )
 # Above this size, copying the frozen parameters would dominate a run's peak memory.
 LARGE_BASE_BYTES = 50 * 10**6
@@ -105,7 +105,7 @@ class Run:
         from degan.prediction.run import Request, as_inputs, predict
 
         folder, out_path = Path(self.folder), None if out is None else Path(out)
-        name = model_names.of_arguments(model)
+        name = model_names.from_arguments(model)
         request = Request(folder, as_inputs(inputs), out_path, worker, name, device, window, as_samples)
         user_code.use(None if code is None else str(code))
         parts = {} if code else {**_networks_of(folder), **_FUNCTIONS_BY_RUN.get(folder.resolve(), {})}
@@ -178,13 +178,13 @@ def train(
     arguments |= {"model": model, "loss": loss, "metrics": metrics, "optimiser": optimiser, "collate_fn": collate_fn}
     arguments |= {"dataset": data, "at_sync": at_sync, "algorithm": algorithm}
     parts = {name: part for name, part in arguments.items() if part is not None}
-    algorithms = {} if algorithm is None else of_class(algorithm)
-    values = _with_algorithm(_with_parts(_values(experiment), parts), algorithms)
+    algorithms = {} if algorithm is None else class_settings(algorithm)
+    values = _with_algorithm(_with_parts(_settings_dict(experiment), parts), algorithms)
     _check_task_parts(values, parts)
     settings = degan.settings.build(values, own=algorithms)
-    folder = _folder(out, settings.name, resume, worker)
+    folder = _choose_folder(out, settings.name, resume, worker)
     user_code.give(parts, classes={} if algorithm is None else {algorithm.__name__: algorithm})
-    with _errors_name_arguments(), _device_released(loss, metrics):
+    with _api_style_errors(), _releasing_device_memory(loss, metrics):
         if worker is not None:
             in_process.run_one(settings, worker, folder, resume)
         elif processes and (code := _code_option(parts)) is not None:
@@ -194,19 +194,23 @@ def train(
             in_process.run_all(settings, folder, resume)
     networks = _NETWORKS_BY_RUN[folder.resolve()] = {name: parts[name] for name in NETWORKS if name in parts}
     # Keep the dataset only if it takes a root: otherwise it cannot read new data, and it may be large.
-    make = user_code.optional("dataset")
-    functions = {"loss": loss, "collate_fn": collate_fn, "dataset": make if make is not None and make.root else None}
+    factory = user_code.optional_part("dataset")
+    functions = {
+        "loss": loss,
+        "collate_fn": collate_fn,
+        "dataset": factory if factory is not None and factory.root else None,
+    }
     _FUNCTIONS_BY_RUN[folder.resolve()] = functions
     for replaced in [run for run in _BUILT if run.folder.resolve() == folder.resolve()]:
         del _BUILT[replaced]
     run = Run(folder)
-    with _device_released():
+    with _releasing_device_memory():
         _BUILT[run] = _build_networks(networks, settings.seed)
     return run
 
 
 @contextlib.contextmanager
-def _device_released(*functions: Any) -> Iterator[None]:
+def _releasing_device_memory(*functions: Any) -> Iterator[None]:
     """A context that frees this process's device memory on exit.
 
     Args:
@@ -260,7 +264,7 @@ def join(
         exit_code = joining.run(str(invitation), data, str(folder), overrides, code_file, Output())
     if exit_code:
         raise RunError(
-            f"{invited.site} has left the study with the code {exit_code}" + last_lines(folder, invited.worker)
+            f"{invited.site} has left the study with the code {exit_code}" + log_tails(folder, invited.worker)
         )
     return Run(folder)
 
@@ -291,27 +295,27 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
     """
     from degan.models import layer_modes
     from degan.storage.artifacts import script_model
-    from degan.storage.artifacts.exporting import for_user
+    from degan.storage.artifacts.exporting import load_for_user
 
     folder = Path(run)
     if isinstance(parts.get("model"), str) and name is None:
         name = parts.pop("model")
     if not isinstance(worker, Integral | None):
         worker, parts = None, {"model": worker, **parts}
-    if script_model.is_of_script(folder):
+    if script_model.is_from_script(folder):
         if parts.keys() != {"model"}:
             raise UsageError(f"{run} was trained by a script; give its network: degan.load(RUN, model)")
-        script_model.ScriptModel.load(folder, worker, model_names.of_arguments(name, best)).into(parts["model"])
+        script_model.ScriptModel.load(folder, worker, model_names.from_arguments(name, best)).into(parts["model"])
         return parts["model"]
     if parts:
         user_code.give(parts)
     networks = parts or _networks_of(folder)
     with user_code.using(networks):
-        network = for_user(folder, worker, model_names.of_arguments(name, best))
-    layer_modes.hand_out(network)
+        network = load_for_user(folder, worker, model_names.from_arguments(name, best))
+    layer_modes.set_default_modes(network)
     if parts:
         _NETWORKS_BY_RUN[folder.resolve()] = parts
-    elif not networks and not user_code.facts() and folder.is_dir() and _has_custom_networks(folder):
+    elif not networks and not user_code.code_metadata() and folder.is_dir() and _has_custom_networks(folder):
         log.warning(
             "%s is loaded into the networks of another run of this process; if it has others, give them to degan.load",
             folder,
@@ -336,7 +340,7 @@ def _build_networks(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
     """
     if not networks:
         return {}
-    from degan.training.device_memory import parked
+    from degan.training.device_memory import offload_to_cpu
     from degan.training.random_generators import seeded
 
     try:
@@ -346,7 +350,7 @@ def _build_networks(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
             if sum(one.nbytes for one in frozen) > LARGE_BASE_BYTES:
                 return {}
             with user_code.using(built):
-                return {name: parked(user_code.made(name, name)) for name in built}
+                return {name: offload_to_cpu(user_code.made(name, name)) for name in built}
     except UsageError:
         return {}
 
@@ -354,7 +358,7 @@ def _build_networks(networks: Mapping[str, Any], seed: int) -> dict[str, Any]:
 # --- the settings ---------------------------------------------------------------------------------
 
 
-def _values(experiment: str | Path | Mapping[str, Any]) -> dict[str, Any]:
+def _settings_dict(experiment: str | Path | Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(experiment, Mapping):
         return {"name": "own", **experiment}
     return dict(degan.settings.parse(degan.settings.dump(degan.settings.load(experiment))))
@@ -367,13 +371,21 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
     if "generator" in parts:
         if "classifier" in parts:
             raise UsageError("a run trains a GAN or a classifier; leave one of them out")
-        values = {**values, "model": _block(values.get("model"), ("latent", "image_size")), "classifier": None}
+        values = {
+            **values,
+            "model": _custom_network_block(values.get("model"), ("latent", "image_size")),
+            "classifier": None,
+        }
     if "classifier" in parts:
-        values = {**values, "classifier": _block(values.get("classifier"), ("image_size",)), "model": None}
+        values = {
+            **values,
+            "classifier": _custom_network_block(values.get("classifier"), ("image_size",)),
+            "model": None,
+        }
     if "model" in parts:
         if not is_task(parts):
             raise UsageError("a run trains a model, a classifier or a GAN; give one of them")
-        block = _block(values.get("classifier"), ("image_size",)) | {"name": "task"}
+        block = _custom_network_block(values.get("classifier"), ("image_size",)) | {"name": "task"}
         values = {**values, "classifier": block, "model": None}
     if "dataset" in parts:
         values = {**values, "data": _custom_data_block(values.get("data") or {})}
@@ -382,7 +394,7 @@ def _with_parts(values: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, A
 
 def _custom_data_block(data: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `data` block for the user's dataset. Keys that describe a built-in dataset are dropped."""
-    dropped = () if data.get("name", "own") == "own" else OF_A_DATASET
+    dropped = () if data.get("name", "own") == "own" else DATASET_KEYS
     return {**{key: value for key, value in data.items() if key not in dropped}, "name": "own"}
 
 
@@ -399,30 +411,32 @@ def _check_task_parts(values: Mapping[str, Any], parts: Mapping[str, Any]) -> No
             raise UsageError(f"{name}= cannot be used; {fix}")
 
 
-def _with_algorithm(values: dict[str, Any], algorithms: Own) -> dict[str, Any]:
+def _with_algorithm(values: dict[str, Any], algorithms: CustomSettings) -> dict[str, Any]:
     """Return the settings with the custom algorithm as their mode. Other keys are kept or dropped as with `--set`."""
     mode = values.get("mode") or {}
     for tag, struct in algorithms.items():
         if isinstance(mode, dict):
             is_other = plain(str(mode.get("name", tag))) != plain(tag)
-            known = {*struct.__struct_fields__} - own_defaults(struct) if is_other else mode
+            known = {*struct.__struct_fields__} - overridden_defaults(struct) if is_other else mode
             mode = {**{key: value for key, value in mode.items() if key in known}, "name": tag}
     return {**values, "mode": mode} if mode else values
 
 
-def _block(before: Any, kept: tuple[str, ...]) -> dict[str, Any]:
+def _custom_network_block(block: Any, keys_to_keep: tuple[str, ...]) -> dict[str, Any]:
     """Return a custom network's settings block. The settings of a replaced built-in network are dropped silently."""
-    before = before or {}
-    dropped = [key for key in before if key not in (*kept, "name")]
-    if dropped and before.get("name", "own") in ("own", "task"):
-        log.warning("your network takes only %s from the settings; remove %s", " and ".join(kept), ", ".join(dropped))
-    return {"name": "own", **{key: value for key, value in before.items() if key in kept}}
+    block = block or {}
+    dropped = [key for key in block if key not in (*keys_to_keep, "name")]
+    if dropped and block.get("name", "own") in ("own", "task"):
+        log.warning(
+            "your network takes only %s from the settings; remove %s", " and ".join(keys_to_keep), ", ".join(dropped)
+        )
+    return {"name": "own", **{key: value for key, value in block.items() if key in keys_to_keep}}
 
 
 # --- the workers ----------------------------------------------------------------------------------
 
 
-def _folder(out: str | Path | None, name: str, resume: bool, worker: int | None) -> Path:
+def _choose_folder(out: str | Path | None, name: str, resume: bool, worker: int | None) -> Path:
     """Choose the run folder.
 
     A notebook cell that is rerun without `out` gets runs/NAME-2 and so on. With `resume` it gets the last of these.
@@ -433,10 +447,10 @@ def _folder(out: str | Path | None, name: str, resume: bool, worker: int | None)
     folder = run_folder(None if out is None else str(out), name)
     if out is None and worker is None and _is_interactive():
         numbered = (folder.with_name(f"{folder.name}-{number}") for number in itertools.count(2))
-        for following in numbered:
-            if not (following if resume else folder).exists():
+        for candidate in numbered:
+            if not (candidate if resume else folder).exists():
                 break
-            folder = following
+            folder = candidate
     if not resume and in_process.has_checkpoint(folder, worker):
         raise UsageError(f"{folder} already holds a run; pass resume=True to continue it, or out= with another folder")
     return folder
@@ -448,13 +462,13 @@ def _is_interactive() -> bool:
 
 
 @contextlib.contextmanager
-def _errors_name_arguments() -> Iterator[None]:
+def _api_style_errors() -> Iterator[None]:
     """A context that rewrites error messages to suggest arguments of `train` instead of command-line options."""
     with called_as("degan"):
         try:
             yield
         except (UsageError, RunError) as error:
-            error.args = (as_arguments(str(error)),)
+            error.args = (options_as_arguments(str(error)),)
             raise
 
 
@@ -464,15 +478,15 @@ def _launch(settings: degan.settings.Experiment, folder: Path, code: str, resume
     from launch.local import run as local
     from launch.output import Output
 
-    with in_process.file_of(settings) as file:
+    with in_process.settings_file(settings) as file:
         launch_plan = plan.make(str(file), str(folder), resume=resume, code=code or None)
         exit_code = local.run(launch_plan, Output(), list(sys.orig_argv))
     if exit_code:
-        failures = [event for event in events.of_launcher(folder) if event.name in ("lost", "failed")]
+        failures = [event for event in events.launcher_events(folder) if event.name in ("lost", "failed")]
         failed = list(dict.fromkeys(event.worker for event in failures if event.worker is not None))
         # The first failure may be the cause of the last: a worker waits in vain for one that has died.
         shown = dict.fromkeys([*failed[:1], *failed[-1:]])
-        raise RunError(f"the run ended with the code {exit_code}; {folder / LOG} says why" + last_lines(folder, *shown))
+        raise RunError(f"the run ended with the code {exit_code}; {folder / LOG} says why" + log_tails(folder, *shown))
     for worker in range(launch_plan.workers):
         in_process.check_trained(folder, worker)
 
@@ -496,8 +510,8 @@ def _code_option(parts: Mapping[str, Any]) -> str | None:
             {id(value): name for name, value in reversed(vars(module).items())} if file and Path(file).is_file() else {}
         )
         if all(id(one) in names for one in parts.values()):
-            listed = ",".join(f"{role}={names[id(one)]}" for role, one in parts.items())
-            return f"{Path(str(file)).resolve()}:{listed}"
+            pairs = ",".join(f"{role}={names[id(one)]}" for role, one in parts.items())
+            return f"{Path(str(file)).resolve()}:{pairs}"
     if _is_interactive():
         print("the workers are threads of this process, because other processes cannot import the code of a cell")
         return None

@@ -55,20 +55,20 @@ from degan.settings.algorithms import plain
 from degan.settings.code_option import (
     ALGORITHM,
     HELP,
-    NAMES,
+    HOOKS,
     TASK,
     algorithms_in,
     bound_in,
     files_of,
+    hooks_in,
     is_script,
     is_task,
-    names_in,
-    parted,
+    parse_option,
 )
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnClassifier, OwnModel
 from degan.settings.schema.modes.base import ModeSettings
-from degan.settings.syntax_trees import where
+from degan.settings.syntax_trees import locate_class
 from degan.utils.atomic import write_atomically
 from degan.utils.import_names import importing_from
 from degan.utils.seeds import libraries_seeded
@@ -77,17 +77,17 @@ log = logging.getLogger(__name__)
 
 MODULE = "degan_own_code"
 SEED = 20261
-SHOWN_CHARACTERS = 80
+MAX_QUOTE_LENGTH = 80
 # In Python 3.11 two threads that parse at once may fail: "AST constructor recursion depth mismatch".
-PARSING = threading.Lock()
+PARSE_LOCK = threading.Lock()
 # Names of a `dataset` parameter that is true for the training split.
-BOOLEAN_PARTS = "train", "is_train", "training"
+BOOLEAN_SPLIT_PARAMS = "train", "is_train", "training"
 # Names of the parameter that receives `data.root`.
-ROOTS = "root", "data_root", "root_dir", "data_dir"
+ROOT_PARAMS = "root", "data_root", "root_dir", "data_dir"
 # Names of the parameter that receives the split, if there is also a root.
-PARTS = "part", "split", "subset", "phase", "mode"
+SPLIT_PARAMS = "part", "split", "subset", "phase", "mode"
 # First-parameter names that show that a function takes (targets, outputs), as in scikit-learn.
-TARGETS = "y_true", "true", "target", "targets", "label", "labels"
+TARGET_PARAMS = "y_true", "true", "target", "targets", "label", "labels"
 
 
 class LoadedCode(NamedTuple):
@@ -137,14 +137,14 @@ class _Process:
 
 
 # The networks of an earlier run while a thread rebuilds them; they override the process-wide parts.
-_EARLIER = contextvars.ContextVar[Mapping[str, Any] | None]("earlier", default=None)
+_PART_OVERRIDES = contextvars.ContextVar[Mapping[str, Any] | None]("earlier", default=None)
 
 
 def use(given: str | None) -> None:
     """Run the `--code` file and register its parts. Raises UsageError if it cannot be read, or fails."""
     if given is None:
         return
-    file, names = parted(given)
+    file, names = parse_option(given)
     path = Path(file)
     if is_script(given):
         # Only a worker runs a script.
@@ -162,7 +162,7 @@ def use(given: str | None) -> None:
     # This may take minutes, during which the other workers wait.
     log.info("starting: running %s", path.name)
     folder, argv = os.getcwd(), sys.argv
-    with _UserCodeGuard(f"--code {file} fails"), importing_from(path.resolve().parent), same_numbers():
+    with _UserCodeGuard(f"--code {file} fails"), importing_from(path.resolve().parent), fixed_seed():
         sys.modules[MODULE] = module
         _Process.is_running = True
         if given == file:
@@ -175,9 +175,9 @@ def use(given: str | None) -> None:
             _Process.is_running, sys.argv = False, argv
     if os.getcwd() != folder:
         raise UsageError(f"--code {file}: changes the folder (os.chdir); use paths from Path(__file__).parent instead")
-    defined = {name: getattr(module, own) for name, own in names.items() if hasattr(module, own)}
+    defined = {name: getattr(module, attribute) for name, attribute in names.items() if hasattr(module, attribute)}
     parts = {name: one for name, one in defined.items() if not isinstance(one, ModuleType)}
-    declared = names_in(given)
+    declared = hooks_in(given)
     # These part names are also common names for variables, modules and helpers.
     common_names = [name for name in TASK if names.get(name) == name and (given == file or name in defined)]
     left_out = _unusable_parts(file, common_names, parts, declared)
@@ -204,9 +204,9 @@ def use(given: str | None) -> None:
             )
 
 
-def _unusable_parts(file: str, usual: list[str], parts: Mapping[str, Any], read: Set[str]) -> dict[str, str]:
+def _unusable_parts(file: str, usual: list[str], parts: Mapping[str, Any], declared: Set[str]) -> dict[str, str]:
     """Return the names in `usual` that cannot serve as parts, each with its fix, or "" if no warning is needed."""
-    has_task, has_network = "model" in read and is_task(parts), "generator" in parts or "classifier" in parts
+    has_task, has_network = "model" in declared and is_task(parts), "generator" in parts or "classifier" in parts
     fixes = {}
     for name in usual:
         candidate = parts.get(name)
@@ -217,27 +217,27 @@ def _unusable_parts(file: str, usual: list[str], parts: Mapping[str, Any], read:
             fixes[name] = ""
         elif has_task:
             # Mistakes in a task's parts are reported later.
-            if name not in read and name in bound_in(file):
+            if name not in declared and name in bound_in(file):
                 fixes[name] = (
-                    f"your other code uses it; to make it the {name}, pass {_code_option(file, read | {name})}"
+                    f"your other code uses it; to make it the {name}, pass {_code_option(file, declared | {name})}"
                 )
         elif name == "model":
-            listing = _code_option(file, read | (parts.keys() & set(TASK)))
+            listing = _code_option(file, declared | (parts.keys() & set(TASK)))
             add = "" if callable(parts.get("loss")) else "add a function loss(model, batch); for a LightningModule, "
             fixes[name] = f"to train it, {add}pass {listing}"
-        elif fixes.get("model") and name not in read:
+        elif fixes.get("model") and name not in declared:
             fixes[name] = ""  # The warning about `model` covers this part.
         elif fix := signature_problem(name, parts):
-            is_helper = name not in read and not hasattr(candidate, "step")
+            is_helper = name not in declared and not hasattr(candidate, "step")
             fixes[name] = "" if is_helper else fix
-        elif name not in read:
-            fixes[name] = f"it counts as a helper; to make it the {name}, pass {_code_option(file, read | {name})}"
+        elif name not in declared:
+            fixes[name] = f"it counts as a helper; to make it the {name}, pass {_code_option(file, declared | {name})}"
     return fixes
 
 
 def _code_option(file: str, names: Set[str]) -> str:
     """Return the `--code` option that selects exactly these parts of a file, and its first algorithm."""
-    pairs = [f"{name}={name}" for name in NAMES if name in names]
+    pairs = [f"{name}={name}" for name in HOOKS if name in names]
     pairs += [f"{ALGORITHM}={one.__name__}" for one in algorithms_in(file).values()][:1]
     return f"--code {file}:{','.join(pairs)}"
 
@@ -258,12 +258,12 @@ def signature_problem(name: str, parts: Mapping[str, Any]) -> str:
         signature = inspect.signature(getattr(function, "forward", function))
     except (TypeError, ValueError):
         return ""  # Built-in torch functions have no signature.
-    rate = {"lr": None} if name == "optimiser" and "lr" in list(signature.parameters)[1:] else {}
+    lr_kwargs = {"lr": None} if name == "optimiser" and "lr" in list(signature.parameters)[1:] else {}
     try:
-        first, second, *_ = *signature.bind(*[None] * count, **rate).arguments, "", ""
+        first, second, *_ = *signature.bind(*[None] * count, **lr_kwargs).arguments, "", ""
     except TypeError:
         return fix
-    return fix if first in TARGETS or second.endswith(("loader", "dataset")) else ""
+    return fix if first in TARGET_PARAMS or second.endswith(("loader", "dataset")) else ""
 
 
 def add_option(parser: argparse.ArgumentParser) -> None:
@@ -285,7 +285,7 @@ def give(
     _Process.code, _Process.warned = LoadedCode(name, parts, digest, unread, classes), set()
 
 
-def give_classes(variables: Mapping[str, Any]) -> None:
+def register_classes(variables: Mapping[str, Any]) -> None:
     """Register the classes among the running script's variables, so that its algorithm can be found."""
     classes = {name: one for name, one in variables.items() if issubclass(type(one), type)}
     _Process.code = _Process.code._replace(classes=classes)
@@ -294,17 +294,17 @@ def give_classes(variables: Mapping[str, Any]) -> None:
 @contextlib.contextmanager
 def using(parts: Mapping[str, Any]) -> Iterator[None]:
     """A context in which this thread builds networks from these parts, and does not repeat their warnings."""
-    token = _EARLIER.set(parts)
+    token = _PART_OVERRIDES.set(parts)
     try:
         yield
     finally:
-        _EARLIER.reset(token)
+        _PART_OVERRIDES.reset(token)
 
 
 def warn(text: str) -> None:
     """Log a warning about the user code only once, although a worker builds its networks several times."""
     key = threading.get_ident(), text
-    if _EARLIER.get() is None and key not in _Process.warned:
+    if _PART_OVERRIDES.get() is None and key not in _Process.warned:
         _Process.warned.add(key)
         log.warning("%s", text)
 
@@ -348,7 +348,7 @@ def check_used(settings: Experiment) -> None:
         warn(f"{Path(code.name).name}: {' and '.join(unused)} {'are' if unused[1:] else 'is'} not used; {fix}")
 
 
-def pass_over(name: str, error: UsageError) -> None:
+def warn_or_raise(name: str, error: UsageError) -> None:
     """Raise `error` for a failed part, or only warn if it may be a helper that happens to have a part's name."""
     code = _Process.code
     if code.is_listed or is_task(code.parts) or name not in code.parts:
@@ -356,7 +356,7 @@ def pass_over(name: str, error: UsageError) -> None:
     warn(f"{Path(code.name).name}: {name} is not used; {str(error).splitlines()[0]}")
 
 
-def facts() -> dict[str, Any]:
+def code_metadata() -> dict[str, Any]:
     """Return the values on which all workers must agree: the hash of the user's file, if there is one."""
     return {"code (sha256)": _Process.code.digest} if _Process.code.digest else {}
 
@@ -367,8 +367,8 @@ def part(name: str, key: str) -> Any:
     Raises:
         UsageError: the part is missing. The message names `key`, the setting that requires it.
     """
-    if name in (earlier := _EARLIER.get() or {}):
-        return earlier[name]
+    if name in (overrides := _PART_OVERRIDES.get() or {}):
+        return overrides[name]
     if name not in _Process.code.parts:
         where = f"{_Process.code.name} has none" if _Process.code.name else "give its file with --code FILE"
         needs = "task needs your functions model and loss" if name == "model" else f"own needs your function {name}"
@@ -377,25 +377,25 @@ def part(name: str, key: str) -> Any:
     return _Process.code.parts[name]
 
 
-def optional(name: str) -> Any:
+def optional_part(name: str) -> Any:
     """Like `part`, but return None if the part is missing."""
-    earlier = _EARLIER.get() or {}
-    return earlier[name] if name in earlier else _Process.code.parts.get(name)
+    overrides = _PART_OVERRIDES.get() or {}
+    return overrides[name] if name in overrides else _Process.code.parts.get(name)
 
 
-def refusal(name: str, function: Any, why: str) -> UsageError:
+def result_error(name: str, function: Any, why: str) -> UsageError:
     """Build an error about a function's result that quotes its last `return`: `your loss (my.py, line 9: ...)`."""
     try:
         function = getattr(function, "func", getattr(function, "forward", function))
-        with PARSING:
+        with PARSE_LOCK:
             lines, first = inspect.getsourcelines(function)
         file = inspect.getfile(inspect.unwrap(function))
     except (OSError, TypeError, SyntaxError):
         return UsageError(f"your {name} {why}")
-    if _is_ours(file) or "site-packages" in Path(file).parts:
+    if _is_internal_file(file) or "site-packages" in Path(file).parts:
         return UsageError(f"your {name} {why}")
     last = max((number for number, line in enumerate(lines) if line.lstrip().startswith("return")), default=0)
-    text = textwrap.shorten(lines[last], SHOWN_CHARACTERS, placeholder=" ...")
+    text = textwrap.shorten(lines[last], MAX_QUOTE_LENGTH, placeholder=" ...")
     return UsageError(f"your {name} ({Path(file).name}, line {first + last}: {text}) {why}")
 
 
@@ -408,10 +408,10 @@ def made(name: str, key: str) -> Any:
     source = part(name, key)
     if isinstance(source, torch.nn.Module):
         for module in source.modules():
-            for attribute, one in vars(module).items():
-                if isinstance(one, torch.Tensor) and not one.is_leaf:
+            for attribute, value in vars(module).items():
+                if isinstance(value, torch.Tensor) and not value.is_leaf:
                     # Such as the weight that `weight_norm` computes in each pass; deepcopy refuses non-leaf tensors.
-                    vars(module)[attribute] = one.detach()
+                    vars(module)[attribute] = value.detach()
         return call(name, copy.deepcopy, source)
     # The caller has seeded torch's generator.
     with libraries_seeded(SEED), drawn_on_cpu():
@@ -440,8 +440,8 @@ def keep(mode: ModeSettings, folder: Path) -> None:
     Raises:
         UsageError, OSError: a file cannot be read or written.
     """
-    with PARSING:
-        file, text, _ = where(algorithm(mode))
+    with PARSE_LOCK:
+        file, text, _ = locate_class(algorithm(mode))
         file = Path(_Process.code.name) if _Process.code.name else file
         # A notebook cell has no file.
         files = files_of(str(file)) if file.is_file() else {f"{mode.__struct_config__.tag}.py": text}
@@ -456,7 +456,7 @@ def callback() -> Callable[[Any], Any] | None:
 
 
 @contextlib.contextmanager
-def same_numbers() -> Iterator[None]:
+def fixed_seed() -> Iterator[None]:
     """A context in which all global random generators start from a fixed seed; their states are restored afterwards."""
     import torch
 
@@ -478,14 +478,14 @@ class DatasetFactory:
     """
 
     def __init__(self, given: Any) -> None:
-        self._given = given
-        self._is_the_data = not callable(given) or (hasattr(given, "__getitem__") and not isinstance(given, type))
+        self._source = given
+        self._is_instance = not callable(given) or (hasattr(given, "__getitem__") and not isinstance(given, type))
         self.root: inspect.Parameter | None = None
-        if not self._is_the_data:
+        if not self._is_instance:
             # Some extension types have no signature.
             with contextlib.suppress(TypeError, ValueError):
-                self.root = next(filter(None, map(inspect.signature(given).parameters.get, ROOTS)), None)
-            self._check_needs()
+                self.root = next(filter(None, map(inspect.signature(given).parameters.get, ROOT_PARAMS)), None)
+            self._check_required_params()
 
     def __call__(self, root: str | None = None, optional: Collection[str] = ()) -> list[Any]:
         """Return `[dataset]`, or `[train, test]` if the function takes the split. A missing split is an empty list.
@@ -496,14 +496,14 @@ class DatasetFactory:
         Raises:
             UsageError: the function fails, or needs a root that is not given.
         """
-        if self._is_the_data:
-            return [self._given]
+        if self._is_instance:
+            return [self._source]
         if root is None and self.root is not None and self.root.default is self.root.empty:
             return self._without_root(self.root.name)
 
-        function = self._with(root)
+        function = self._bind_root(root)
         if _split_loader(function) is None:
-            with same_numbers():
+            with fixed_seed():
                 return [call("dataset", function)]
         parts = []
         for name in ("train", "test"):
@@ -520,9 +520,10 @@ class DatasetFactory:
     def _without_root(self, name: str) -> list[Any]:
         """Pass the split as the root, as version 0.1.0 did for any single required parameter. Raises UsageError."""
         fix = "set data.root, or give a site's --root"
-        others = [one for one in inspect.signature(self._given).parameters.values() if one.name != name]
+        others = [one for one in inspect.signature(self._source).parameters.values() if one.name != name]
         if any(
-            one.name == "part" or one.name in (*PARTS, *BOOLEAN_PARTS) and one.default is one.empty for one in others
+            one.name == "part" or one.name in (*SPLIT_PARAMS, *BOOLEAN_SPLIT_PARAMS) and one.default is one.empty
+            for one in others
         ):
             raise UsageError(f"your dataset needs its {name}; {fix}")
         try:
@@ -536,29 +537,29 @@ class DatasetFactory:
 
     def part(self, name: str, root: str | None = None) -> Any:
         """Load one split from a `dataset` function that takes the split. Raises UsageError if the function fails."""
-        load_split = _split_loader(self._with(root))
+        load_split = _split_loader(self._bind_root(root))
         assert load_split is not None, "the dataset was given once for each part"
-        with same_numbers():
+        with fixed_seed():
             return call("dataset", load_split, name)
 
-    def _check_needs(self) -> None:
+    def _check_required_params(self) -> None:
         """Raise UsageError if the function has a required parameter other than the root and the split."""
-        function = self._with("")
+        function = self._bind_root("")
         needs_root = self.root is not None and self.root.default is self.root.empty
         for one in inspect.signature(function).parameters.values() if needs_root else ():
             is_needed = one.default is one.empty and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
-            if is_needed and one.name not in (*PARTS, *BOOLEAN_PARTS):
+            if is_needed and one.name not in (*SPLIT_PARAMS, *BOOLEAN_SPLIT_PARAMS):
                 raise UsageError(
                     f"your dataset needs {one.name}, and degan gives it the root and the part alone; give it a default"
                 )
         _split_loader(function)
 
-    def _with(self, root: str | None) -> Any:
+    def _bind_root(self, root: str | None) -> Any:
         """Return the function with its root argument bound."""
         if self.root is None or root is None:
-            return self._given
+            return self._source
         is_path = self.root.annotation in (Path, "Path", "pathlib.Path") or isinstance(self.root.default, Path)
-        return functools.partial(self._given, **{self.root.name: Path(root) if is_path else root})
+        return functools.partial(self._source, **{self.root.name: Path(root) if is_path else root})
 
 
 def _split_loader(function: Callable[..., Any]) -> Callable[[str], Any] | None:
@@ -578,9 +579,9 @@ def _split_loader(function: Callable[..., Any]) -> Callable[[str], Any] | None:
     required = [one for one in named if one.default is one.empty]
     split_parameter = next((one for one in named if one.name == "part"), required[0] if required else None)
     if others := [one.name for one in required if one is not split_parameter]:
-        listed = " and ".join(one.name for one in required)
+        required_names = " and ".join(one.name for one in required)
         raise UsageError(
-            f'your dataset needs {listed}, but degan passes only the part ("train" or "test"); '
+            f'your dataset needs {required_names}, but degan passes only the part ("train" or "test"); '
             f"give {' and '.join(others)} a default"
         )
     if parameters and not named and inspect.isfunction(function):
@@ -589,7 +590,7 @@ def _split_loader(function: Callable[..., Any]) -> Callable[[str], Any] | None:
         return function if len(hidden) == 1 and _split_loader(hidden[0]) else None
     if split_parameter is None:
         return None
-    if split_parameter.name in BOOLEAN_PARTS:
+    if split_parameter.name in BOOLEAN_SPLIT_PARAMS:
         return lambda part: function(**{split_parameter.name: part == "train"}) if part in ("train", "test") else None
     if split_parameter is named[0] and split_parameter.kind is not split_parameter.KEYWORD_ONLY:
         return function
@@ -602,8 +603,8 @@ class _UserCodeGuard:
     Each step enters it several times, and a class is three times as fast as `contextlib.contextmanager`.
     """
 
-    def __init__(self, doing: str):
-        self._doing = doing
+    def __init__(self, error_prefix: str):
+        self._error_prefix = error_prefix
 
     def __enter__(self) -> None:
         import torch
@@ -618,7 +619,7 @@ class _UserCodeGuard:
             self._torch.set_default_dtype(self._dtype)
         # This includes `sys.exit`, which would end the worker as if it had finished.
         if error is not None and not isinstance(error, UsageError | KeyboardInterrupt):
-            raise UsageError(f"{self._doing}: {_format_error(error)}") from None
+            raise UsageError(f"{self._error_prefix}: {_format_error(error)}") from None
 
 
 def _format_error(error: BaseException) -> str:
@@ -628,12 +629,12 @@ def _format_error(error: BaseException) -> str:
     if isinstance(error, SystemExit):
         message += '; parse the command line under `if __name__ == "__main__":`, since workers have other arguments'
     trace = traceback.TracebackException.from_exception(error)
-    frames = [frame for frame in trace.stack if not _is_ours(frame.filename)]
+    frames = [frame for frame in trace.stack if not _is_internal_file(frame.filename)]
     trace.stack = traceback.StackSummary.from_list(frames)
     trace.__cause__ = trace.__context__ = None
     text = "".join(trace.format()).rstrip() if frames else ""
     return f"{type(error).__name__}: {message}" + (f"\n{text}" if text else "")
 
 
-def _is_ours(file: str) -> bool:
+def _is_internal_file(file: str) -> bool:
     return file.startswith(("<frozen", str(HOME / "degan"), str(Path(importlib.util.__file__).parent)))

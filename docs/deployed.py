@@ -17,8 +17,10 @@ def files() -> dict[str, str]:
     """The texts by their paths in deploy/; `python -m docs.generate` writes them."""
     words = ["name=eight", "peers=8", "data.root=/data", "data.download=true"]
     experiment = config.load("mnist-iid", words)
-    manifests = kubernetes.text_of(experiment, "registry/degan:1", PASSWORD, {"/data": "pictures", "/runs": "runs"})
-    script = slurm.script_of(experiment, Path("/shared/runs/eight"), ["--time=8:00:00"], python="python3")
+    manifests = kubernetes.render_manifests(
+        experiment, "registry/degan:1", PASSWORD, {"/data": "pictures", "/runs": "runs"}
+    )
+    script = slurm.render_script(experiment, Path("/shared/runs/eight"), ["--time=8:00:00"], python="python3")
     return {
         "experiment.yaml": config.dump(experiment),
         "kubernetes.yaml": manifests,

@@ -4,6 +4,6 @@ Workers are started by command line, never by import, so this package does not l
 quickly.
 """
 
-from degan.utils.import_names import plain_folders
+from degan.utils.import_names import namespace_folders
 
-__path__ = [*__path__, *plain_folders(__name__)]
+__path__ = [*__path__, *namespace_folders(__name__)]

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from degan.errors import NEEDS_POSIX, UsageError, without_passwords
 from degan.settings import code_option, script
-from degan.settings.peers_wording import in_degans_words
+from degan.settings.peers_wording import degan_wording
 from degan.utils import console
-from degan.utils.command_names import as_called
-from degan.utils.import_names import own_name
-from degan.utils.spelling import near
+from degan.utils.command_names import rewrite_commands
+from degan.utils.import_names import import_name
+from degan.utils.spelling import closest_match
 from launch import options, package
 from launch.output import Output
 from launch.study import options as study
@@ -115,7 +115,7 @@ def main(argv: Sequence[str]) -> int:
     return console.run("degan", lambda: _without_command(argv))
 
 
-def parsers() -> tuple[argparse.ArgumentParser, Mapping[str, argparse.ArgumentParser]]:
+def build_parsers() -> tuple[argparse.ArgumentParser, Mapping[str, argparse.ArgumentParser]]:
     """The top-level parser, and by name the parser of each command that has `add_options`."""
     parser = console.Parser(prog="python -m launch", add_help=False, allow_abbrev=False)
     parser.add_argument("-h", "--help", action="store_true")
@@ -132,15 +132,15 @@ def _without_command(argv: Sequence[str]) -> int:
     if argv and argv[0] == "help":
         return main([*argv[1:2], "--help"])
     if argv and not argv[0].startswith("-"):
-        suggestion = near(argv[0].lower(), COMMANDS)
+        suggestion = closest_match(argv[0].lower(), COMMANDS)
         raise UsageError(
             f"no command {argv[0]!r}; {f'did you mean {suggestion!r}? ' if suggestion else ''}--help lists them"
         )
 
-    parser, _ = parsers()
-    words = parser.parse_args(argv[:1])
-    print(f"degan {package.version()}" if words.version else _usage())
-    return 0 if argv else console.FIX
+    parser, _ = build_parsers()
+    args = parser.parse_args(argv[:1])
+    print(f"degan {package.version()}" if args.version else _usage())
+    return 0 if argv else console.USAGE_ERROR
 
 
 def _usage() -> str:
@@ -148,22 +148,22 @@ def _usage() -> str:
     lines = ["usage: python -m launch COMMAND ...", ""]
     for title, section in SECTIONS.items():
         lines += [f"{title}:", *(f"  {name:{width}}  {command.summary}" for name, command in section.items()), ""]
-    return as_called("\n".join([*lines, EXAMPLES]))
+    return rewrite_commands("\n".join([*lines, EXAMPLES]))
 
 
-def _run(name: str, words: Sequence[str]) -> int:
+def _run(name: str, args: Sequence[str]) -> int:
     if sys.platform == "win32":
         raise UsageError(NEEDS_POSIX)
     if ":" not in COMMANDS[name].target:
-        return function_of(name)(list(words))
+        return import_command(name)(list(args))
 
-    _, by_name = parsers()
-    own_words, script_words = code_option.split_words(words)
-    arguments = vars(by_name[name].parse_args(_joined(own_words)))
+    _, by_name = build_parsers()
+    command_args, script_words = code_option.split_script_args(args)
+    arguments = vars(by_name[name].parse_args(_join_pass_through(command_args)))
     log = Output(is_quiet=arguments.pop("quiet", False), is_json=arguments.pop("log_json", False))
-    command_line = [*as_called("python -m launch").split(), name, *map(without_passwords, words)]
+    command_line = [*rewrite_commands("python -m launch").split(), name, *map(without_passwords, args)]
     try:
-        function = function_of(name)
+        function = import_command(name)
         if "script_words" in inspect.signature(function).parameters:
             arguments["script_words"] = script_words
         elif script_words and "overrides" in arguments:
@@ -173,33 +173,33 @@ def _run(name: str, words: Sequence[str]) -> int:
         for parameter, value in (("log", log), ("command_line", command_line)):
             if parameter in inspect.signature(function).parameters:
                 arguments[parameter] = value
-        with in_degans_words():
+        with degan_wording():
             return function(**arguments)
     except UsageError as error:
         log.error(f"error: {error}")
-        return console.FIX
+        return console.USAGE_ERROR
 
 
-def function_of(name: str) -> Callable[..., int]:
+def import_command(name: str) -> Callable[..., int]:
     """Import the function of a command. Raises UsageError: a package that it needs is not installed."""
     module, _, function = COMMANDS[name].target.partition(":")
     try:
-        imported: Callable[..., int] = getattr(importlib.import_module(own_name(module)), function or "main")
+        imported: Callable[..., int] = getattr(importlib.import_module(import_name(module)), function or "main")
     except ModuleNotFoundError as error:
         missing = (error.name or "degan").partition(".")[0]
-        if missing in package.NAMES:
+        if missing in package.PACKAGES:
             raise
         if missing in sys.stdlib_module_names:
             raise UsageError(f"{name} needs {missing}, which this Python was built without; install another") from None
-        wanted = f"'degan[{EXTRAS[missing]}]'" if missing in EXTRAS else missing
-        raise UsageError(f"{name} needs the package {missing}; pip install {wanted}") from None
+        requirement = f"'degan[{EXTRAS[missing]}]'" if missing in EXTRAS else missing
+        raise UsageError(f"{name} needs the package {missing}; pip install {requirement}") from None
     return imported
 
 
-def _joined(words: Sequence[str]) -> list[str]:
+def _join_pass_through(args: Sequence[str]) -> list[str]:
     """The arguments, with pairs such as `--sbatch --time=8:00:00` joined by `=`."""
     joined: list[str] = []
-    for word in words:
+    for word in args:
         if joined and joined[-1] in PASS_THROUGH_OPTIONS:
             joined[-1] += f"={word}"
         else:

@@ -18,25 +18,25 @@ class Interrupted(BaseException):
 
 
 @contextlib.contextmanager
-def handling(numbers: Iterable[signal.Signals], handle: Callable[[int], object]) -> Iterator[None]:
+def handle_signals(numbers: Iterable[signal.Signals], handle: Callable[[int], object]) -> Iterator[None]:
     """Handle these signals with a function inside the context. Does nothing outside the main thread."""
     with contextlib.ExitStack() as stack:
         for number in numbers if threading.current_thread() is threading.main_thread() else ():
-            before = signal.signal(number, lambda came, frame: handle(came))
-            stack.callback(signal.signal, number, before)
+            previous_handler = signal.signal(number, lambda signum, frame: handle(signum))
+            stack.callback(signal.signal, number, previous_handler)
         yield
 
 
-def raising() -> contextlib.AbstractContextManager[None]:
+def raise_on_signal() -> contextlib.AbstractContextManager[None]:
     """Raise `Interrupted` on each of the signals inside the context, for work that cannot poll."""
 
     def interrupt(number: int) -> None:
         raise Interrupted(number)
 
-    return handling(_ending(), interrupt)
+    return handle_signals(_stop_signals(), interrupt)
 
 
-def _ending() -> list[signal.Signals]:
+def _stop_signals() -> list[signal.Signals]:
     # Under nohup SIGHUP is ignored, and stays ignored.
     is_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     return [signal.SIGINT, signal.SIGTERM] if is_nohup else [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
@@ -47,26 +47,26 @@ class Interrupts(contextlib.ExitStack):
 
     def __init__(self) -> None:
         super().__init__()
-        self._came: list[int] = []
+        self._received: list[int] = []
 
     def __enter__(self) -> Interrupts:
-        self.enter_context(handling(_ending(), self._came.append))
+        self.enter_context(handle_signals(_stop_signals(), self._received.append))
         return self
 
     @property
     def count(self) -> int:
         """How many signals have arrived."""
-        return len(self._came)
+        return len(self._received)
 
     @property
     def name(self) -> str:
         """The name of the first signal."""
-        return "Ctrl-C" if self._came[0] == signal.SIGINT else signal.Signals(self._came[0]).name
+        return "Ctrl-C" if self._received[0] == signal.SIGINT else signal.Signals(self._received[0]).name
 
     @property
     def exit_code(self) -> int:
         """128 + the first signal, as in shells."""
-        return 128 + self._came[0]
+        return 128 + self._received[0]
 
     def check(self) -> None:
         """Abort the launch if a signal has arrived.
@@ -74,8 +74,8 @@ class Interrupts(contextlib.ExitStack):
         Raises:
             Interrupted: a signal has arrived.
         """
-        if self._came:
-            raise Interrupted(self._came[0])
+        if self._received:
+            raise Interrupted(self._received[0])
 
     def wait(self, seconds: float) -> None:
         """Sleep; signal handlers run meanwhile."""

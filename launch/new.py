@@ -19,27 +19,27 @@ import yaml
 from msgspec.inspect import Field, LiteralType, Metadata, StructType, Type, UnionType, type_info
 
 import degan.settings
-from degan.cli.examples import FILES
+from degan.cli.examples import EXAMPLES_DIR
 from degan.errors import UsageError
 from degan.settings import Experiment, algorithms, yaml_text
-from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, FINE_TUNING_LR, VALIDATION
+from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, FINE_TUNING_LR, VALIDATION_FRACTION
 from degan.settings.schema.base import Name
-from degan.settings.schema.data import OF_FILES, POINTS
+from degan.settings.schema.data import FILE_SETTINGS, POINT_DATASETS
 from degan.storage.runs import protection
 from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import write_atomically
-from degan.utils.command_names import as_called
+from degan.utils.command_names import rewrite_commands
 from degan.utils.logs import Log
 from degan.utils.paths import expand
 from launch import processes
-from launch.options import DefaultValue, hosts_in
+from launch.options import DefaultValue, split_hosts
 
 ALGORITHM = "algorithm.py"
 # A comment begins at this column, or after the setting.
-COLUMN = 44
-BUILT_IN = ("digits", *POINTS)
-OF_FOLDERS = ("classes", "channels", "window", *OF_FILES, "label_map")
-TEXTS = {
+COMMENT_COLUMN = 44
+BUILT_IN = ("digits", *POINT_DATASETS)
+FOLDER_KEYS = ("classes", "channels", "window", *FILE_SETTINGS, "label_map")
+COMMENTS = {
     "seed": "the random seed",
     "connect_timeout_s": "how long a worker waits for Redis and its peers at the start",
     "device": "auto, cpu, cuda or cuda:1; auto uses a GPU if there is one",
@@ -152,65 +152,67 @@ def run(
     """
     if is_algorithm:
         return write_algorithm(log)
-    name = _name() if name is None else name
-    peers: int | list[str] = [_url(host) for host in hosts_in(hosts)] or workers
+    name = _default_name() if name is None else name
+    peers: int | list[str] = [_url(host) for host in split_hosts(hosts)] or workers
     if minutes is not None and not 0 < minutes < math.inf:
         raise UsageError(f"--minutes {minutes:g}: expected a number above 0, such as 60")
     if classify and data == "movielens":
         raise UsageError("--classify: movielens has ratings, so the file gets a recommender instead; leave it out")
     if (classify or epsilon is not None) and root is not None and isinstance(data, DefaultValue):
         data = "folder"
-    if (classify and data not in POINTS or epsilon is not None) and isinstance(mode, DefaultValue):
+    if (classify and data not in POINT_DATASETS or epsilon is not None) and isinstance(mode, DefaultValue):
         mode = "federated"
     data = str(data)
     if data == "folder" and root is None:
         raise UsageError("--data folder: give --root DIR too, the folder with the images")
-    given = _data_settings(overrides)
+    data_overrides = _parse_data_overrides(overrides)
     if epsilon is not None:
         if minutes is not None:
             raise UsageError("--minutes: with --epsilon the recipe is fixed; leave it out")
-        given |= {"name": data} | ({} if root is None else {"root": root})
-        return _conclude(_private_text(name, given, mode, peers, classify, epsilon, log), name, hosts, log)
-    text = experiment_text(name, data, root, mode, peers, {"data": given}, classify)
+        data_overrides |= {"name": data} | ({} if root is None else {"root": root})
+        return _write_experiment(
+            _dp_experiment_text(name, data_overrides, mode, peers, classify, epsilon, log), name, hosts, log
+        )
+    text = experiment_text(name, data, root, mode, peers, {"data": data_overrides}, classify)
     settings = degan.settings.build(degan.settings.parse(text))
 
     path = Path(SETTINGS)
-    is_here = root is not None and expand(root, "--root").exists()
-    if data == "folder" and root is not None and (is_here or not hosts) and not path.exists():
-        if not is_here:
+    root_exists = root is not None and expand(root, "--root").exists()
+    if data == "folder" and root is not None and (root_exists or not hosts) and not path.exists():
+        if not root_exists:
             raise UsageError(f"--root {root}: there is no such folder; name the folder with the images")
         may_mix = isinstance(mode, DefaultValue) and (len(peers) if isinstance(peers, list) else peers) > 1
-        of_site = {"root": root, **({"split": {"kind": "own"}} if hosts else {}), **given}
-        mode, blocks, lines, proposed = _recipe(
-            of_site, 1 if hosts else workers, mode, [may_mix, minutes, classify], log
+        site_data = {"root": root, **({"split": {"kind": "own"}} if hosts else {}), **data_overrides}
+        mode, blocks, lines, guessed = _choose_recipe(
+            site_data, 1 if hosts else workers, mode, [may_mix, minutes, classify], log
         )
-        if proposed and hosts:
+        if guessed and hosts:
             log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
-        elif proposed:
-            log.warn(f"warning: the guesses are written to {path} as settings; check data.{', data.'.join(proposed)}")
-            given |= proposed
-        blocks["data"] |= given
+        elif guessed:
+            log.warn(f"warning: the guesses are written to {path} as settings; check data.{', data.'.join(guessed)}")
+            data_overrides |= guessed
+        blocks["data"] |= data_overrides
         text = "".join(f"# {line}\n" for line in lines) + experiment_text(
             name, data, root, mode, peers, blocks, classify
         )
-    elif (data in BUILT_IN or is_here and not settings.data.download) and not path.exists():
-        length = _length(text, 1 if hosts else workers, minutes, log)
-        text = experiment_text(name, data, root, mode, peers, {"data": given, "run": length}, classify)
+    elif (data in BUILT_IN or root_exists and not settings.data.download) and not path.exists():
+        length = _estimate_run_length(text, 1 if hosts else workers, minutes, log)
+        text = experiment_text(name, data, root, mode, peers, {"data": data_overrides, "run": length}, classify)
     elif not path.exists():
-        if root is not None and not is_here and not hosts:
+        if root is not None and not root_exists and not hosts:
             log.warn(f"warning: there is no {root} yet; put the data there before the run, or set data.download")
-        _say_untimed("its data is not here", minutes, log)
-    return _conclude(text, name, hosts, log)
+        _report_no_estimate("its data is not here", minutes, log)
+    return _write_experiment(text, name, hosts, log)
 
 
-def _conclude(text: str, name: str, hosts: str, log: Log) -> int:
+def _write_experiment(text: str, name: str, hosts: str, log: Log) -> int:
     """Write the file, and print the next commands; returns 0. Raises UsageError."""
     path = Path(SETTINGS)
     _write(path, text)
     log.show(f"{path}: the experiment {name}, with its settings explained")
     if hosts:
         log.show(f"check the hosts with: python -m launch doctor {path}")
-        for number, host in enumerate(hosts_in(hosts)):
+        for number, host in enumerate(split_hosts(hosts)):
             log.show(f"on {host}, with a Redis there and in a folder with this file: python -m degan.worker {number}")
     else:
         log.show(f"train all workers on this machine with: python -m launch local {path}")
@@ -218,7 +220,7 @@ def _conclude(text: str, name: str, hosts: str, log: Log) -> int:
     return 0
 
 
-def _private_text(
+def _dp_experiment_text(
     name: str, data: dict[str, Any], mode: str, peers: int | list[str], classify: bool, epsilon: float, log: Log
 ) -> str:
     """Return the experiment file for differential privacy. It may be shared, so it has no statistics of the data."""
@@ -226,27 +228,27 @@ def _private_text(
     is_folder = data["name"] == "folder"
     on_hosts = isinstance(peers, list)
     data = {"split": {"kind": "own" if on_hosts and is_folder else "iid"}} | data
-    plain = {"name": name, "peers": peers, block: {"name": "private"}, "privacy": {"epsilon": epsilon}}
-    plain["mode"] = {"name": str(mode)}
+    values = {"name": name, "peers": peers, block: {"name": "private"}, "privacy": {"epsilon": epsilon}}
+    values["mode"] = {"name": str(mode)}
     # Validate all other settings before reading the images.
-    degan.settings.build(plain | {"data": ({"classes": [0, 1], "channels": 1} if is_folder else {}) | data})
+    degan.settings.build(values | {"data": ({"classes": [0, 1], "channels": 1} if is_folder else {}) | data})
 
     if is_folder and expand(data["root"], "--root").exists():
-        of_site = {key: value for key, value in data.items() if key != "name"}
-        _, blocks, _, proposed = _recipe(
-            of_site, len(peers) if isinstance(peers, list) else peers, mode, [False, None, classify, epsilon], log
+        site_data = {key: value for key, value in data.items() if key != "name"}
+        _, blocks, _, guessed = _choose_recipe(
+            site_data, len(peers) if isinstance(peers, list) else peers, mode, [False, None, classify, epsilon], log
         )
-        if proposed and on_hosts:
+        if guessed and on_hosts:
             log.warn("warning: the other hosts have other files, so give this host's worker those lines with --set")
-        elif proposed:
+        elif guessed:
             log.warn(
-                f"warning: the guesses are written to {SETTINGS} as settings; check data.{', data.'.join(proposed)}"
+                f"warning: the guesses are written to {SETTINGS} as settings; check data.{', data.'.join(guessed)}"
             )
-        data = blocks["data"] | ({} if on_hosts else proposed) | data
+        data = blocks["data"] | ({} if on_hosts else guessed) | data
     elif is_folder and not (on_hosts and {"classes", "channels"} <= data.keys()):
         fix = ", or declare them with --set data.classes=[A,B] --set data.channels=3" * on_hosts
         raise UsageError(f"--root {data['root']}: there is no such folder; name the folder with the images{fix}")
-    for line in protection.statement(degan.settings.build(plain | {"data": data})):
+    for line in protection.statement(degan.settings.build(values | {"data": data})):
         log.show(line)
 
     (top,) = _structs(type_info(Experiment))
@@ -256,74 +258,80 @@ def _private_text(
         "# A degan experiment with differential privacy; see docs/epsilon.md. This whole file counts as public.",
         '# A line "#key: value" is a default. To change it, remove the "#".',
         "",
-        *_lines(top, {"name": name, "peers": peers}, ("name", "peers", "device")),
+        *_field_lines(top, {"name": name, "peers": peers}, ("name", "peers", "device")),
         "",
         "data:",
-        *_lines(kinds["data"][0], data, [*data, "root", "download", *(OF_FOLDERS if is_folder else ())], indent=2),
+        *_field_lines(
+            kinds["data"][0], data, [*data, "root", "download", *(FOLDER_KEYS if is_folder else ())], indent=2
+        ),
         "",
         "# The recipe is fixed: each try with other settings spends the budget again.",
         f"{block}:",
         "  name: private",
-        *_lines(network, {}, ("image_size",) if classify else ("symmetry",), indent=2),
+        *_field_lines(network, {}, ("image_size",) if classify else ("symmetry",), indent=2),
         "",
         "privacy:",
-        *_lines(kinds["privacy"][0], {"epsilon": epsilon}, ("epsilon", "delta", "budget"), indent=2),
-        *([] if classify else ["", "run:", *_lines(kinds["run"][0], {"metrics": ["utility"]}, ("metrics",), indent=2)]),
+        *_field_lines(kinds["privacy"][0], {"epsilon": epsilon}, ("epsilon", "delta", "budget"), indent=2),
+        *(
+            []
+            if classify
+            else ["", "run:", *_field_lines(kinds["run"][0], {"metrics": ["utility"]}, ("metrics",), indent=2)]
+        ),
     ]
     return "\n".join(lines) + "\n"
 
 
-def _data_settings(overrides: Sequence[str]) -> dict[str, Any]:
+def _parse_data_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     """Parse `--set data.key=value` into values by key. Raises UsageError for any other form."""
-    given = {}
+    values = {}
     for item in overrides:
         setting = re.fullmatch(r"\s*data\.(?!name\b|root\b)(\w+)\s*=(.*)", item, re.DOTALL)
         if setting is None:
             raise UsageError("--set: expected data.KEY=VALUE, such as data.label_column=dx; edit the file for the rest")
-        given[setting[1]] = degan.settings.parse(setting[2], f"--set data.{setting[1]}")
-    return given
+        values[setting[1]] = degan.settings.parse(setting[2], f"--set data.{setting[1]}")
+    return values
 
 
-def _length(text: str, workers: int, minutes: float | None, log: Log) -> dict[str, Any]:
+def _estimate_run_length(text: str, workers: int, minutes: float | None, log: Log) -> dict[str, Any]:
     """Return the `run` settings for a run of at most `minutes` on this machine, and print the expected duration."""
     command = [sys.executable, "-m", "degan.worker.duration", text, str(workers), json.dumps(minutes)]
-    done = processes.run(command, environment=processes.environment_for_degan())
-    if done.code:
-        _say_untimed(str(processes.failure("the timing", done.code, done.errors.splitlines())), minutes, log)
+    result = processes.run(command, environment=processes.environment_for_degan())
+    if result.code:
+        _report_no_estimate(str(processes.failure("the timing", result.code, result.errors.splitlines())), minutes, log)
         return {}
-    plan = json.loads(done.output)
+    plan = json.loads(result.output)
     log.show(plan["line"])
     return dict(plan["run"])
 
 
-def _say_untimed(why: str, minutes: float | None, log: Log) -> None:
+def _report_no_estimate(why: str, minutes: float | None, log: Log) -> None:
     """Report that the duration cannot be estimated. Raises UsageError if the user asked for a duration."""
     if minutes is not None:
         raise UsageError(f"--minutes: the run cannot be timed ({why}); leave it out, and set run.steps in the file")
     log.show(f"the run cannot be timed ({why}); once it trains, it shows the time left")
 
 
-def _recipe(
-    data: dict[str, Any], workers: int, mode: str, wishes: Sequence[Any], log: Log
+def _choose_recipe(
+    data: dict[str, Any], workers: int, mode: str, recipe_args: Sequence[Any], log: Log
 ) -> tuple[str, dict[str, Any], list[str], dict[str, Any]]:
     """Choose a recipe for the images and this machine.
 
     Returns the mode, the settings blocks, lines about what to expect, and the guessed data settings.
 
     Args:
-        wishes: the further arguments of `degan.worker.recipe.recipe`.
+        recipe_args: the further arguments of `degan.worker.recipe.recipe`.
 
     Raises:
         UsageError: the error with which a run on these images would stop.
     """
     log.show(f"inspecting the images in {data['root']}, and this machine")
     # A subprocess, because it loads torch to try the networks on this machine.
-    words = [yaml_text.dump(data), str(workers), mode, *map(json.dumps, wishes)]
-    command = [sys.executable, "-m", "degan.worker.recipe", *words]
-    done = processes.run(command, environment=processes.environment_for_degan())
-    if done.code:
-        raise processes.failure("inspecting the images", done.code, done.errors.splitlines())
-    recipe = json.loads(done.output)
+    args = [yaml_text.dump(data), str(workers), mode, *map(json.dumps, recipe_args)]
+    command = [sys.executable, "-m", "degan.worker.recipe", *args]
+    result = processes.run(command, environment=processes.environment_for_degan())
+    if result.code:
+        raise processes.failure("inspecting the images", result.code, result.errors.splitlines())
+    recipe = json.loads(result.output)
     lines = "\n".join(recipe["lines"]).splitlines()
     log.show("\n".join(lines))
     for warning in recipe["warnings"]:
@@ -340,7 +348,7 @@ def write_algorithm(log: Log) -> int:
     Raises:
         UsageError: the file exists already, or cannot be written.
     """
-    _write(Path(ALGORITHM), (FILES / ALGORITHM).read_text(encoding="utf-8"))
+    _write(Path(ALGORITHM), (EXAMPLES_DIR / ALGORITHM).read_text(encoding="utf-8"))
     log.show(f"{ALGORITHM}: templates for custom algorithms: on a graph, in rounds and all-to-all")
     log.show(f"train with the first: python -m launch local digits-gossip --code {ALGORITHM} --set mode.name=dpsgd")
     return 0
@@ -349,7 +357,7 @@ def write_algorithm(log: Log) -> int:
 def _write(path: Path, text: str) -> None:
     """Write a new file. Raises UsageError if it already exists or cannot be written."""
     try:
-        write_atomically(path, as_called(text), may_replace=False)
+        write_atomically(path, rewrite_commands(text), may_replace=False)
     except FileExistsError:
         raise UsageError(
             f"{path.absolute()} exists already and was not changed; move it, or use another folder"
@@ -385,12 +393,12 @@ def experiment_text(
     Raises:
         SettingsError: there is no such mode.
     """
-    mode = algorithms.spelled(str(mode), {})
+    mode = algorithms.canonical_name(str(mode), {})
     blocks = {field.name: field.type for field in _structs(type_info(algorithms.experiment(mode, {})))[0].fields}
     (top,) = _structs(type_info(Experiment))
     modes = {str(struct.tag): struct for struct in _structs(blocks["mode"])}
     block = "model"
-    model = "mlp" if data in POINTS else "dcgan"
+    model = "mlp" if data in POINT_DATASETS else "dcgan"
     comment = [
         "# The networks of a GAN. `python -m launch new --classify` writes a classifier; or, without the GAN settings:",
         "#   classifier: {name: gn_lenet, image_size: 32}",
@@ -401,104 +409,110 @@ def experiment_text(
         comment, training = ["# The recommender, which learns the ratings."], ["keep_local", "optimiser"]
     elif classify:
         block = "classifier"
-        model = "mlp" if data in POINTS else "pretrained"
+        model = "mlp" if data in POINT_DATASETS else "pretrained"
         comment, training = ["# The classifier; see docs/classifiers.md."], ["keep_local", "optimiser"]
     models = {str(struct.tag): struct for struct in _structs(blocks[block])}
     split = "own" if isinstance(peers, list) and data == "folder" else "iid"
-    given_data = {"name": data, **({} if root is None else {"root": root}), "batch_size": 32, "split": {"kind": split}}
+    data_values = {"name": data, **({} if root is None else {"root": root}), "batch_size": 32, "split": {"kind": split}}
     # scikit-learn's digits are few and small.
-    given_model = {"width": 12} if data == "digits" and block == "model" else {}
-    given_run: dict[str, Any] = {"steps": 2000, "evaluate_samples": 1000}
+    model_values = {"width": 12} if data == "digits" and block == "model" else {}
+    run_values: dict[str, Any] = {"steps": 2000, "evaluate_samples": 1000}
     recipe, mode_keys = dict(recipe or {}), None
     if block == "classifier":
-        given_model = recipe.get("classifier", {})
-        given_run = {"steps": 2000, "personal": True}
+        model_values = recipe.get("classifier", {})
+        run_values = {"steps": 2000, "personal": True}
     if model == "pretrained":
-        given_run["steps"] = 1
+        run_values["steps"] = 1
         mode_keys = ("fraction", "local_steps")
         recipe.setdefault("connect_timeout_s", CONNECT_TIMEOUT_S)
         recipe.setdefault("optimiser", {"lr": FINE_TUNING_LR})
         recipe["mode"] = {"fraction": 1.0, "local_steps": 1} if mode == "federated" else {}
-    given_data |= {"validation": VALIDATION if block == "classifier" else 0.1} | recipe.get("data", {})
+    data_values |= {"validation": VALIDATION_FRACTION if block == "classifier" else 0.1} | recipe.get("data", {})
     if "model" in recipe:
-        given_model = recipe["model"]
-        given_run = {}
+        model_values = recipe["model"]
+        run_values = {}
         model = recipe["model"]["name"]
-    given_run |= recipe.get("run", {})
+    run_values |= recipe.get("run", {})
     # A GAN has no personal model, and a classifier has no additional metrics.
-    run_keys = {*given_run, *(TEXTS.keys() - {"personal" if block == "model" else "metrics"})}
-    data_keys = ["root", "download", *(OF_FOLDERS if data == "folder" else ())]
+    run_keys = {*run_values, *(COMMENTS.keys() - {"personal" if block == "model" else "metrics"})}
+    data_keys = ["root", "download", *(FOLDER_KEYS if data == "folder" else ())]
     return "\n".join(
         [
             "# A degan experiment; use the same file on every host. docs/settings.md explains every setting.",
             '# A line "#key: value" is a default. To change it, remove the "#".',
             "",
-            *_lines(top, {"name": name}, ("name", "seed")),
+            *_field_lines(top, {"name": name}, ("name", "seed")),
             "",
             "# The workers: a number, for `python -m launch local`; on hosts, each worker's Redis URL, in order:",
             "#   peers: ['redis://host0:6379', 'redis://:PASSWORD@host1:6379']",
             "# `python -m degan.worker N` is worker N. In a password write %23 for #, %2F for /, %40 for @.",
-            *_lines(top, recipe | {"peers": peers}, ("peers", "connect_timeout_s", "device")),
+            *_field_lines(top, recipe | {"peers": peers}, ("peers", "connect_timeout_s", "device")),
             "",
             "# The data. `folder` reads images, DICOM or NIfTI from ROOT, ROOT/CLASS, or ROOT/train/CLASS and",
             "# ROOT/test/CLASS. The split `own` is for hosts that each hold their own data. Every other split",
             "# takes the shards from one dataset, and every host needs a copy of the whole.",
             "data:",
-            *_lines(_structs(blocks["data"])[0], given_data, [*given_data, *data_keys], indent=2),
+            *_field_lines(_structs(blocks["data"])[0], data_values, [*data_values, *data_keys], indent=2),
             "",
             *comment,
             f"{block}:",
-            f"  {f'name: {model}'.ljust(COLUMN - 2)}  # {_listed(models)}",
-            *_lines(models[model], given_model, indent=2),
-            *_lines(top, recipe, training),
+            f"  {f'name: {model}'.ljust(COMMENT_COLUMN - 2)}  # {_join_with_or(models)}",
+            *_field_lines(models[model], model_values, indent=2),
+            *_field_lines(top, recipe, training),
             "",
             "# The algorithm by which the workers train together; docs/modes has a page for each.",
             "mode:",
-            f"  {f'name: {mode}'.ljust(COLUMN - 2)}  # {_listed(modes)}",
-            *_lines(modes[mode], recipe.get("mode", {}), mode_keys, indent=2),
+            f"  {f'name: {mode}'.ljust(COMMENT_COLUMN - 2)}  # {_join_with_or(modes)}",
+            *_field_lines(modes[mode], recipe.get("mode", {}), mode_keys, indent=2),
             "",
             "# The length of the run. An interval of 0 means never.",
             "run:",
-            *_lines(_structs(blocks["run"])[0], given_run, list(run_keys), indent=2),
+            *_field_lines(_structs(blocks["run"])[0], run_values, list(run_keys), indent=2),
             "",
             "# The connections.",
-            *_lines(top, {}, ("bus", "security")),
+            *_field_lines(top, {}, ("bus", "security")),
             "",
         ]
     )
 
 
-def _lines(
-    struct: StructType, given: Mapping[str, Any], keys: Sequence[str] | None = None, indent: int = 0
+def _field_lines(
+    struct: StructType, values: Mapping[str, Any], keys: Sequence[str] | None = None, indent: int = 0
 ) -> Iterator[str]:
     """Yield a struct's fields as lines: a given value as a setting, and a default as a comment.
 
     Args:
-        keys: the fields to write; None for all that have a given value or an entry in `TEXTS`.
+        keys: the fields to write; None for all that have a given value or an entry in `COMMENTS`.
     """
     for field in struct.fields:
-        if field.name in (keys or {*given, *TEXTS}):
-            is_given = field.name in given
-            value = given[field.name] if is_given else _default(field)
-            setting = f"{'' if is_given else '#'}{field.name}: {_flow(value)}"
+        if field.name in (keys or {*values, *COMMENTS}):
+            is_given = field.name in values
+            value = values[field.name] if is_given else _default(field)
+            setting = f"{'' if is_given else '#'}{field.name}: {_to_flow_yaml(value)}"
             choices = _choices(field.type)
-            comment = ": ".join(filter(None, [TEXTS.get(field.name, ""), _listed(choices) if len(choices) > 1 else ""]))
+            comment = ": ".join(
+                filter(None, [COMMENTS.get(field.name, ""), _join_with_or(choices) if len(choices) > 1 else ""])
+            )
             if isinstance(value, dict) and not choices:
                 # A whole block is too long for a comment on its line.
                 yield f"{' ' * indent}# {comment}"
                 yield " " * indent + setting
             else:
-                yield " " * indent + (f"{setting.ljust(COLUMN - indent)}  # {comment}" if comment else setting)
+                yield " " * indent + (f"{setting.ljust(COMMENT_COLUMN - indent)}  # {comment}" if comment else setting)
 
 
 def _default(field: Field) -> Any:
     default = field.default if field.default is not msgspec.NODEFAULT else field.default_factory()
-    plain = msgspec.to_builtins(default)
+    value_tree = msgspec.to_builtins(default)
     # A block is written on one line, so omit the keys without a value.
-    return {key: value for key, value in plain.items() if value is not None} if isinstance(plain, dict) else plain
+    return (
+        {key: value for key, value in value_tree.items() if value is not None}
+        if isinstance(value_tree, dict)
+        else value_tree
+    )
 
 
-def _flow(value: Any) -> str:
+def _to_flow_yaml(value: Any) -> str:
     """Format a value as one line of YAML, or as JSON if the loader would misread the YAML (such as 1e3)."""
     text = yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=10_000)
     text = text.removesuffix("...\n").strip()
@@ -523,13 +537,13 @@ def _structs(kind: Type) -> list[StructType]:
     return [option for option in options if isinstance(option, StructType)]
 
 
-def _listed(words: Sequence[str] | Mapping[str, Any]) -> str:
+def _join_with_or(items: Sequence[str] | Mapping[str, Any]) -> str:
     """Format words as `a, b or c`."""
-    *most, last = list(words) or [""]
-    return f"{', '.join(most)} or {last}" if most else last
+    *leading, last = list(items) or [""]
+    return f"{', '.join(leading)} or {last}" if leading else last
 
 
-def _name() -> str:
+def _default_name() -> str:
     """Return the current folder's name if it is a valid experiment name, else "experiment"."""
     name = Path.cwd().name
     try:

@@ -10,34 +10,34 @@ from degan.settings import code_option
 from launch.local.servers import KINDS
 
 
-def hosts_in(text: str) -> list[str]:
+def split_hosts(text: str) -> list[str]:
     """The hosts of `--hosts a,b,c`."""
     return [host.strip() for host in text.split(",")] if text else []
 
 
-def _experiment(parser: ArgumentParser) -> None:
+def _add_experiment(parser: ArgumentParser) -> None:
     where = "experiment file, run folder, or the name of a bundled experiment"
     parser.add_argument(
         "file", metavar="FILE", nargs="?", help=f"{where}; default: $DEGAN_CONFIG, else ./experiment.yaml"
     )
-    _changes(parser, "override a setting; repeatable")
+    _add_overrides(parser, "override a setting; repeatable")
 
 
-def _changes(parser: ArgumentParser, text: str) -> None:
-    parser.add_argument("--set", dest="overrides", metavar="a.b=c", action="append", default=[], help=text)
+def _add_overrides(parser: ArgumentParser, help_text: str) -> None:
+    parser.add_argument("--set", dest="overrides", metavar="a.b=c", action="append", default=[], help=help_text)
     code_option.add_options(parser)
 
 
-def _workers(parser: ArgumentParser) -> None:
+def _add_workers(parser: ArgumentParser) -> None:
     parser.add_argument("--workers", metavar="N", type=int, help="number of workers; default: from peers")
 
 
-def _containers(parser: ArgumentParser, mount: str, text: str) -> None:
-    parser.add_argument("--mount", dest="mounts", metavar=mount, action="append", default=[], help=text)
+def _add_container_options(parser: ArgumentParser, mount: str, help_text: str) -> None:
+    parser.add_argument("--mount", dest="mounts", metavar=mount, action="append", default=[], help=help_text)
     parser.add_argument("--gpus", metavar="N", type=int, default=0, help="GPUs per worker; default: 0")
 
 
-def _training(parser: ArgumentParser, dry: str) -> None:
+def _add_training_options(parser: ArgumentParser, dry: str) -> None:
     parser.add_argument("--dry-run", dest="is_dry", action="store_true", help=dry)
     parser.add_argument("--quiet", action="store_true", help="show only events, warnings and errors")
     parser.add_argument("--log-json", action="store_true", help="print each line as a JSON object")
@@ -90,9 +90,9 @@ def new(parser: ArgumentParser) -> None:
 
 
 def local(parser: ArgumentParser) -> None:
-    _experiment(parser)
+    _add_experiment(parser)
     parser.add_argument("--out", metavar="DIR", help="the run folder; default: runs/NAME")
-    _workers(parser)
+    _add_workers(parser)
     parser.add_argument(
         "--bus", choices=("auto", *KINDS), default="auto", help="the Redis implementation; default: the first one found"
     )
@@ -113,11 +113,11 @@ def local(parser: ArgumentParser) -> None:
         type=int,
         help="run K workers as threads of one process, for hundreds of workers; they fail together",
     )
-    _training(parser, dry="check everything, print the plan, and start nothing")
+    _add_training_options(parser, dry="check everything, print the plan, and start nothing")
 
 
 def hosts(parser: ArgumentParser) -> None:
-    _experiment(parser)
+    _add_experiment(parser)
     parser.add_argument(
         "--hosts", metavar="a,b,c", required=True, help="one host per worker, or a file that lists them"
     )
@@ -130,18 +130,18 @@ def hosts(parser: ArgumentParser) -> None:
     )
     parser.add_argument("--sync", action="store_true", help="copy this machine's degan to the hosts; they need PyTorch")
     parser.add_argument("--resume", action="store_true", help="resume the stopped run in DIR")
-    _real_images(parser)
-    _training(parser, dry="print the plan without contacting a host")
+    _add_real_images(parser)
+    _add_training_options(parser, dry="print the plan without contacting a host")
 
 
-def _real_images(parser: ArgumentParser) -> None:
+def _add_real_images(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--real-images", action="store_true", help="with the split own, copy the hosts' real images too (reals.png)"
     )
 
 
 def sweep(parser: ArgumentParser) -> None:
-    _experiment(parser)
+    _add_experiment(parser)
     parser.add_argument(
         "--grid",
         dest="grids",
@@ -166,13 +166,13 @@ def sweep(parser: ArgumentParser) -> None:
         help="options for degan hosts or degan slurm, such as '--python /opt/py'",
     )
     parser.add_argument("--resume", action="store_true", help="resume the sweep in DIR; you can add values")
-    _training(parser, dry="list the runs without starting them")
+    _add_training_options(parser, dry="list the runs without starting them")
 
 
 def slurm(parser: ArgumentParser) -> None:
-    _experiment(parser)
+    _add_experiment(parser)
     parser.add_argument("--out", metavar="DIR", help="the run folder, which the nodes share; default: runs/NAME")
-    _workers(parser)
+    _add_workers(parser)
     parser.add_argument(
         "--sbatch", metavar="OPTIONS", default="", help="sbatch options, such as '--partition=gpu --time=8:00:00'"
     )
@@ -189,25 +189,25 @@ def slurm(parser: ArgumentParser) -> None:
 
 
 def kubernetes(parser: ArgumentParser) -> None:
-    _experiment(parser)
+    _add_experiment(parser)
     parser.add_argument("--image", metavar="IMAGE", required=True, help="a container image with degan")
     parser.add_argument("--out", metavar="FILE", help="a new file; default: NAME.yaml")
-    _workers(parser)
-    _containers(parser, "CLAIM:/PATH", "mount a volume claim; one at /runs keeps the run folders")
+    _add_workers(parser)
+    _add_container_options(parser, "CLAIM:/PATH", "mount a volume claim; one at /runs keeps the run folders")
 
 
 def compose(parser: ArgumentParser) -> None:
-    _experiment(parser)
+    _add_experiment(parser)
     parser.add_argument("--out", metavar="DIR", help="a new folder; default: NAME-compose")
-    _workers(parser)
-    _containers(parser, "/DIR:/PATH", "mount a data folder read-only; repeatable")
+    _add_workers(parser)
+    _add_container_options(parser, "/DIR:/PATH", "mount a data folder read-only; repeatable")
 
 
 def grid5000(parser: ArgumentParser) -> None:
-    _experiment(parser)
+    _add_experiment(parser)
     parser.add_argument("--cluster", metavar="NAME", required=True, help="the nodes' cluster, such as paravance")
     parser.add_argument("--out", metavar="FILE", help="a new file; default: NAME-grid5000.py")
-    _workers(parser)
+    _add_workers(parser)
     parser.add_argument(
         "--walltime", metavar="HH:MM:SS", default="02:00:00", help="length of the reservation; default: 02:00:00"
     )
@@ -258,7 +258,7 @@ def collect(parser: ArgumentParser) -> None:
     parser.add_argument("runs", metavar="RUN", nargs="+", help="the run folder of a host, finished or not")
     parser.add_argument("--out", metavar="DIR", required=True, help="a new folder for the whole run")
     parser.add_argument("--no-checkpoints", action="store_true", help="do not copy checkpoints")
-    _real_images(parser)
+    _add_real_images(parser)
 
 
 def compare(parser: ArgumentParser) -> None:
@@ -272,7 +272,7 @@ def compare(parser: ArgumentParser) -> None:
 
 
 def doctor(parser: ArgumentParser) -> None:
-    _experiment(parser)
+    _add_experiment(parser)
     parser.add_argument("--json", dest="is_json", action="store_true", help="print everything as one JSON document")
     parser.add_argument("--out", metavar="DIR", help="the run folder that will be used; default: runs/NAME")
 
@@ -325,7 +325,7 @@ def join(parser: ArgumentParser) -> None:
     parser.add_argument("file", metavar="INVITATION", help="the invitation file from the study's organiser")
     parser.add_argument("--root", metavar="DIR", help="the folder with this site's data")
     parser.add_argument("--out", metavar="DIR", help="the run folder; default: runs/STUDY-SITE")
-    _changes(parser, "override a setting of this site; repeatable")
+    _add_overrides(parser, "override a setting of this site; repeatable")
     parser.add_argument(
         "--check",
         dest="is_check",
@@ -336,10 +336,10 @@ def join(parser: ArgumentParser) -> None:
         "--page", metavar="FILE.md", help="also write what this study sends and hides, for its approver"
     )
     parser.add_argument("--init-from", metavar="FILE", help="the study's initial weights, if any")
-    site_data(parser)
+    add_site_data_options(parser)
 
 
-def site_data(parser: ArgumentParser) -> None:
+def add_site_data_options(parser: ArgumentParser) -> None:
     """The options that say how a site's files are read."""
     for flag, metavar, key, text in (
         ("--label-file", "FILE", "data.label_file", "the file that lists the labels"),

@@ -25,4 +25,4 @@ class Output(Log):
     def progress(self, text: str) -> None:
         """Show a worker's progress on the screen only, since the worker's own log.txt already has it."""
         if not self.is_quiet:
-            self._screen.handle(self._record("progress", text, {}))
+            self._terminal.handle(self._record("progress", text, {}))

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from degan import HOME
 
-NAMES = ("config", "degan", "launch", "peers")
+PACKAGES = ("config", "degan", "launch", "peers")
 # Not all of PyTorch's builds are on the usual index.
 TORCH = ("torch", "torchvision")
 
@@ -46,14 +46,14 @@ def _files() -> Iterator[tuple[str, bytes]]:
         f"degan-{version()}.dist-info/METADATA",
         f"Metadata-Version: 2.1\nName: degan\nVersion: {version()}\n".encode(),
     )
-    for name in NAMES:
+    for name in PACKAGES:
         root = HOME / name
         for path in sorted(root.rglob("*")):
             if path.is_file() and "__pycache__" not in path.parts:
                 yield f"{name}/{path.relative_to(root)}", path.read_bytes()
 
 
-def needed() -> list[str]:
+def dependencies() -> list[str]:
     """Return degan's requirements, without PyTorch and the extras."""
     requirements = [line for line in importlib.metadata.requires("degan") or [] if "extra ==" not in line]
     return sorted(line for line in requirements if re.split(r"[^\w-]", line)[0] not in TORCH)

@@ -15,16 +15,16 @@ from pathlib import Path
 from typing import IO, NamedTuple, Protocol, TypeVar
 
 from degan.errors import UsageError
-from degan.utils.console import FIX
+from degan.utils.console import USAGE_ERROR
 
 ROOT = Path(__file__).resolve().parent.parent
-CHILD = ROOT / "degan" / "utils" / "die_with_parent.py"
+DIE_WITH_PARENT = ROOT / "degan" / "utils" / "die_with_parent.py"
 POLL_S = 0.05
 # A killed process exits almost at once; taking this long means that a disk or driver hangs.
-KILLED_S = 10.0
+KILL_TIMEOUT_S = 10.0
 TAIL_BYTES = 16 * 1024
 TAIL_LINES = 12
-PIPE, NOWHERE = subprocess.PIPE, subprocess.DEVNULL
+PIPE, DEVNULL = subprocess.PIPE, subprocess.DEVNULL
 Child = subprocess.Popen[bytes]
 
 
@@ -48,7 +48,7 @@ class Process(Protocol):
 P = TypeVar("P", bound=Process)
 
 
-class Bond(enum.Enum):
+class Lifetime(enum.Enum):
     """How a child's lifetime and signals are tied to this process."""
 
     # It dies with the thread that starts it, even after `kill -9` (`degan.utils.die_with_parent`), and does not receive
@@ -77,14 +77,14 @@ def run(
         UsageError: it cannot be started, or has not ended in time.
     """
     try:
-        ended = subprocess.run(
-            command, stdin=NOWHERE, capture_output=True, errors="replace", timeout=timeout_s, env=environment
+        result = subprocess.run(
+            command, stdin=DEVNULL, capture_output=True, errors="replace", timeout=timeout_s, env=environment
         )
     except subprocess.TimeoutExpired as error:
         raise UsageError(f"{command[0]} took longer than {error.timeout:.0f} s and was stopped") from None
     except OSError as error:
         raise UsageError(f"cannot run {command[0]}: {error.strerror or error}") from None
-    return CommandResult(ended.returncode, ended.stdout, ended.stderr)
+    return CommandResult(result.returncode, result.stdout, result.stderr)
 
 
 def start(
@@ -92,21 +92,23 @@ def start(
     output: IO[bytes] | int | None,
     errors: IO[bytes] | int | None = subprocess.STDOUT,
     *,
-    bond: Bond = Bond.DIES_WITH_US,
+    bond: Lifetime = Lifetime.DIES_WITH_US,
     environment: Mapping[str, str] | None = None,
-    stdin: int | None = NOWHERE,
+    stdin: int | None = DEVNULL,
     passed: Sequence[int] = (),
     folder: Path | None = None,
 ) -> Child:
     """Start a command.
 
     Args:
-        output, errors, stdin: a file, `PIPE`, `NOWHERE`, or None to inherit. By default, errors go to the output.
+        output, errors, stdin: a file, `PIPE`, `DEVNULL`, or None to inherit. By default, errors go to the output.
         environment: defaults to `environment_for_degan()`.
         passed: descriptors that the child gets under the same numbers.
         folder: the working directory.
     """
-    wrapper = [sys.executable, "-I", "-S", str(CHILD), str(os.getpid())] if bond is Bond.DIES_WITH_US else []
+    wrapper = (
+        [sys.executable, "-I", "-S", str(DIE_WITH_PARENT), str(os.getpid())] if bond is Lifetime.DIES_WITH_US else []
+    )
     return subprocess.Popen(
         [*wrapper, *command],
         stdin=stdin,
@@ -114,18 +116,18 @@ def start(
         stderr=errors,
         env=environment_for_degan() if environment is None else environment,
         cwd=folder,
-        start_new_session=bond is not Bond.IN_OUR_GROUP,
+        start_new_session=bond is not Lifetime.IN_OUR_GROUP,
         pass_fds=passed,
     )
 
 
-def ignoring(numbers: Iterable[signal.Signals], command: Sequence[str]) -> list[str]:
+def ignore_signals(numbers: Iterable[signal.Signals], command: Sequence[str]) -> list[str]:
     """Wrap a command so that it starts with these signals ignored."""
     names = " ".join(number.name.removeprefix("SIG") for number in numbers)
     return ["sh", "-c", f'trap "" {names}; exec "$@"', "sh", *command]
 
 
-def words_of(option: str, text: str) -> list[str]:
+def split_args(option: str, text: str) -> list[str]:
     """Split an option's value into another program's arguments, as a shell does. Raises UsageError."""
     try:
         return shlex.split(text)
@@ -180,7 +182,7 @@ def stop(
     for process in running:
         # It exits once its disk or driver responds again; the caller has other processes to stop.
         with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(KILLED_S)
+            process.wait(KILL_TIMEOUT_S)
     return running
 
 
@@ -210,7 +212,7 @@ def signal_pid(pid: int | None, number: signal.Signals) -> None:
             os.kill(pid, number)
 
 
-def how_it_ended(code: int | None) -> str:
+def describe_exit(code: int | None) -> str:
     """Describe an exit status: `exit code 2`, or `killed by SIGKILL`."""
     assert code is not None, "the process has ended"
     if code >= 0:
@@ -234,20 +236,20 @@ def output_lines(file: IO[bytes]) -> list[str]:
     return _lines(read_output(file, 0))
 
 
-def failure(doing: str, code: int | None, lines: list[str], fix: str = "") -> UsageError:
+def failure(action: str, code: int | None, lines: list[str], fix: str = "") -> UsageError:
     """Build the error for a failed child: its own last line for a user error, or else how it exited.
 
     Args:
-        doing: what failed, for the beginning of the error.
+        action: what failed, for the beginning of the error.
         code: the child's exit code.
         lines: the lines of its standard error.
         fix: what the user can do if the child gives no advice.
     """
-    if code == FIX and lines:
+    if code == USAGE_ERROR and lines:
         # An error in custom code has its traceback below that line.
         first = max((number for number, line in enumerate(lines) if line.startswith("degan: ")), default=-1)
         return UsageError("\n".join(lines[first:]).removeprefix("degan: "))
-    head = "; ".join(filter(None, [f"{doing} failed ({how_it_ended(code)})", fix, "its last lines:"]))
+    head = "; ".join(filter(None, [f"{action} failed ({describe_exit(code)})", fix, "its last lines:"]))
     return UsageError("\n  ".join([head, *lines[-TAIL_LINES:]]))
 
 

@@ -109,13 +109,13 @@ class Averaging:
         if codec not in CODECS:
             raise SetupError(f"`codec` must be one of {', '.join(CODECS)}, but is {codec!r}")
         self._tensors = None if module is None else Tensors(module)
-        self.values = _array_of(values) if self._tensors is None else self._tensors.values
+        self.values = _to_float32(values) if self._tensors is None else self._tensors.values
         self.round = 0
         self.peers: tuple[int, ...] = ()
-        self._saved = _rounds_of(resume)
+        self._saved_rounds = _parse_saved_rounds(resume)
         topology = build(graph, len(urls), degree=degree)
-        near = topology.acquaintances(worker)
-        later = [peer for peer in topology.ever(worker) if peer not in near]
+        near = topology.rendezvous_peers(worker)
+        later = [peer for peer in topology.all_neighbours(worker) if peer not in near]
         if min_peers > len(near) + len(later):
             raise SetupError(
                 f"`min_peers` is {min_peers}, but worker {worker} has only {len(near) + len(later)} neighbours; lower "
@@ -136,7 +136,7 @@ class Averaging:
             timeout_s=timeout_s,
             stall_timeout_s=stall_timeout_s,
         )
-        with contextlib.ExitStack() as opened:
+        with contextlib.ExitStack() as stack:
             self._bus = RedisBus(
                 run=run,
                 worker=worker,
@@ -149,7 +149,7 @@ class Averaging:
                 may_take_over=take_over,
                 access=access,
             )
-            opened.callback(self._bus.close)
+            stack.callback(self._bus.close)
             rendezvous = Rendezvous(
                 self._bus,
                 agreed,
@@ -160,26 +160,26 @@ class Averaging:
                 workers=len(urls),
                 peers=near,
             )
-            opened.callback(rendezvous.close)
+            stack.callback(rendezvous.close)
             self._lease = rendezvous.lease
             self._neighbours = Neighbours(self._bus, layout, topology, options, rendezvous.lease, log)
-            opened.callback(self._neighbours.close)
-            rendezvous.claim(self._saved)
-            start = rendezvous.meet(self._saved, {})
+            stack.callback(self._neighbours.close)
+            rendezvous.claim(self._saved_rounds)
+            start = rendezvous.meet(self._saved_rounds, {})
             # A worker that joins a running group has no step of its own, and adopts the group's.
             self.round = self._neighbours.start(start, start.step, {KIND: self.values.size}, self._load)
-            if start.kind == "together" and self._saved and self.round < self._saved[-1]:
+            if start.kind == "together" and self._saved_rounds and self.round < self._saved_rounds[-1]:
                 log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
-            self._saved = [round for round in self._saved if round <= self.round]
-            self._opened = opened.pop_all()
+            self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
+            self._exit_stack = stack.pop_all()
 
     def _fail(self, error: BaseException) -> None:
         self._neighbours.roster.fail(error)
 
     def _load(self, vectors: Mapping[str, np.ndarray], _: dict[str, Any]) -> None:
-        self._take(vectors[KIND])
+        self._set_values(vectors[KIND])
 
-    def _take(self, average: np.ndarray) -> None:
+    def _set_values(self, average: np.ndarray) -> None:
         """Store `average`, float32 (size,), in `values` and in the module."""
         self.values = average.reshape(self.values.shape)
         if self._tensors is not None:
@@ -192,14 +192,14 @@ class Averaging:
             PeersError: this worker cannot continue.
         """
         if self._tensors is None:
-            own = np.ascontiguousarray(self.values, np.float32).reshape(-1)
+            local_values = np.ascontiguousarray(self.values, np.float32).reshape(-1)
         else:
-            own = self._tensors.read()
+            local_values = self._tensors.read()
         self.round += 1
-        self._neighbours.post(self.round, {KIND: own})
-        taken = self._neighbours.take(self.round, own)
-        self.peers = tuple(taken.vectors)
-        self._take(self._neighbours.mix(taken, own))
+        self._neighbours.post(self.round, {KIND: local_values})
+        accepted = self._neighbours.take(self.round, local_values)
+        self.peers = tuple(accepted.vectors)
+        self._set_values(self._neighbours.mix(accepted, local_values))
         self._neighbours.serve(lambda: ({KIND: self.values.reshape(-1).copy()}, {}))
         self._lease.progress(self.round)
         return self.values
@@ -209,9 +209,9 @@ class Averaging:
 
         When all workers restart with `resume`, they continue from the latest round for which all have a checkpoint.
         """
-        if self.round not in self._saved:
-            self._saved = [*self._saved, self.round][-SAVED:]
-        return {"rounds": list(self._saved)}
+        if self.round not in self._saved_rounds:
+            self._saved_rounds = [*self._saved_rounds, self.round][-SAVED:]
+        return {"rounds": list(self._saved_rounds)}
 
     @property
     def sent_bytes(self) -> int:
@@ -228,13 +228,13 @@ class Averaging:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         """Leave the run. The neighbours can still read this worker's final values."""
-        with self._opened:
+        with self._exit_stack:
             if kind is None:
                 self._lease.leaving()
                 self._neighbours.finish(self.round)
 
 
-def _array_of(values: Any) -> np.ndarray:
+def _to_float32(values: Any) -> np.ndarray:
     """Return a float32 copy of the initial values."""
     try:
         array = np.array(values, np.float32)
@@ -247,7 +247,7 @@ def _array_of(values: Any) -> np.ndarray:
     return array
 
 
-def _rounds_of(state: Mapping[str, Any] | None) -> list[int]:
+def _parse_saved_rounds(state: Mapping[str, Any] | None) -> list[int]:
     """Return the checkpointed rounds in ascending order; empty for a fresh start."""
     if state is None:
         return []

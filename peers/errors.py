@@ -45,10 +45,10 @@ class UnreachableError(SetupError):
     """
 
     def __init__(self, address: str, seen: str, fix: str, after_s: float = 0.0, code: str = "unreachable"):
-        tried = (
+        problem = (
             f"no Redis answers at {address} ({seen}) after {after_s:g} s" if after_s else f"Redis at {address}: {seen}"
         )
-        super().__init__(f"{tried}; {fix}")
+        super().__init__(f"{problem}; {fix}")
         self.address = address
         self.seen = seen
         self.fix = fix

@@ -36,29 +36,29 @@ PHRASES = {
     "start_with_tls": "start it with TLS",
 }
 # Process-wide, not thread-local, because a bus's threads also write messages. The last element applies.
-_in_use = [Wording({}, {})]
+_wording_stack = [Wording({}, {})]
 
 
 @contextlib.contextmanager
 def using(wording: Wording) -> Iterator[None]:
     """Use this wording for all messages created in the context. The contexts of several threads may overlap."""
-    _in_use.append(wording)
+    _wording_stack.append(wording)
     try:
         yield
     finally:
-        del _in_use[_in_use.index(wording, 1)]
+        del _wording_stack[_wording_stack.index(wording, 1)]
 
 
 def term(name: str) -> str:
     """Return the user-facing name of an argument, or of a key of `PHRASES`."""
-    return _in_use[-1].terms.get(name) or PHRASES.get(name, f"`{name}`")
+    return _wording_stack[-1].terms.get(name) or PHRASES.get(name, f"`{name}`")
 
 
-def filled(template: str) -> str:
+def fill_template(template: str) -> str:
     """Replace each `{name}` in a template by its `term`. The template must not contain text from a server or peer."""
     return template.format_map({name: term(name) for _, name, _, _ in string.Formatter().parse(template) if name})
 
 
 def fix_for(code: str, template: str) -> str:
     """Return the application's fix for an error code, or else the filled template."""
-    return _in_use[-1].fixes.get(code) or filled(template)
+    return _wording_stack[-1].fixes.get(code) or fill_template(template)

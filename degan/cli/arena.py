@@ -13,10 +13,10 @@ from collections.abc import Callable, Sequence
 import degan.settings
 from degan.errors import UsageError
 from degan.research.arena import output, tables
-from degan.research.arena.budget import Work, read_bytes
+from degan.research.arena.budget import Work, parse_bytes
 from degan.research.arena.cells import AVERAGED, MEAN, MEASURES, OWN
-from degan.research.arena.conditions import Conditions, read_range, read_trace
-from degan.research.arena.entries import Contestant, entries_of, task_file
+from degan.research.arena.conditions import Conditions, parse_range, read_trace
+from degan.research.arena.entries import Contestant, parse_entries, task_file
 from degan.research.arena.standings import Standings
 from degan.storage.runs import lock
 from degan.utils import console
@@ -25,29 +25,29 @@ from degan.utils.paths import expand, run_folder
 CELLS = "cells"
 
 
-def _number(kind: Callable[[str], float], low: float, high: float, expected: str) -> Callable[[str], float]:
+def _bounded_number(kind: Callable[[str], float], low: float, high: float, expected: str) -> Callable[[str], float]:
     """An argparse type for a number within bounds."""
 
-    def read(given: str) -> float:
+    def read(text: str) -> float:
         try:
-            if low <= kind(given) <= high:
-                return kind(given)
+            if low <= kind(text) <= high:
+                return kind(text)
         except ValueError:
             pass
-        raise argparse.ArgumentTypeError(f"expected {expected}, not {given}")
+        raise argparse.ArgumentTypeError(f"expected {expected}, not {text}")
 
     return read
 
 
-def _factors(given: str) -> list[float]:
-    return sorted(set(map(_number(float, 1e-9, 1e9, "numbers above 0, as 0.3,1,3"), given.split(","))))
+def _parse_factors(text: str) -> list[float]:
+    return sorted(set(map(_bounded_number(float, 1e-9, 1e9, "numbers above 0, as 0.3,1,3"), text.split(","))))
 
 
 def parser() -> console.Parser:
-    count = _number(int, 1, math.inf, "a whole number of at least 1")
-    share = _number(float, 0, 1, "a share from 0 to 1")
-    level = _number(float, -sys.float_info.max, sys.float_info.max, "a number")
-    seconds = _number(float, sys.float_info.min, sys.float_info.max, "seconds above 0, without a unit")
+    count = _bounded_number(int, 1, math.inf, "a whole number of at least 1")
+    share = _bounded_number(float, 0, 1, "a share from 0 to 1")
+    level = _bounded_number(float, -sys.float_info.max, sys.float_info.max, "a number")
+    seconds = _bounded_number(float, sys.float_info.min, sys.float_info.max, "seconds above 0, without a unit")
     options = console.Parser(prog="python -m degan.arena", description="Compare algorithms on simulated workers.")
     add = options.add_argument
     add("algorithms", nargs="*", metavar="ALGORITHM", help="a file.py, a name, or name:a=1,b=2; default: the library")
@@ -70,7 +70,7 @@ def parser() -> console.Parser:
     add(
         "--rates",
         metavar="a,b",
-        type=_factors,
+        type=_parse_factors,
         default="0.3,1,3",
         help="factors on the task's learning rate; default: 0.3,1,3",
     )
@@ -113,25 +113,25 @@ def main(argv: Sequence[str] | None = None) -> int:
 def read_contest(arguments: argparse.Namespace) -> tuple[list[Contestant], Conditions, Work]:
     """Read the contestants, the simulated conditions and the budget from the arguments. Raises UsageError."""
     file = task_file(arguments.task)
-    short = {"peers": arguments.workers, "data.root": arguments.root, "mode.graph.kind": arguments.graph}
-    overrides = [f"{key}={json.dumps(value)}" for key, value in short.items() if value is not None] + arguments.set
-    entries = entries_of(arguments.algorithms, file, overrides)
-    settings = entries[0].settings
+    shortcuts = {"peers": arguments.workers, "data.root": arguments.root, "mode.graph.kind": arguments.graph}
+    overrides = [f"{key}={json.dumps(value)}" for key, value in shortcuts.items() if value is not None] + arguments.set
+    contestants = parse_entries(arguments.algorithms, file, overrides)
+    settings = contestants[0].settings
     conditions = _conditions(arguments, settings.workers)
     batches = arguments.steps or settings.run.steps * getattr(
         degan.settings.load(file, is_start=False).mode, "local_steps", 1
     )
     return (
-        entries,
+        contestants,
         conditions,
-        Work(batches, read_bytes(arguments.bytes) if arguments.bytes else math.inf, arguments.time),
+        Work(batches, parse_bytes(arguments.bytes) if arguments.bytes else math.inf, arguments.time),
     )
 
 
 def _compare(argv: list[str]) -> int:
     arguments = parser().parse_args(argv)
-    entries, conditions, budget = read_contest(arguments)
-    is_gan = entries[0].settings.classifier is None
+    contestants, conditions, budget = read_contest(arguments)
+    is_gan = contestants[0].settings.classifier is None
     trials = arguments.trials or len(arguments.rates) ** 2
     if is_gan and arguments.by == OWN:
         raise UsageError("--by own: a generator has no test data of its own; choose mean, worst or averaged")
@@ -140,13 +140,13 @@ def _compare(argv: list[str]) -> int:
             f"--trials {trials}: fewer than the {len(arguments.rates)} rates; raise it, or give fewer --rates"
         )
     measure = arguments.by or (MEAN if is_gan else AVERAGED)
-    folder = run_folder(arguments.out, f"arena-{entries[0].settings.name.removeprefix('arena-')}")
+    folder = run_folder(arguments.out, f"arena-{contestants[0].settings.name.removeprefix('arena-')}")
 
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.research.arena.contest import Contest, ContestPlan
 
-    contest = Contest(entries, conditions, budget, arguments.points, argv)
-    if arguments.target is not None and not 0 <= arguments.target <= 1 and contest.ranks_by_share():
+    contest = Contest(contestants, conditions, budget, arguments.points, argv)
+    if arguments.target is not None and not 0 <= arguments.target <= 1 and contest.is_metric_fraction():
         raise UsageError(f"--target {arguments.target:g}: an accuracy is a share; write 0.9 for 90 %")
     with lock.held(folder, _log):
         (folder / CELLS).mkdir(parents=True, exist_ok=True)
@@ -159,7 +159,7 @@ def _compare(argv: list[str]) -> int:
             raise
         standings = Standings(rows, measure, arguments.target)
         output.write(folder, standings, shlex.join(["degan", "arena", *argv]))
-    _show(standings)
+    _print_standings(standings)
     _log(f"{folder / output.PAGE}; beside it {output.CSV}, {output.LATEX} and {output.MARKDOWN}")
     return 0
 
@@ -170,9 +170,9 @@ def _conditions(arguments: argparse.Namespace, workers: int) -> Conditions:
     if arguments.deaths == 1:
         raise UsageError("--deaths 1 leaves no worker; give a share below 1, as 0.1")
     return Conditions(
-        speed=read_range("speed", arguments.speed),
-        bandwidth=read_range("bandwidth", arguments.bandwidth),
-        delay=read_range("delay", arguments.delay),
+        speed=parse_range("speed", arguments.speed),
+        bandwidth=parse_range("bandwidth", arguments.bandwidth),
+        delay=parse_range("delay", arguments.delay),
         deaths=arguments.deaths,
         away=arguments.away,
         trace=read_trace(expand(arguments.trace, "--trace"), workers) if arguments.trace else (),
@@ -183,8 +183,8 @@ def _log(line: str) -> None:
     print(line, flush=True)
 
 
-def _show(standings: Standings) -> None:
-    rows = tables.brief(standings)
+def _print_standings(standings: Standings) -> None:
+    rows = tables.summary_table(standings)
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
     _log("\n".join(["", tables.caption(standings), "", *lines, "", *tables.sentences(standings)]))

@@ -20,7 +20,7 @@ POLL_S = 0.2
 
 
 def main(argv: list[str]) -> int:
-    parent, descriptor, *words = argv
+    parent, descriptor, *arena_args = argv
     threading.Thread(target=_exit_with_parent, args=(int(parent),), name="degan-parent", daemon=True).start()
 
     # Loaded in the first job, so that an error reaches the parent as that job's error.
@@ -28,8 +28,8 @@ def main(argv: list[str]) -> int:
     def load() -> Callable[[Job], None]:
         from degan.research.arena.contest import Contest
 
-        options = parser().parse_args(words)
-        return Contest(*read_contest(options), options.points, words).work
+        options = parser().parse_args(arena_args)
+        return Contest(*read_contest(options), options.points, arena_args).work
 
     return serve(Connection(int(descriptor)), lambda job: load()(job))
 

@@ -16,7 +16,7 @@ from degan.errors import UsageError
 from degan.reports.page import write_page
 from degan.reports.run_page import run_page
 from degan.reports.text import or_dash
-from degan.research.attack import KINDS, module_of, refusal, usual
+from degan.research.attack import KINDS, default_kinds, module_of, refusal
 from degan.storage.runs.attacks import FILE, AttackFinding, as_line, read_findings, write_findings
 from degan.storage.runs.folder import read_run
 from degan.utils import console
@@ -59,7 +59,7 @@ def _attack(arguments: argparse.Namespace) -> int:
             raise UsageError(f"--kind {kind}: {reason}")
     if damaged := read_findings(arguments.run)[1]:
         print(f"degan.attack: removing {damaged} damaged lines of {arguments.run / FILE}", file=sys.stderr)
-    for kind in dict.fromkeys(arguments.kind or usual(evidence.settings)):
+    for kind in dict.fromkeys(arguments.kind or default_kinds(evidence.settings)):
         findings = list(module_of(kind).attack(evidence))
         write_findings(arguments.run, kind, findings)
         print(*(map(as_line, findings) if arguments.json else _rows(findings)), sep="\n", flush=True)
@@ -69,12 +69,12 @@ def _attack(arguments: argparse.Namespace) -> int:
 
 def _rows(findings: Iterable[AttackFinding]) -> Iterator[str]:
     """One row per attack and case, with the metrics over all workers and classes."""
-    whole = [finding for finding in findings if finding.is_whole and finding.value is not None]
-    for (attack, case), some in itertools.groupby(whole, lambda finding: (finding.attack, finding.case)):
-        yield f"{attack:<12} {case:<13} {'  '.join(map(_formatted, some))}"
+    overall = [finding for finding in findings if finding.is_whole and finding.value is not None]
+    for (attack, case), group in itertools.groupby(overall, lambda finding: (finding.attack, finding.case)):
+        yield f"{attack:<12} {case:<13} {'  '.join(map(_format_finding, group))}"
 
 
-def _formatted(finding: AttackFinding) -> str:
+def _format_finding(finding: AttackFinding) -> str:
     """`AUC 0.71 (0.68 to 0.74)`, `top 1 0.9 (chance 0.125)`."""
     text = f"{finding.title} {or_dash(finding.value)}"
     if finding.measure == "auc":

@@ -29,8 +29,10 @@ def _compare(argv: Sequence[str] | None) -> int:
     parser.add_argument(
         "runs", metavar="RUN", type=Path, nargs="+", help="a run folder, finished or not; or one study file"
     )
-    only = "only this submitted experiment of a study; repeatable"
-    parser.add_argument("--experiment", dest="numbers", metavar="N", type=int, action="append", default=[], help=only)
+    experiment_help = "only this submitted experiment of a study; repeatable"
+    parser.add_argument(
+        "--experiment", dest="numbers", metavar="N", type=int, action="append", default=[], help=experiment_help
+    )
     parser.add_argument("--out", metavar="FILE", type=Path, help=f"the page; default: {DEFAULT_OUT}")
     parser.add_argument("--markdown", action="store_true", help="print the tables as Markdown (a page only with --out)")
     parser.add_argument("--json", action="store_true", help="print everything as JSON (a page only with --out)")
@@ -47,13 +49,13 @@ def _compare(argv: Sequence[str] | None) -> int:
     return 0
 
 
-def _compare_study(file: Path, numbers: list[int], out: Path | None, markdown: bool, as_data: bool) -> list[str]:
+def _compare_study(file: Path, numbers: list[int], out: Path | None, markdown: bool, print_json: bool) -> list[str]:
     """Like `compare`, for the submitted experiments of a study."""
     from launch.study import experiments
 
     comparison = experiments.comparison(str(file), numbers)
     texts = [comparison.markdown()] if markdown else []
-    texts += [comparison.json()] if as_data else []
+    texts += [comparison.json()] if print_json else []
     if out is not None or not texts:
         write_page(out or DEFAULT_OUT, comparison.page("degan compare"))
     return texts or [comparison.markdown(), str(out or DEFAULT_OUT)]

@@ -13,7 +13,7 @@ from pathlib import Path
 from degan import user_code
 from degan.errors import UsageError
 from degan.utils import console
-from degan.utils.command_names import as_called
+from degan.utils.command_names import rewrite_commands
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -53,10 +53,10 @@ def _parser() -> console.Parser:
 
 
 def _ensemble(arguments: argparse.Namespace) -> int:
-    for name, least in (("size", 1), ("generations", 0), ("seed", 0), ("samples", 2)):
+    for name, minimum in (("size", 1), ("generations", 0), ("seed", 0), ("samples", 2)):
         value = getattr(arguments, name)
-        if value is not None and not least <= value < 2**63:
-            raise UsageError(f"--{name} {value}: expected {least} or more")
+        if value is not None and not minimum <= value < 2**63:
+            raise UsageError(f"--{name} {value}: expected {minimum} or more")
     if arguments.out.exists() and (not arguments.out.is_dir() or any(arguments.out.iterdir())):
         raise UsageError(f"--out {arguments.out}: it exists and is not empty; give a new folder")
     if arguments.lipizzaner:
@@ -75,7 +75,7 @@ def _ensemble(arguments: argparse.Namespace) -> int:
     for origin, weight in sorted(mixture.weights.items(), key=lambda item: -item[1]):
         print(f"  {weight:6.1%}  cell {origin[0]}, generation {origin[2]}")
     print(f"the best cell: {cell}, distance {score:.4g}; {arguments.generations} weight steps: {mixture.took_s:.1f} s")
-    print(as_called(f"python -m degan.generate {arguments.out} --mixture --out samples.png"))
+    print(rewrite_commands(f"python -m degan.generate {arguments.out} --mixture --out samples.png"))
     return 0
 
 
@@ -88,10 +88,10 @@ def _import_lipizzaner(arguments: argparse.Namespace) -> int:
     from degan.research.cellular.ensemble import lipizzaner
 
     try:
-        weights = lipizzaner.bring_over(arguments.run, arguments.out)
+        weights = lipizzaner.import_ensemble(arguments.run, arguments.out)
     except OSError as error:
         raise UsageError(f"cannot write {arguments.out}: {error.strerror or error}") from None
     for name, weight in sorted(weights.items(), key=lambda item: -item[1]):
         print(f"  {weight:6.1%}  {name}")
-    print(as_called(f"python -m degan.generate {arguments.out} --mixture --out samples.png"))
+    print(rewrite_commands(f"python -m degan.generate {arguments.out} --mixture --out samples.png"))
     return 0

@@ -25,7 +25,7 @@ from degan.data.splits import split
 from degan.errors import UsageError
 from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
-from degan.metrics.evaluators import evaluator_of
+from degan.metrics.evaluators import create_evaluator
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.metrics.task_evaluator import TaskEvaluator
@@ -38,7 +38,7 @@ from degan.runtime import baseline
 from degan.settings.loading import FILE
 from degan.storage.artifacts import mixture, model_file
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.storage.artifacts.rebuilding import STUDENT, settings_of
+from degan.storage.artifacts.rebuilding import STUDENT, load_settings
 from degan.storage.artifacts.saved import Saved
 from degan.storage.runs import verdict as verdict_file
 from degan.storage.runs.facts import utility_basis
@@ -47,7 +47,7 @@ from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import COPIES, TEST_SAMPLES, as_fields, doubt, is_distance, kind_of, parse, plain
 from degan.storage.runs.model_names import Name
 from degan.storage.runs.verdict import Verdict
-from degan.training.device import for_command
+from degan.training.device import pick_for_command
 
 
 def evaluate(arguments: argparse.Namespace) -> int:
@@ -61,13 +61,13 @@ def evaluate(arguments: argparse.Namespace) -> int:
         raise UsageError("--mean averages all workers; remove --worker")
     if arguments.baseline and (arguments.part or arguments.model):
         raise UsageError("--baseline compares the final models on the test part; leave --part, --model and --best out")
-    if model_file.is_file(run):
+    if model_file.is_model_file(run):
         return _evaluate_export(run, overrides, arguments)
     if arguments.baseline:
         return _evaluate_baselines(run, overrides, arguments)
-    if Saved.stored_as(run, arguments.model) == "mixture":
+    if Saved.stored_name(run, arguments.model) == "mixture":
         return _evaluate_mixtures(run, degan.settings.load(run / FILE, overrides, is_start=False), arguments)
-    workers = _workers(run, settings_of(run), arguments.worker, arguments.model)
+    workers = _select_workers(run, load_settings(run), arguments.worker, arguments.model)
     first = Saved.load(run, next(iter(workers), None), arguments.model)
     settings = degan.settings.load(run / FILE, overrides, is_start=False)
     if arguments.part == "valid" and settings.classifier is None:
@@ -77,21 +77,21 @@ def evaluate(arguments: argparse.Namespace) -> int:
     all_saved = []
     for worker in workers:
         saved = first if worker == first.worker else Saved.load(run, worker, arguments.model)
-        of_site = settings.at_site(worker)
-        if is_new := of_site.data.folder not in setups:
-            setups[of_site.data.folder] = _EvaluationSetup(run, of_site, saved, arguments)
-        setup = setups[of_site.data.folder]
+        site_settings = settings.at_site(worker)
+        if is_new := site_settings.data.folder not in setups:
+            setups[site_settings.data.folder] = _EvaluationSetup(run, site_settings, saved, arguments)
+        setup = setups[site_settings.data.folder]
         setup.check(saved)
         if is_new:
             setup.announce()
         if arguments.mean:
             all_saved.append(saved)
         else:
-            _show(f"w{worker}", worker, saved.step, setup.measure(saved), arguments.json)
+            _print_metrics(f"w{worker}", worker, saved.step, setup.measure(saved), arguments.json)
     for root, setup in setups.items() if arguments.mean else ():
         mean, distance = Saved.mean(all_saved)
         label = f"mean at {root}" if len(setups) > 1 else "mean"
-        _show(
+        _print_metrics(
             label, label, mean.step, [*setup.measure(mean), Metric("distance_to_mean", distance, 0.0)], arguments.json
         )
     return 0
@@ -114,7 +114,7 @@ def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Names
     setup.check(saved)
     evaluated_data.check_preprocessing(setup.settings, saved)
     setup.announce()
-    _show(file.name, saved.worker, saved.step, setup.measure(saved), arguments.json)
+    _print_metrics(file.name, saved.worker, saved.step, setup.measure(saved), arguments.json)
     return 0
 
 
@@ -128,11 +128,13 @@ class _EvaluationSetup:
                 settings, run=msgspec.structs.replace(settings.run, evaluate_samples=None)
             )
         self.settings, self._arguments = settings, arguments
-        self._device = _device(settings, arguments)
-        self._evaluator = evaluator_of(settings, arguments.inception, self._device)
+        self._device = _select_device(settings, arguments)
+        self._evaluator = create_evaluator(settings, arguments.inception, self._device)
         self._has_utility = _check_utility(settings, saved.settings)
-        self._shard_of = _shards(settings)
-        self._cases = self._cases_of(self._evaluator, is_unseen) if isinstance(self._evaluator, TaskEvaluator) else None
+        self._shard_of = _shard_loader(settings)
+        self._cases = (
+            self._select_cases(self._evaluator, is_unseen) if isinstance(self._evaluator, TaskEvaluator) else None
+        )
         self._notes = notes
 
     def announce(self) -> None:
@@ -143,13 +145,13 @@ class _EvaluationSetup:
 
         if settings.data.is_external:
             cases = self._cases or Cases(source := load(settings.data, 4, "train"), np.arange(len(source)))
-            line = f"measured on {_counted(cases)}: all parts of {settings.data.folder or 'your dataset'}"
+            line = f"measured on {_format_counts(cases)}: all parts of {settings.data.folder or 'your dataset'}"
             print(line, file=sys.stderr if arguments.json else sys.stdout)
         elif self._cases is not None and not arguments.json:
             where = f" of {settings.data.folder}" if settings.data.site_roots else ""
-            _warn(f"measured on {_counted(self._cases)}: the {arguments.part or 'test'} part{where}")
+            _warn(f"measured on {_format_counts(self._cases)}: the {arguments.part or 'test'} part{where}")
 
-    def _cases_of(self, evaluator: TaskEvaluator, is_unseen: np.ndarray | None) -> Cases | None:
+    def _select_cases(self, evaluator: TaskEvaluator, is_unseen: np.ndarray | None) -> Cases | None:
         cases = evaluator.valid if self._arguments.part == "valid" else evaluator.test
         if cases is None or not len(cases) and not self.settings.data.site_roots:
             where = self.settings.data.folder or self.settings.data.name
@@ -203,18 +205,18 @@ class _EvaluationSetup:
         ]
 
 
-def _device(settings: degan.settings.Experiment, arguments: argparse.Namespace) -> torch.device:
+def _select_device(settings: degan.settings.Experiment, arguments: argparse.Namespace) -> torch.device:
     """Select the device; `--set device=` counts like `--device`. Raises UsageError if the device is not available."""
     is_set = any(one.startswith("device=") for one in arguments.set)
-    return for_command(arguments.device or (settings.device if is_set else None), settings.device)
+    return pick_for_command(arguments.device or (settings.device if is_set else None), settings.device)
 
 
-def _counted(cases: Cases) -> str:
+def _format_counts(cases: Cases) -> str:
     counts = cases.counts
     return f"{many(counts['cases'], 'case')} of {many(counts['patients'], 'patient')}"
 
 
-def _workers(
+def _select_workers(
     run: Path, settings: degan.settings.Experiment, chosen: int | None, model: Name | None = None
 ) -> list[int]:
     """The chosen worker, or all that have a checkpoint in this folder; only some may have a student."""
@@ -222,11 +224,11 @@ def _workers(
     if chosen is not None:
         return [chosen]
     available = [w for w in range(settings.places) if Checkpoints(run / f"w{w}" / "checkpoints", keep=1).steps()]
-    is_student = Saved.stored_as(run, model) == "student"
+    is_student = Saved.stored_name(run, model) == "student"
     return [worker for worker in available if not is_student or (run / f"w{worker}" / STUDENT).is_file()]
 
 
-def _shards(settings: degan.settings.Experiment) -> Callable[[int], Shard]:
+def _shard_loader(settings: degan.settings.Experiment) -> Callable[[int], Shard]:
     """A function that returns a worker's shard; it reads the data on its first call."""
 
     @functools.cache
@@ -268,7 +270,7 @@ def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Nam
     flags = {"--mean": arguments.mean, "--inception": arguments.inception}
     if flag := next((flag for flag, value in (flags | {"--seed": arguments.seed}).items() if value), None):
         raise UsageError(f"--baseline compares each worker's own model with training alone; leave {flag} out")
-    trained = degan.settings.agreed(settings_of(run))
+    trained = degan.settings.agreed(load_settings(run))
     settings = degan.settings.load(run / FILE, [*overrides, "run.baseline=true"], is_start=False)
     for key, value in degan.settings.agreed(settings).items():
         # `--samples` may differ only for a classifier, for which it limits the number of test samples.
@@ -276,7 +278,7 @@ def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Nam
             raise UsageError(f"--baseline needs the settings of the training; leave {key} as it was")
 
     verdicts, is_writable = {}, True
-    for worker, verdict in _judge(run, settings, arguments.worker, _device(settings, arguments)):
+    for worker, verdict in _compute_verdicts(run, settings, arguments.worker, _select_device(settings, arguments)):
         verdicts[worker] = verdict
         if arguments.json:
             value = verdict.overall and verdict.overall.difference
@@ -294,61 +296,61 @@ def _evaluate_baselines(run: Path, overrides: list[str], arguments: argparse.Nam
     return 0
 
 
-def _judge(
+def _compute_verdicts(
     run: Path, settings: degan.settings.Experiment, chosen: int | None, device: torch.device
 ) -> Iterator[tuple[int, Verdict]]:
     """Yield each worker with the verdict on its newest checkpoint. Raises UsageError if none trained on this data."""
 
     first = Saved.load(run, chosen)
-    workers = [one for one in _workers(run, settings, chosen) if not settings.at_site(one).data.is_test_only]
+    workers = [one for one in _select_workers(run, settings, chosen) if not settings.at_site(one).data.is_test_only]
     if not workers:
         raise UsageError(f"--baseline: needs a worker that has trained, but those in {run} only test; leave it out")
     if reason := baseline.why_not(settings, first.classes, first.sample_shape):
         yield from ((worker, Verdict(step=Saved.load(run, worker).step, why_not=reason)) for worker in workers)
         return
 
-    elsewhere, is_read = [], False
+    data_mismatches, is_read = [], False
     for worker in workers:
         if not is_read or settings.data.site_roots:
             settings, is_read = settings.at_site(worker), True
             data = prepare(settings.data)
             held_out.check(settings, data)
-            shard_of, utility, accuracy = (
-                _shards(settings),
+            shard_of, utility_evaluator, task_evaluator = (
+                _shard_loader(settings),
                 UtilityEvaluator(settings, device=device),
                 TaskEvaluator(settings),
             )
-        saved, home = first if worker == first.worker else Saved.load(run, worker), run / f"w{worker}"
+        saved, worker_folder = first if worker == first.worker else Saved.load(run, worker), run / f"w{worker}"
         if saved.data_digest not in (None, data.digest):
-            elsewhere.append(f"worker {worker} was trained on other data: {saved.data_summary}")
+            data_mismatches.append(f"worker {worker} was trained on other data: {saved.data_summary}")
             continue
-        saved.check_data(settings, accuracy.sample_shape, accuracy.classes)
+        saved.check_data(settings, task_evaluator.sample_shape, task_evaluator.classes)
         shard = shard_of(worker)
-        shard.load_state(Checkpoints(home / "checkpoints", keep=1).values(saved.step)["data"])
-        if held_out.has_one_shard(settings) and _share_a_root(run):
-            yield worker, Verdict(step=saved.step, why_not=held_out.ONE_SHARD)
+        shard.load_state(Checkpoints(worker_folder / "checkpoints", keep=1).values(saved.step)["data"])
+        if held_out.has_identical_shards(settings) and _workers_share_data(run):
+            yield worker, Verdict(step=saved.step, why_not=held_out.SAME_DATA_WARNING)
             continue
 
         _warn(f"computing the verdict of worker {worker} at step {saved.step:,}")
         saved.move_to(device)
-        judge = baseline.VerdictEvaluator(settings, worker, home, saved.step, shard)
+        verdict_evaluator = baseline.VerdictEvaluator(settings, worker, worker_folder, saved.step, shard)
         if settings.classifier is None:
-            yield worker, judge.of_generator(_conditional(saved), utility)
+            yield worker, verdict_evaluator.of_generator(_conditional(saved), utility_evaluator)
         else:
-            yield worker, judge.of_task(saved.network, accuracy, device)
+            yield worker, verdict_evaluator.of_task(saved.network, task_evaluator, device)
 
     fix = "a verdict needs the worker's own data (--set data.root=...)"
-    if len(elsewhere) == len(workers):
-        raise UsageError(f"{elsewhere[0]}, and here is {data.summary()}; {fix}")
-    for line in elsewhere:
+    if len(data_mismatches) == len(workers):
+        raise UsageError(f"{data_mismatches[0]}, and here is {data.summary()}; {fix}")
+    for line in data_mismatches:
         _warn(f"{line}; {fix}")
 
 
-def _share_a_root(run: Path) -> bool:
+def _workers_share_data(run: Path) -> bool:
     """Whether this folder has several workers, and all read the same data, with their Redis servers on one host."""
-    settings = settings_of(run)
-    records = [read_object(home / DATA) for home in worker_folders(run).values()]
-    is_local = settings.place_on_host(settings.workers - 1) == settings.workers - 1 and not settings.seats
+    settings = load_settings(run)
+    records = [read_object(worker_folder / DATA) for worker_folder in worker_folders(run).values()]
+    is_local = settings.local_rank(settings.workers - 1) == settings.workers - 1 and not settings.seats
     return is_local and len(records) > 1 and len({(one.get("root"), one.get("digest")) for one in records}) == 1
 
 
@@ -365,27 +367,27 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
     if arguments.worker is not None or (run / mixture.FILE).exists():
         mixtures = [mixture.Mixture.load(run, arguments.worker)]
     else:
-        mixtures = mixture.of_cells(run)
+        mixtures = mixture.load_cell_mixtures(run)
     settings = settings.at_site(arguments.worker or 0)
-    device = _device(settings, arguments)
-    evaluator = evaluator_of(settings, arguments.inception, device)
+    device = _select_device(settings, arguments)
+    evaluator = create_evaluator(settings, arguments.inception, device)
     has_utility = _check_utility(settings, mixtures[0].settings)
 
-    def conditional(one: mixture.Mixture) -> Conditional:
-        return Conditional(range(evaluator.classes), lambda *wanted: torch.cat(list(one.batches(*wanted))))
+    def conditional(mix: mixture.Mixture) -> Conditional:
+        return Conditional(range(evaluator.classes), lambda *wanted: torch.cat(list(mix.batches(*wanted))))
 
-    for one in mixtures:
-        for network in one.networks:
+    for mix in mixtures:
+        for network in mix.networks:
             network.to(device)
-        metrics = one.measure(evaluator, torch.Generator().manual_seed(arguments.seed))
+        metrics = mix.measure(evaluator, torch.Generator().manual_seed(arguments.seed))
         if has_utility and isinstance(evaluator, Evaluator):
-            metrics += evaluator.evaluate_utility(conditional(one), None, arguments.seed)
-        name = "ensemble" if one.cell is None else f"mixture of w{one.cell}"
-        _show(name, name, max(generation for *_, generation in one.origins), metrics, arguments.json)
+            metrics += evaluator.evaluate_utility(conditional(mix), None, arguments.seed)
+        name = "ensemble" if mix.cell is None else f"mixture of w{mix.cell}"
+        _print_metrics(name, name, max(generation for *_, generation in mix.origins), metrics, arguments.json)
     return 0
 
 
-def _show(label: str, worker: int | str, step: int, metrics: list[Any], is_json: bool) -> None:
+def _print_metrics(label: str, worker: int | str, step: int, metrics: list[Any], is_json: bool) -> None:
     """Print a line for each metric, with a remark if there are few test samples."""
     values = {metric.name: metric.value for metric in metrics}
     for metric in metrics:
@@ -408,7 +410,7 @@ def _show(label: str, worker: int | str, step: int, metrics: list[Any], is_json:
             print(json.dumps(line))
         else:
             sums = f"  weights sha256 {metric.weights_sha256}" if metric.weights_sha256 else ""
-            remark = remark or _basis(metric)
+            remark = remark or _metric_remark(metric)
             print(
                 f"{label}  step {step:>6}  {_named(metric.name):<40} {_value(metric)}{sums}{remark and f'  ({remark})'}"
             )
@@ -422,7 +424,7 @@ def _value(metric: Metric) -> str:
     return ", ".join(f"{name} {value:.4g} ({count:,})" if count else f"{name} - (0)" for name, value, count in rows)
 
 
-def _basis(metric: Metric) -> str:
+def _metric_remark(metric: Metric) -> str:
     if basis := utility_basis(metric.details):
         return basis
     if metric.details.get("mean_of_batches"):

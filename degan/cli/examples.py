@@ -10,7 +10,7 @@ from degan.errors import UsageError
 from degan.utils import console
 
 # In a source checkout, this is a symlink to `examples`.
-FILES = Path(__file__).parents[1] / "example_files"
+EXAMPLES_DIR = Path(__file__).parents[1] / "example_files"
 
 
 def main(argv: list[str]) -> int:
@@ -27,14 +27,20 @@ def _parser() -> console.Parser:
 
 
 def _write(folder: Path) -> int:
-    files = [file.relative_to(FILES) for pattern in ("*.py", "plain/*.py") for file in sorted(FILES.glob(pattern))]
+    files = [
+        file.relative_to(EXAMPLES_DIR)
+        for pattern in ("*.py", "plain/*.py")
+        for file in sorted(EXAMPLES_DIR.glob(pattern))
+    ]
     if not files:
-        raise UsageError(f"{FILES} has no examples; install degan from its wheel, or take them from its repository")
+        raise UsageError(
+            f"{EXAMPLES_DIR} has no examples; install degan from its wheel, or take them from its repository"
+        )
     if existing := [file for file in files if (folder / file).exists()]:
         raise UsageError(f"{folder / existing[0]} already exists; choose another folder")
     for file in files:
         (folder / file).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(FILES / file, folder / file)
-        docstring = ast.get_docstring(ast.parse((FILES / file).read_bytes())) or ""
+        shutil.copyfile(EXAMPLES_DIR / file, folder / file)
+        docstring = ast.get_docstring(ast.parse((EXAMPLES_DIR / file).read_bytes())) or ""
         print(f"{folder / file}: {'The same without degan.' if file.parent.name else docstring.splitlines()[0]}")
     return 0

@@ -52,23 +52,25 @@ def _export(arguments: argparse.Namespace) -> int:
     from degan.cli import model_card
     from degan.storage.artifacts.exporting import export
     from degan.storage.artifacts.saved import Saved
-    from degan.storage.artifacts.script_model import ScriptModel, is_of_script
+    from degan.storage.artifacts.script_model import ScriptModel, is_from_script
 
-    if is_of_script(arguments.run):
+    if is_from_script(arguments.run):
         model = ScriptModel.load(arguments.run, arguments.worker, arguments.model)
         model.export(arguments.out)
         lacks = f"; it lacks {model.lacks}, so load it by degan.load(FILE, model)" if model.lacks else ""
         print(f"worker {model.origin.worker} after step {model.origin.step} in {arguments.out}{lacks}")
-        _write_card(arguments, lambda: model_card.of_script(model.origin, arguments.run), arguments.run.is_dir())
+        _write_card(
+            arguments, lambda: model_card.render_for_script(model.origin, arguments.run), arguments.run.is_dir()
+        )
         return 0
 
     saved = Saved.load(arguments.run, arguments.worker, arguments.model)
-    described, difference = export(saved, arguments.out)
+    description, difference = export(saved, arguments.out)
     message = f"{saved.label} in {arguments.out}"
-    if described.kind == "model" and difference is not None:
-        message += f", with the inputs {', '.join(one.name for one in described.inputs)}"
+    if description.kind == "model" and difference is not None:
+        message += f", with the inputs {', '.join(one.name for one in description.inputs)}"
     print(message if difference is None else f"{message}; its outputs match to within {difference:.1g}")
-    _write_card(arguments, lambda: model_card.text(saved, described, arguments.run))
+    _write_card(arguments, lambda: model_card.text(saved, description, arguments.run))
     return 0
 
 

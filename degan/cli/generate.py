@@ -51,8 +51,8 @@ def _parser() -> console.Parser:
 
 
 def _generate(arguments: argparse.Namespace) -> int:
-    kind = _kind(arguments.out)
-    _check(arguments, kind)
+    kind = _output_kind(arguments.out)
+    _check_arguments(arguments, kind)
     # Torch takes seconds to load; a mistyped path is reported before that.
     from degan.synthetic.drawing import StoredGenerator
     from degan.synthetic.output import SampleRequest, write
@@ -83,7 +83,7 @@ def _note(text: str) -> None:
     print(f"degan.generate: {text}", file=sys.stderr)
 
 
-def _check(arguments: argparse.Namespace, kind: str) -> None:
+def _check_arguments(arguments: argparse.Namespace, kind: str) -> None:
     """Refuse options that are out of range or do not fit together. Raises UsageError."""
     if not 1 <= arguments.count < 2**63:
         raise UsageError(f"--count {arguments.count}: expected 1 to {2**63 - 1}")
@@ -104,14 +104,14 @@ def _check(arguments: argparse.Namespace, kind: str) -> None:
             raise UsageError(f"--set {setting.partition('=')[0]}: expected the data's location, such as data.root=DIR")
 
 
-def _kind(out: str) -> str:
+def _output_kind(out: str) -> str:
     """The output that a path asks for: png, npz or folder. Raises UsageError."""
     path = Path(out)
     if out.endswith("/") or (out and path.is_dir()):
         return "folder"
-    ending = path.suffix.lower().removeprefix(".")
-    if ending in ("", "png", "npz") and path.name:
-        return ending or "folder"
+    suffix = path.suffix.lower().removeprefix(".")
+    if suffix in ("", "png", "npz") and path.name:
+        return suffix or "folder"
     raise UsageError(
         f"--out {out}: expected FILE.png for one grid, FILE.npz for one array, or a folder with one image per sample, "
         f"which ends with a slash: {out}/"

@@ -35,25 +35,25 @@ from degan.reports.text import many
 from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.description import Description, TrainingOrigin
-from degan.storage.artifacts.rebuilding import settings_of
+from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.artifacts.saved import Saved
 from degan.storage.artifacts.script_model import ScriptOrigin
 from degan.storage.runs import choice, metrics, model_names, protection, provenance, sites, verdict
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.records import as_count, number
+from degan.storage.runs.records import as_count, as_finite
 from degan.synthetic import guarantee
 
 _MAX_CLASSES = 30
-_RESAMPLING_S = 60.0
+_RESAMPLING_TIMEOUT_S = 60.0
 _OUTPUTS = {
     "logits": "one logit for each class; their softmax is the probabilities",
     "probabilities": "one probability for each class",
     "sigmoids": "the sigmoid of one logit for each class",
 }
-_HEAD = f"| metric | value | {verdict_text.INTERVAL} |\n| --- | --- | --- |"
-_LIMITS = (
+_TABLE_HEADER = f"| metric | value | {verdict_text.INTERVAL} |\n| --- | --- | --- |"
+_LIMITATIONS = (
     "Figures hold for data like the test data; measure the model on your own before you rely on it. "
     "A model can reveal something of its training data."
 )
@@ -62,21 +62,23 @@ _LIMITS = (
 def text(saved: Saved, described: Description, run: Path) -> str:
     """Render the card as Markdown; `run` is the run folder, or the export that is being converted."""
     title = "Custom model" if described.kind == "model" else described.kind.capitalize()
-    training = _training(saved.settings, described.training, run, saved.chosen)
+    training = _training_section(saved.settings, described.training, run, saved.chosen)
     # The settings in an export have one worker; its description has the number of sites.
-    if (own := guarantee.Guarantee.of(saved.settings, described.training.workers)) is not None:
-        promised = [*training, f"{own.statement} {own.assumption}", protection.NOT_REVIEWED]
-        return _joined(title, _use(described), promised, ["None, because figures of real data would have no noise."])
-    use = list(_use(described))
+    if (dp_guarantee := guarantee.Guarantee.of(saved.settings, described.training.workers)) is not None:
+        promised = [*training, f"{dp_guarantee.statement} {dp_guarantee.assumption}", protection.NOT_REVIEWED]
+        return _join_sections(
+            title, _usage_section(described), promised, ["None, because figures of real data would have no noise."]
+        )
+    use = list(_usage_section(described))
     if any(isinstance(layer, Standardise) for layer in saved.network.modules()):
         use.append("The model standardises its inputs itself (`degan.Standardise`); do not standardise them again.")
-    return _joined(title, use, [*training, *_inherited(saved, run)], _figures(saved, run))
+    return _join_sections(title, use, [*training, *_inherited_guarantee(saved, run)], _metrics_section(saved, run))
 
 
-def _inherited(saved: Saved, run: Path) -> list[str]:
+def _inherited_guarantee(saved: Saved, run: Path) -> list[str]:
     """Describe the privacy guarantee that a model inherits if it trained only on a private synthetic dataset."""
     try:
-        inherited = guarantee.inherited(run, saved.settings, saved.settings.data, saved.data_digest)
+        inherited = guarantee.inherited_guarantee(run, saved.settings, saved.settings.data, saved.data_digest)
     except guarantee.NotInheritedError as error:
         print(f"degan.export: {error}", file=sys.stderr)
         return []
@@ -86,9 +88,9 @@ def _inherited(saved: Saved, run: Path) -> list[str]:
     return [promise, protection.NOT_REVIEWED, "Any figures below are measured on synthetic images, not on real ones."]
 
 
-def of_script(origin: ScriptOrigin, run: Path) -> str:
+def render_for_script(origin: ScriptOrigin, run: Path) -> str:
     """The card of a script's weights; `run` is the run folder."""
-    settings, name = settings_of(run), model_names.of_arguments(origin.model)
+    settings, name = load_settings(run), model_names.from_arguments(origin.model)
     record = verdict.read(run / f"w{origin.worker}")
     chosen = record.personal.chosen if name == "personal" and record and record.personal else ""
     is_alone = "alone" in (name, chosen) or model_names.trains_alone(settings)
@@ -97,17 +99,30 @@ def of_script(origin: ScriptOrigin, run: Path) -> str:
         name, origin.worker, origin.step, settings.mode.algorithm, settings.workers, is_alone, untrained=untrained
     )
     use = "The file has only the weights. Its networks and their preprocessing are in the script that has trained them."
-    figures = _recorded_metrics(settings, run, origin.worker, origin.step, name in (None, "joint") and not untrained)
-    return _joined("Weights of a script", [use], _training(settings, training, run, chosen), figures)
+    metric_blocks = _recorded_metrics(
+        settings, run, origin.worker, origin.step, name in (None, "joint") and not untrained
+    )
+    return _join_sections(
+        "Weights of a script", [use], _training_section(settings, training, run, chosen), metric_blocks
+    )
 
 
-def _joined(title: str, use: Iterable[str], training: Iterable[str], figures: Iterable[str]) -> str:
-    of_use, of_training = ("\n".join(f"* {line}" for line in lines) for lines in (use, training))
-    blocks = [f"# {title}", "## Use", of_use, "## Training", of_training, "## Figures", *figures, _LIMITS]
+def _join_sections(title: str, use: Iterable[str], training: Iterable[str], metric_blocks: Iterable[str]) -> str:
+    usage_list, training_list = ("\n".join(f"* {line}" for line in lines) for lines in (use, training))
+    blocks = [
+        f"# {title}",
+        "## Use",
+        usage_list,
+        "## Training",
+        training_list,
+        "## Figures",
+        *metric_blocks,
+        _LIMITATIONS,
+    ]
     return "\n\n".join(blocks) + "\n"
 
 
-def _use(described: Description) -> Iterator[str]:
+def _usage_section(described: Description) -> Iterator[str]:
     steps = described.preprocessing
     for one in described.inputs:
         yield f"Input `{one.name}`: {one.dtype}, {format_shape(('n', *one.shape))}."  # type: ignore[arg-type]
@@ -129,16 +144,16 @@ def _use(described: Description) -> Iterator[str]:
         yield f"Output: samples of {format_shape(described.sample_shape)}."
     if names := described.class_names:
         more = f" and {len(names) - _MAX_CLASSES:,} more" * (len(names) > _MAX_CLASSES)
-        yield f"Classes, in order: {', '.join(map(_escaped, names[:_MAX_CLASSES]))}{more}."
+        yield f"Classes, in order: {', '.join(map(_escape, names[:_MAX_CLASSES]))}{more}."
         if unseen := described.training.unseen:
             verb = "generate" if described.kind == "generator" else "recognise"
-            yield f"**It has seen no {_escaped(few(unseen))}** in training, and cannot {verb} these."
+            yield f"**It has seen no {_escape(few(unseen))}** in training, and cannot {verb} these."
     elif described.kind == "classifier":
         yield f"The run does not record the names of its {described.classes:,} classes."
     yield "The file's metadata `degan` has all of this as JSON."
 
 
-def _training(settings: Experiment, training: TrainingOrigin, run: Path, chosen: str) -> Iterator[str]:
+def _training_section(settings: Experiment, training: TrainingOrigin, run: Path, chosen: str) -> Iterator[str]:
     network = (settings.classifier or settings.gan).__struct_config__.tag
     chosen = f" On its validation data the site has chosen: {chosen}." * bool(chosen)
     yield f"This is {training}; the network is `{network}`.{chosen}"
@@ -155,24 +170,24 @@ def _training(settings: Experiment, training: TrainingOrigin, run: Path, chosen:
     elif study is not None and not settings.has_epsilon:
         reports = [site.report for site in study.sites if site.report is not None and site.report.took_part]
         yield (
-            f"Trained with {_escaped(training.algorithm)} in a study of {many(len(study.sites), 'site')}, of which "
+            f"Trained with {_escape(training.algorithm)} in a study of {many(len(study.sites), 'site')}, of which "
             f"{len(reports):,} have reported that they took part."
         )
-    elif settings.deals_samples:
-        yield f"Trained with {_escaped(training.algorithm)} by {many(training.workers, 'worker')}, on one dataset."
+    elif settings.splits_one_dataset:
+        yield f"Trained with {_escape(training.algorithm)} by {many(training.workers, 'worker')}, on one dataset."
     else:
         count = many(training.workers, "site")
-        yield f"Trained with {_escaped(training.algorithm)} by {count} (as the settings list them), each on its data."
+        yield f"Trained with {_escape(training.algorithm)} by {count} (as the settings list them), each on its data."
     if training.untrained:
-        yield f"**Untrained here**, because they stayed at the sites: {_escaped(', '.join(training.untrained))}."
+        yield f"**Untrained here**, because they stayed at the sites: {_escape(', '.join(training.untrained))}."
     elif settings.keep_local:
-        yield f"Trained at this site alone: {_escaped(', '.join(settings.keep_local))}."
+        yield f"Trained at this site alone: {_escape(', '.join(settings.keep_local))}."
     if settings.init_from:
         yield "Training started from the weights of an earlier run."
     yield f"Exported by degan {version_of('degan') or ''}".rstrip() + "."
 
 
-def _figures(saved: Saved, run: Path) -> Iterator[str]:
+def _metrics_section(saved: Saved, run: Path) -> Iterator[str]:
     if not run.is_dir():
         yield "None here; see the card of the file of which this one is a conversion."
         return
@@ -183,7 +198,7 @@ def _figures(saved: Saved, run: Path) -> Iterator[str]:
     record = choice.read(run / f"w{saved.worker}")
     if saved.name == "best" and study is None and not (record and record.choice.best):
         yield "This step was chosen on the test data, so its figures are optimistic."
-    measured = [] if study is not None else _measured(saved)
+    measured = [] if study is not None else _measure_on_test_set(saved)
     if measured:
         yield from measured
         stored_verdict = verdict.read(run / f"w{saved.worker}")
@@ -193,7 +208,7 @@ def _figures(saved: Saved, run: Path) -> Iterator[str]:
             and stored_verdict.overall is not None
             and stored_verdict.step == saved.step
         ):
-            yield _against_alone(stored_verdict.overall)
+            yield _compare_with_alone(stored_verdict.overall)
     else:
         yield from _recorded_metrics(settings, run, saved.worker, saved.step, is_final)
 
@@ -215,19 +230,21 @@ def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, i
     blocks = []
     for who, lines in recorded.items():
         # A resumed run may have measured a step twice.
-        at_step = {metrics.name_in(line): line for line in lines if line.get("step") == step}
-        if rows := [_recorded(name, at_step[name]) for name in metrics.shown(at_step) if _has_value(at_step[name])]:
+        at_step = {metrics.name_from_record(line): line for line in lines if line.get("step") == step}
+        if rows := [
+            _recorded_row(name, at_step[name]) for name in metrics.displayed_names(at_step) if _has_value(at_step[name])
+        ]:
             where = " with `degan.score`" if settings.is_script else ", on its test data"
-            blocks += [f"As recorded by {who}{where}:", "\n".join([_HEAD, *rows])]
+            blocks += [f"As recorded by {who}{where}:", "\n".join([_TABLE_HEADER, *rows])]
         site_verdict = verdicts[who]
         if site_verdict is not None and site_verdict.overall is not None and site_verdict.step == step:
-            blocks.append(f"At {who}: {_against_alone(site_verdict.overall)}")
+            blocks.append(f"At {who}: {_compare_with_alone(site_verdict.overall)}")
     yield from blocks or ["None: the run has recorded none for this model, and degan cannot measure it here."]
     if blocks:
         yield "Recorded figures have an interval only for accuracy and utility; it counts a patient's cases as one."
 
 
-def _measured(saved: Saved) -> list[str]:
+def _measure_on_test_set(saved: Saved) -> list[str]:
     """Evaluate on the test split and return the paragraphs; empty if the run's test data is not available."""
     settings = saved.settings
     if settings.classifier is None:
@@ -239,16 +256,19 @@ def _measured(saved: Saved) -> list[str]:
             return []
         rows = evaluator.rows(saved.network, evaluator.test, for_interval=True)
         with evaluator.isolated(saved.network):
-            table = list(_rows(rows))
+            table = list(_metric_rows(rows))
     except (UsageError, ValueError, OSError):
         return []
 
-    counts, whose = rows.cases.counts, "the dataset" if settings.deals_samples else "this site"
+    counts, whose = rows.cases.counts, "the dataset" if settings.splits_one_dataset else "this site"
     of_patients = f" of {many(counts['patients'], 'patient')}" * (counts["patients"] != counts["cases"])
-    paragraphs = [f"On {many(counts['cases'], 'test case')}{of_patients} of {whose}:", "\n".join([_HEAD, *table])]
+    paragraphs = [
+        f"On {many(counts['cases'], 'test case')}{of_patients} of {whose}:",
+        "\n".join([_TABLE_HEADER, *table]),
+    ]
     if rows.answers is not None:
-        commonest = np.bincount(rows.answers.labels).max() / len(rows.cases)
-        paragraphs.append(f"Always answering the commonest class would have an accuracy of {commonest:.1%}.")
+        majority_accuracy = np.bincount(rows.answers.labels).max() / len(rows.cases)
+        paragraphs.append(f"Always answering the commonest class would have an accuracy of {majority_accuracy:.1%}.")
     if any(row.endswith("| none |") for row in table):
         paragraphs.append(
             f"An interval needs {MIN_PATIENTS} or more patients, a figure that varies among them, and at most a "
@@ -257,12 +277,12 @@ def _measured(saved: Saved) -> list[str]:
     return paragraphs
 
 
-def _rows(rows: Rows) -> Iterator[str]:
+def _metric_rows(rows: Rows) -> Iterator[str]:
     patients = rows.cases.patients
     for name, statistic in rows.statistics.items():
         kind = metrics.kind_of(name)
-        title = _escaped(kind.word) + " (a mean of batches)" * isinstance(statistic, BatchMean)
-        bounds = _bounds(statistic, patients)
+        title = _escape(kind.word) + " (a mean of batches)" * isinstance(statistic, BatchMean)
+        bounds = _confidence_interval(statistic, patients)
         if bounds is not None and not metrics.is_custom(name):
             bounds = max(bounds[0], 0.0), min(bounds[1], 1.0 if kind.better == "higher" else math.inf)
         yield _row(title, statistic.value, bounds, kind.unit == "share")
@@ -272,20 +292,20 @@ def _rows(rows: Rows) -> Iterator[str]:
         assert answers is not None, "a classifier has answers"
         values = answers.is_right[answers.labels == label].astype(np.float64)
         if len(values):
-            bounds = intervals.of_mean(values, patients[answers.labels == label])
-            yield _row(f"accuracy on {_escaped(name)} ({many(len(values), 'case')})", values.mean(), bounds, True)
+            bounds = intervals.mean_interval(values, patients[answers.labels == label])
+            yield _row(f"accuracy on {_escape(name)} ({many(len(values), 'case')})", values.mean(), bounds, True)
 
 
-def _bounds(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
+def _confidence_interval(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
     """The confidence interval; None also if resampling takes too long, since a metric may run the model each time."""
     if not isinstance(statistic, WholeSet):
         return intervals.of(statistic, patients)
-    deadline_s, on = time.monotonic() + _RESAMPLING_S, statistic.on
+    deadline_s, on = time.monotonic() + _RESAMPLING_TIMEOUT_S, statistic.on
 
-    def in_time(places: np.ndarray) -> float:
+    def in_time(indices: np.ndarray) -> float:
         if time.monotonic() > deadline_s:
             raise TimeoutError
-        return on(places)
+        return on(indices)
 
     try:
         return intervals.of(dataclasses.replace(statistic, on=in_time), patients)
@@ -294,35 +314,35 @@ def _bounds(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
 
 
 def _has_value(line: Mapping[str, Any]) -> bool:
-    return number(line.get("value")) is not None
+    return as_finite(line.get("value")) is not None
 
 
-def _recorded(name: str, line: Mapping[str, Any]) -> str:
+def _recorded_row(name: str, line: Mapping[str, Any]) -> str:
     kind, value = metrics.kind_of(name), float(line["value"])
     cases, patients = as_count(line.get("cases")), as_count(line.get("patients"))
     is_accuracy = name in ("accuracy", metrics.UTILITY.key, metrics.ON_REAL_DATA.key)
-    bounds = intervals.of_share(value, patients) if is_accuracy and patients and 0 <= value <= 1 else None
+    bounds = intervals.wilson_interval(value, patients) if is_accuracy and patients and 0 <= value <= 1 else None
     samples = as_count(line.get("trained_on"))
     basis = f", after training on {many(samples, 'sample')}" if samples else ""
-    title = _escaped(kind.word) + (f" ({many(cases, 'case')}{basis})" if cases else "")
+    title = _escape(kind.word) + (f" ({many(cases, 'case')}{basis})" if cases else "")
     return _row(title + " (a mean of batches)" * bool(line.get("mean_of_batches")), value, bounds, kind.unit == "share")
 
 
 def _row(title: str, value: float, bounds: Bounds | None, is_share: bool) -> str:
-    shown = "{:.1%}".format if is_share else "{:.4g}".format
-    interval = "none" if bounds is None else " to ".join(map(shown, bounds))
-    return f"| {title} | {shown(value) if math.isfinite(value) else 'undefined'} | {interval} |"
+    format_value = "{:.1%}".format if is_share else "{:.4g}".format
+    interval = "none" if bounds is None else " to ".join(map(format_value, bounds))
+    return f"| {title} | {format_value(value) if math.isfinite(value) else 'undefined'} | {interval} |"
 
 
-def _against_alone(each: verdict.Comparison) -> str:
+def _compare_with_alone(each: verdict.Comparison) -> str:
     alone, together = (verdict_text.value(each, one) for one in (each.alone, each.together))
     return (
-        f"Training together was {verdict_text.WORDS[each.outcome]}: {_escaped(verdict_text.word(each))} {alone} alone, "
+        f"Training together was {verdict_text.WORDS[each.outcome]}: {_escape(verdict_text.word(each))} {alone} alone, "
         f"{together} together ({verdict_text.change(each)}{'' if each.metric else ' points'}, {verdict_text.INTERVAL} "
         f"{verdict_text.interval(each)})."
     )
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     """Escape the user's text, so that it cannot become a link, a tag or a table cell."""
     return re.sub(r"([\\`*\[\]<>|&])", r"\\\1", "".join(one if one.isprintable() else " " for one in text))

@@ -11,7 +11,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.research.privacy.accounting import DELTA, account
 from degan.research.privacy.gaussian import mu_of
-from degan.research.privacy.releases import OF_GOSSIP, Releases, is_gossip, noise_of
+from degan.research.privacy.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
 from degan.research.privacy.resumes import with_resumes
 from degan.research.privacy.text import tables
 from degan.settings import Experiment, code_option
@@ -25,7 +25,7 @@ from degan.utils.atomic import write_atomically
 
 def main(argv: list[str]) -> int:
     """Print the privacy accounting, and save it if given a run folder; returns 0, or 2 after a usage error."""
-    return console.run("degan.privacy", lambda: _print(_parser().parse_args(argv)))
+    return console.run("degan.privacy", lambda: _print_accounting(_parser().parse_args(argv)))
 
 
 def _parser() -> console.Parser:
@@ -56,12 +56,12 @@ def _parser() -> console.Parser:
     return parser
 
 
-def _print(arguments: argparse.Namespace) -> int:
+def _print_accounting(arguments: argparse.Namespace) -> int:
     if not 0 < arguments.delta < 1:
         raise UsageError(f"--delta {arguments.delta:g}: expected a number above 0 and below 1")
-    for name, least in (("every", 1), ("coalition", 0)):
-        if (given := getattr(arguments, name)) < least:
-            raise UsageError(f"--{name} {given}: expected {least} or more")
+    for name, minimum in (("every", 1), ("coalition", 0)):
+        if (value := getattr(arguments, name)) < minimum:
+            raise UsageError(f"--{name} {value}: expected {minimum} or more")
     file = chosen_file(arguments.file, os.environ)
     settings = degan.settings.load(file, arguments.set, is_start=not Path(file).is_dir(), code=arguments.code)
     if settings.has_epsilon:
@@ -103,7 +103,7 @@ def _print_epsilon(settings: Experiment, arguments: argparse.Namespace) -> int:
 def _releases(settings: Experiment, file: Path, arguments: argparse.Namespace) -> Releases:
     """The noised releases per step. Except for gossip, they come from the run's record or from a rehearsal."""
     if noise_of(settings) is None or is_gossip(settings):
-        return OF_GOSSIP
+        return GOSSIP_RELEASES
     record = read_object(file / PRIVACY) if file.is_dir() else {}
     if "vectors" in record and all(item.startswith(("mode.noise", "run.")) for item in arguments.set):
         return Releases(int(record["exchanges"]), int(record["vectors"]))

@@ -17,10 +17,10 @@ from degan.storage.runs.lines import read_lines
 from degan.storage.runs.outgoing import BY_NAME, has_noise, of_statistics
 from degan.storage.runs.records import as_count
 from degan.utils import console
-from degan.utils.command_names import as_called
+from degan.utils.command_names import rewrite_commands
 
 # In the records of earlier versions: the metadata sent with a model's vectors.
-FACTS = "facts"
+LEGACY_METADATA_KIND = "facts"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -43,16 +43,16 @@ def _record(argv: Sequence[str] | None) -> int:
     seats = dict(enumerate(experiment.seats)) if experiment else {}
     names = {f"{prefix}{worker}": seat for worker, seat in seats.items() for prefix in ("", "w")}
     rows = [(names.get(worker, worker), *_row(line, names)) for worker, lines in sent.items() for line in lines]
-    head = ("site" if seats else "worker", "day", "to", "messages", "bytes", "what")
-    widths = [max(len(str(row[column])) for row in [head, *rows]) for column in range(len(head))]
-    for row in [head, *rows]:
+    header = ("site" if seats else "worker", "day", "to", "messages", "bytes", "what")
+    widths = [max(len(str(row[column])) for row in [header, *rows]) for column in range(len(header))]
+    for row in [header, *rows]:
         print("  ".join(str(cell).ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
     print(f"Not recorded: the relay, or the owner of a Redis, sees {BY_NAME['connection'].what}.")
-    of_stats = {kind.names[0] for share in ("site", "sum") for kind in of_statistics(share)}
-    if any(line.get("kind") in of_stats for lines in sent.values() for line in lines):
+    statistics_kinds = {kind.names[0] for share in ("site", "sum") for kind in of_statistics(share)}
+    if any(line.get("kind") in statistics_kinds for lines in sent.values() for line in lines):
         print("Statistics have no noise, and no epsilon covers them; small counts were suppressed.")
         return 0
-    print(_guarantee(arguments.run))
+    print(_describe_guarantee(arguments.run))
     if experiment and experiment.privacy.has_secure_sum:
         print(*identities.summaries(arguments.run, experiment), sep="\n")
     return 0
@@ -61,28 +61,28 @@ def _record(argv: Sequence[str] | None) -> int:
 def _row(line: dict[str, Any], names: dict[str, str]) -> tuple[str, ...]:
     counts = (f"{as_count(line.get(name)) or 0:,}" for name in ("messages", "bytes"))
     receiver = str(line.get("to", ""))
-    return str(line.get("day", "")), names.get(receiver, receiver), *counts, _content(line)
+    return str(line.get("day", "")), names.get(receiver, receiver), *counts, _describe_entry(line)
 
 
-def _content(line: dict[str, Any]) -> str:
+def _describe_entry(line: dict[str, Any]) -> str:
     """Describe an entry. Earlier versions stored no description, and used the algorithm's names for vectors."""
     name = str(line.get("kind"))
     if "what" in line:
         return f"{name}: {line['what']}"
     if name == "hello":
         return f"hello: {BY_NAME[name].what}; in rounds also how many samples it has, in all and of each class"
-    if name == FACTS:
+    if name == LEGACY_METADATA_KIND:
         return f"{name}: the counters that go with a model; in one shot {BY_NAME['summary'].what}, and class counts"
     return f"{name}: {BY_NAME[name].what if name in BY_NAME else 'weights, or other vectors of the training'}"
 
 
-def _guarantee(folder: Path) -> str:
+def _describe_guarantee(folder: Path) -> str:
     """A sentence on the noise. It comes from the settings, because only worker 0 writes privacy.json."""
     run = read_run(folder, with_images=False)
     if run.experiment is not None and (run.experiment.has_epsilon or run.experiment.privacy.has_secure_sum):
         return "\n".join(protection.statement(run.experiment))
     if run.privacy or run.experiment is not None and has_noise(run.experiment):
-        return as_called(f"The vectors had noise; python -m degan.privacy {folder} shows what that guarantees.")
+        return rewrite_commands(f"The vectors had noise; python -m degan.privacy {folder} shows what that guarantees.")
     if run.experiment is None:
         return f"{folder} has no readable settings, so it is unknown whether noise was added."
     return "Nothing was clipped, and no noise was added: what was sent may reveal something about single samples."

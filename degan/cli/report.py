@@ -22,8 +22,10 @@ def _report(argv: Sequence[str] | None) -> int:
         "--out", metavar="DIR", help="folder for a study's report and final model; default: runs/NAME-study"
     )
     parser.add_argument("--real-images", action="store_true", help="show the training images of your own data too")
-    only = "only this submitted experiment of a study; repeatable"
-    parser.add_argument("--experiment", dest="numbers", metavar="N", type=int, action="append", default=[], help=only)
+    experiment_help = "only this submitted experiment of a study; repeatable"
+    parser.add_argument(
+        "--experiment", dest="numbers", metavar="N", type=int, action="append", default=[], help=experiment_help
+    )
     arguments = parser.parse_args(argv)
     if arguments.run.is_file():
         if arguments.real_images:

@@ -24,11 +24,11 @@ class StoredArray(NamedTuple):
     dtype: np.dtype[np.generic]
 
     def rows(self) -> Iterator[np.ndarray]:
-        """Yield the rows. Raises as `arrays_in` does, and ValueError for an object array, which would need pickle."""
+        """Yield the rows. Raises as `list_arrays` does, and ValueError for an object array, which would need pickle."""
         if self.dtype.hasobject:
             raise ValueError("it holds Python objects")
-        with _opened(self.file, self.key) as stream:
-            _, is_fortran, _ = _header(stream)
+        with _open_array(self.file, self.key) as stream:
+            _, is_fortran, _ = _read_header(stream)
             if is_fortran:
                 # Its rows are not contiguous.
                 yield from self._read(stream, self.shape[::-1]).T
@@ -43,7 +43,7 @@ class StoredArray(NamedTuple):
         return np.frombuffer(content, self.dtype).astype(self.dtype.newbyteorder("=")).reshape(shape)
 
 
-def arrays_in(file: Path) -> dict[str, StoredArray]:
+def list_arrays(file: Path) -> dict[str, StoredArray]:
     """Return a file's arrays by key. For a damaged file, NumPy and zipfile may raise any exception."""
     keys = [""]
     if file.suffix.lower() == ".npz":
@@ -51,14 +51,14 @@ def arrays_in(file: Path) -> dict[str, StoredArray]:
             keys = [name.removesuffix(".npy") for name in archive.namelist() if name.endswith(".npy")]
     arrays = {}
     for key in keys:
-        with _opened(file, key) as stream:
-            shape, _, dtype = _header(stream)
+        with _open_array(file, key) as stream:
+            shape, _, dtype = _read_header(stream)
         arrays[key] = StoredArray(file, key, shape, dtype)
     return arrays
 
 
 @contextlib.contextmanager
-def _opened(file: Path, key: str) -> Iterator[IO[bytes]]:
+def _open_array(file: Path, key: str) -> Iterator[IO[bytes]]:
     if file.suffix.lower() == ".npz":
         with zipfile.ZipFile(file) as archive, archive.open(f"{key}.npy") as member:
             yield member
@@ -67,5 +67,5 @@ def _opened(file: Path, key: str) -> Iterator[IO[bytes]]:
             yield stream
 
 
-def _header(stream: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[np.generic]]:
+def _read_header(stream: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[np.generic]]:
     return npy.read_array_header_1_0(stream) if npy.read_magic(stream) == (1, 0) else npy.read_array_header_2_0(stream)

@@ -23,7 +23,7 @@ Content = Iterable[bytes | np.ndarray]
 
 _RESIZE_CHUNK = 2000
 # Batches are made smaller for samples with more values than this.
-_LARGE = 3 * 128 * 128
+_LARGE_SAMPLE_VALUES = 3 * 128 * 128
 
 
 class Batch(NamedTuple):
@@ -101,7 +101,7 @@ class Source(ABC):
         return torch.from_numpy(self.labels[np.asarray(indices, dtype=np.int64)])
 
     def compact(self, indices: Indices) -> torch.Tensor:
-        """Like `take`, but returns 8-bit images as uint8, which `scaled` converts to the same values."""
+        """Like `take`, but returns 8-bit images as uint8, which `scale_pixels` converts to the same values."""
         return self.take(indices)
 
     def compact_batch(self, indices: Indices) -> Batch:
@@ -150,30 +150,30 @@ class Subset(Source):
         super().__init__(whole.labels[indices], whole.classes, whole.sample_shape, people)
         self.groups = None if whole.groups is None else whole.groups[indices]
         self.data_digest = whole.data_digest
-        self._whole = whole
+        self._parent = whole
         self._indices = indices
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        return self._whole.class_names
+        return self._parent.class_names
 
     def take(self, indices: Indices) -> torch.Tensor:
-        return self._whole.take(self._indices[np.asarray(indices, dtype=np.int64)])
+        return self._parent.take(self._indices[np.asarray(indices, dtype=np.int64)])
 
     def compact(self, indices: Indices) -> torch.Tensor:
-        return self._whole.compact(self._indices[np.asarray(indices, dtype=np.int64)])
+        return self._parent.compact(self._indices[np.asarray(indices, dtype=np.int64)])
 
     def items(self, indices: Indices) -> list[Any]:
-        return self._whole.items(self._indices[np.asarray(indices, dtype=np.int64)])
+        return self._parent.items(self._indices[np.asarray(indices, dtype=np.int64)])
 
     def collate(self, items: list[Any]) -> Any:
-        return self._whole.collate(items)
+        return self._parent.collate(items)
 
     def content(self) -> Content:
-        return [*self._whole.content(), self._indices]
+        return [*self._parent.content(), self._indices]
 
     def resized(self, image_size: int) -> Source:
-        return Subset(self._whole.resized(image_size), self._indices)
+        return Subset(self._parent.resized(image_size), self._indices)
 
 
 class ImageSource(Source):
@@ -186,7 +186,7 @@ class ImageSource(Source):
         self._pixels = np.ascontiguousarray(pixels, dtype=np.uint8)
 
     def take(self, indices: Indices) -> torch.Tensor:
-        return scaled(self.compact(indices))
+        return scale_pixels(self.compact(indices))
 
     def compact(self, indices: Indices) -> torch.Tensor:
         return torch.from_numpy(self._pixels[np.asarray(indices, dtype=np.int64)])
@@ -230,17 +230,17 @@ def sha256_of(content: Content) -> str:
 
 def to_floats(pixels: np.ndarray) -> torch.Tensor:
     """Convert uint8 0..255 to float32 -1..1."""
-    return scaled(torch.from_numpy(pixels))
+    return scale_pixels(torch.from_numpy(pixels))
 
 
-def scaled(pixels: torch.Tensor) -> torch.Tensor:
+def scale_pixels(pixels: torch.Tensor) -> torch.Tensor:
     """Like `to_floats`, for a tensor on any device."""
     return pixels.to(torch.float32).div_(127.5).sub_(1.0)
 
 
 def batch_size_for(most: int, sample_shape: Sequence[int]) -> int:
     """Return a batch size of at most `most`, reduced for samples of more than 3 x 128 x 128 values."""
-    return max(1, min(most, most * _LARGE // math.prod(sample_shape)))
+    return max(1, min(most, most * _LARGE_SAMPLE_VALUES // math.prod(sample_shape)))
 
 
 def resize(pixels: np.ndarray, image_size: int) -> np.ndarray:
@@ -253,6 +253,6 @@ def resize(pixels: np.ndarray, image_size: int) -> np.ndarray:
     with torch.no_grad():
         for start in range(0, len(pixels), _RESIZE_CHUNK):
             chunk = torch.from_numpy(pixels[start : start + _RESIZE_CHUNK]).to(torch.float32)
-            sized = F.interpolate(chunk, size=(image_size, image_size), mode="bilinear", antialias=True)
-            out[start : start + _RESIZE_CHUNK] = sized.round_().clamp_(0, 255).to(torch.uint8).numpy()
+            interpolated = F.interpolate(chunk, size=(image_size, image_size), mode="bilinear", antialias=True)
+            out[start : start + _RESIZE_CHUNK] = interpolated.round_().clamp_(0, 255).to(torch.uint8).numpy()
     return out

@@ -22,7 +22,7 @@ Part = Literal["train", "test"]
 PARTS: tuple[Part, Part] = ("train", "test")
 
 DIGEST_DIGITS = 16
-NO_TEST = "there are no test samples, so this worker trains without test metrics and without a verdict"
+NO_TEST_WARNING = "there are no test samples, so this worker trains without test metrics and without a verdict"
 
 
 @dataclass(frozen=True)
@@ -73,16 +73,16 @@ class DataSet:
             data=name,
             root="" if self.root is None else shown(self.root),
             classes=train.classes,
-            train=_counts(train),
-            test=_counts(test),
-            valid=() if self.valid is None else _counts(self.valid),
+            train=_class_counts(train),
+            test=_class_counts(test),
+            valid=() if self.valid is None else _class_counts(self.valid),
             parts=self.parts,
             channels=shape[0] if train.is_image else None,
             sizes=self.sizes or (((shape[2], shape[1]),) if train.is_image else ()),
             values=self.values,
             scales={kind: str(scale) for kind, scale in self.scales.items()},
             left_out=dict(self.left_out),
-            warnings=(*self.warnings, *([] if len(test) else [NO_TEST]), *filter(None, [most_lost])),
+            warnings=(*self.warnings, *([] if len(test) else [NO_TEST_WARNING]), *filter(None, [most_lost])),
             digest=sha256_of(content)[:DIGEST_DIGITS],
             proposed=dict(self.proposed),
             most_lost=most_lost,
@@ -97,7 +97,7 @@ def root_of(data: Data, wanted: str) -> Path:
     return expand(data.folder, "data.root")
 
 
-def _counts(source: Source) -> tuple[int, ...]:
+def _class_counts(source: Source) -> tuple[int, ...]:
     return tuple(np.bincount(source.labels, minlength=len(source.classes)).tolist())
 
 

@@ -17,14 +17,16 @@ UNLABELLED = "all samples"
 # Reasons to leave out an image.
 MASK = "mask of an image"
 UNDECLARED = "image of a label that is not in data.classes"
-OUTSIDE = "image outside of a class folder"
+OUTSIDE_CLASSES = "image outside of a class folder"
 UNLISTED = "image without a label"
 NO_PART = "image without train, val or test in the split column"
 UNREADABLE = "DICOM or NIfTI file that cannot be read"
 # The reasons that mean unintended data loss, each with its fix. Masks count only if they were guessed.
 LOSSES = {
     UNDECLARED: "map their labels to classes, or to null, with data.label_map",
-    OUTSIDE: "sort them into class folders, or list them in data.exclude; data.label_column: none uses them all",
+    OUTSIDE_CLASSES: (
+        "sort them into class folders, or list them in data.exclude; data.label_column: none uses them all"
+    ),
     UNLISTED: "add them to the label list, or list them in data.exclude",
     NO_PART: "assign them to a part, list them in data.exclude, or set data.part_column: none",
     MASK: "confirm or correct that guess with data.masks",
@@ -100,7 +102,7 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         where = f" in {self.root}" if self.root else ""
         valid = f", {sum(self.valid):,} validation" if self.valid else ""
         counts = f"{sum(self.train):,} training{valid} and {sum(self.test):,} test samples"
-        classes = "" if self.classes == (UNLABELLED,) else f" in {_many(len(self.classes), 'class', 'classes')}"
+        classes = "" if self.classes == (UNLABELLED,) else f" in {_pluralise(len(self.classes), 'class', 'classes')}"
         return f"{self.data}{where}: {counts}{classes}"
 
     def as_json(self) -> str:
@@ -111,13 +113,13 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     def details(self) -> list[str]:
         """Describe the splits, classes, sizes, values and skipped files, one line each; without the warnings."""
-        lines = [f"parts: {self.parts}", *([] if self.classes == (UNLABELLED,) else [self._classes()])]
+        lines = [f"parts: {self.parts}", *([] if self.classes == (UNLABELLED,) else [self._format_classes()])]
         if self.sizes:
             sizes = " to ".join(f"{width} x {height}" for width, height in dict.fromkeys(self.sizes))
-            lines.append(f"{_many(self.channels or 0, 'channel', 'channels')}, {sizes} pixels")
+            lines.append(f"{_pluralise(self.channels or 0, 'channel', 'channels')}, {sizes} pixels")
         lines.append(f"values: {self.values}")
         if self.left_out:
-            lines.append(f"left out: {self._left_out()}")
+            lines.append(f"left out: {self._format_left_out()}")
         return lines
 
     def lines(self) -> list[str]:
@@ -125,19 +127,19 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         texts = [f"{self.summary()} (digest {self.digest})", *self.details()]
         return [f"data: {text}" for text in texts] + [f"data: warning: {text}" for text in self.warnings]
 
-    def _classes(self) -> str:
+    def _format_classes(self) -> str:
         counts = list(zip(self.classes, self.train, self.test, strict=True))
         if len(counts) <= _MAX_NAMES:
             return "classes (training + test): " + ", ".join(f"{name} {a} + {b}" for name, a, b in counts)
-        few, most = (f"{function(self.train)} + {function(self.test)}" for function in (min, max))
-        return f"classes (training + test): {len(counts)}, of {few} to {most} samples each"
+        smallest, largest = (f"{function(self.train)} + {function(self.test)}" for function in (min, max))
+        return f"classes (training + test): {len(counts)}, of {smallest} to {largest} samples each"
 
-    def _left_out(self) -> str:
+    def _format_left_out(self) -> str:
         reasons = sorted(self.left_out.items(), key=lambda item: -item[1][0])
         entries = [f"{count:,} {reason} ({example})" for reason, (count, example) in reasons[:_MAX_REASONS]]
         rest = sum(count for _, (count, _) in reasons[_MAX_REASONS:])
         return ", ".join([*entries, *([f"{rest:,} for other reasons"] if rest else [])])
 
 
-def _many(count: int, one: str, several: str) -> str:
-    return f"{count:,} {one if count == 1 else several}"
+def _pluralise(count: int, singular: str, plural: str) -> str:
+    return f"{count:,} {singular if count == 1 else plural}"

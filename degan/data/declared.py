@@ -87,11 +87,11 @@ def class_map(data: Data, counts: Mapping[str, int], are_indices: bool = False, 
         )
     if unused := [key for key in label_map if key not in used]:
         warnings.append(f"data.label_map names labels that no image has: {few(unused)}")
-    number_of = {name: number for number, name in enumerate(classes)}
-    return ClassMap(classes, {label: number_of[name] for label, name in names.items()}, reasons, warnings)
+    index_of = {name: number for number, name in enumerate(classes)}
+    return ClassMap(classes, {label: index_of[name] for label, name in names.items()}, reasons, warnings)
 
 
-def class_among(classes: Sequence[str], label: str, data: Data) -> int | None:
+def find_class_index(classes: Sequence[str], label: str, data: Data) -> int | None:
     """Return the index of a label's class among fixed classes, or None if it matches none."""
     label_map = {shown(str(key)): name for key, name in data.label_map.items()}
     label = _match_by_value(label, [*label_map, *classes])
@@ -109,18 +109,18 @@ def _match_by_value(label: str, names: Sequence[str]) -> str:
         number = re.fullmatch(r"(-?[0-9]+)(?:[.,]([0-9]{1,2}))?", text)
         return number and (number[1], (number[2] or "").rstrip("0"))
 
-    alike = {name for name in names if value(name) == value(label)} if value(label) and label not in names else set()
-    return alike.pop() if len(alike) == 1 else label
+    matching = {name for name in names if value(name) == value(label)} if value(label) and label not in names else set()
+    return matching.pop() if len(matching) == 1 else label
 
 
 def _match_by_spelling(label: str, names: Sequence[str]) -> str | None:
     """Return the name that equals this label, or else the only name that differs just in case and separators."""
     if label in names:
         return label
-    alike = [name for name in names if _plain(name) == _plain(label)]
-    return alike[0] if len(alike) == 1 else None
+    matching = [name for name in names if _normalise_spelling(name) == _normalise_spelling(label)]
+    return matching[0] if len(matching) == 1 else None
 
 
-def _plain(name: str) -> bytes:
+def _normalise_spelling(name: str) -> bytes:
     # A leading or trailing dash is a sign, as in -1 and HER2-.
     return normal(re.sub(r"(?<=\w)[\s_-]+(?=\w)", "", name.strip().casefold()))

@@ -14,22 +14,22 @@ from degan.data.data_set import DataSet, Part
 from degan.errors import DataError
 from degan.settings.schema.data import Data
 
-_HELD_OUT = 0.2
+_TEST_FRACTION = 0.2
 _SEED = 20231
 
 
 def digits(data: Data) -> DataSet:
     """Load the digits, with the same test set for every seed and worker. Raises DataError without scikit-learn."""
-    table = np.loadtxt(_file(), delimiter=",", dtype=np.uint8)
+    table = np.loadtxt(_find_data_file(), delimiter=",", dtype=np.uint8)
     values = table[:, :-1].reshape(-1, 1, 8, 8)
     labels = table[:, -1]
     pixels = np.rint(values * (255 / 16))
 
     order = np.random.default_rng(_SEED).permutation(len(labels))
-    held_out = math.ceil(_HELD_OUT * len(labels))
+    test_count = math.ceil(_TEST_FRACTION * len(labels))
 
     def read(part: Part) -> ImageSource:
-        chosen = np.sort(order[:held_out] if part == "test" else order[held_out:])
+        chosen = np.sort(order[:test_count] if part == "test" else order[test_count:])
         return ImageSource(pixels[chosen], labels[chosen], string.digits)
 
     return DataSet(
@@ -40,7 +40,7 @@ def digits(data: Data) -> DataSet:
     )
 
 
-def _file() -> Path:
+def _find_data_file() -> Path:
     """Locate the data file without importing scikit-learn, which takes seconds."""
     package = importlib.util.find_spec("sklearn")
     if package is not None and package.origin is not None:

@@ -60,11 +60,11 @@ def femnist(data: Data) -> DataSet:
         CacheError: the cache folder cannot be written, or another process holds the lock for half an hour.
     """
     root = root_of(data, "LEAF's folder, which has train and test in it")
-    array_of = {part: _cached(root / part) for part in PARTS}
+    array_of = {part: _cached_reader(root / part) for part in PARTS}
 
-    trained, tested = (set(msgspec.json.decode(array_of[part]("names").tobytes())) for part in PARTS)
-    both = trained & tested
-    if both and trained != tested:
+    train_writers, test_writers = (set(msgspec.json.decode(array_of[part]("names").tobytes())) for part in PARTS)
+    both = train_writers & test_writers
+    if both and train_writers != test_writers:
         # LEAF splits either each writer's samples, or the writers. Splits from two different runs may overlap.
         raise DataError(
             f"femnist: {len(both):,} writers are in both train and test of {shown(root)}, but others are in only one, "
@@ -85,31 +85,31 @@ def femnist(data: Data) -> DataSet:
     )
 
 
-def _cached(folder: Path) -> Callable[[str], np.ndarray]:
+def _cached_reader(folder: Path) -> Callable[[str], np.ndarray]:
     """Return a function that reads a split's arrays by name. A missing, damaged or stale cache is rebuilt."""
     files = [path for path in folder.glob("*") if path.suffix.lower() == ".json" and not path.name.startswith(".")]
     files.sort(key=lambda path: normal(path.name))
     if not files:
-        raise DataError(f"femnist: no *.json in {shown(folder)}; {_why_empty(folder)}")
-    states = [(os.fsencode(path.name), path.stat().st_size, path.stat().st_mtime_ns) for path in files]
-    state = hashlib.sha256(repr((_VERSION, states)).encode()).hexdigest()
+        raise DataError(f"femnist: no *.json in {shown(folder)}; {_empty_folder_fix(folder)}")
+    file_stats = [(os.fsencode(path.name), path.stat().st_size, path.stat().st_mtime_ns) for path in files]
+    fingerprint = hashlib.sha256(repr((_VERSION, file_stats)).encode()).hexdigest()
     name = hashlib.sha256(os.fsencode(folder.resolve())).hexdigest()[:32]
     cache = cache_folder("femnist") / f"{name}.safetensors"
     with locked(cache.with_suffix(".lock"), _READING_TIMEOUT_S, f"reading {shown(folder)}"):
         with contextlib.suppress(OSError, SafetensorError):
-            kept: Any = safe_open(cache, framework="np")
-            if kept.metadata() == {"state": state}:
-                return lambda name: kept.get_tensor(name)
+            cached: Any = safe_open(cache, framework="np")
+            if cached.metadata() == {"state": fingerprint}:
+                return lambda name: cached.get_tensor(name)
 
-        tensors = dict(zip(_ARRAYS, map(torch.from_numpy, _joined(folder, files)), strict=True))
+        tensors = dict(zip(_ARRAYS, map(torch.from_numpy, _concatenate_files(folder, files)), strict=True))
         try:
-            write_atomically(cache, lambda temporary: save_tensors(temporary, tensors, {"state": state}))
+            write_atomically(cache, lambda temporary: save_tensors(temporary, tensors, {"state": fingerprint}))
             return safe_open(cache, framework="np").get_tensor
         except (OSError, SafetensorError) as error:
             raise CacheError(f"cannot write {cache} ({error}); set DEGAN_CACHE to a folder with free space") from None
 
 
-def _why_empty(folder: Path) -> str:
+def _empty_folder_fix(folder: Path) -> str:
     """Return the fix for a split without files. Keep it in sync with docs/data.md."""
     if folder.is_dir():
         # LEAF creates this folder even if an earlier step failed.
@@ -121,12 +121,12 @@ def _why_empty(folder: Path) -> str:
     return f"set data.root to LEAF's folder of train and test{f', here {shown(leaf)}' if leaf else ''}"
 
 
-def _joined(folder: Path, files: Sequence[Path]) -> list[np.ndarray]:
+def _concatenate_files(folder: Path, files: Sequence[Path]) -> list[np.ndarray]:
     """Concatenate the arrays of all files, sorted by writer. Raises DataError, which names the invalid file."""
     by_writer: dict[str, tuple[np.ndarray, np.ndarray]] = {}
     for path in files:
         try:
-            for writer, samples in _samples(path).items():
+            for writer, samples in _read_writers(path).items():
                 if writer in by_writer:
                     raise ValueError(f"writer {shown(writer)} is in another file too")
                 by_writer[writer] = samples
@@ -137,12 +137,12 @@ def _joined(folder: Path, files: Sequence[Path]) -> list[np.ndarray]:
         raise DataError(f"femnist: the files in {shown(folder)} have no samples; generate them again")
     names = sorted(by_writer)
     pixels, labels = zip(*(by_writer[name] for name in names), strict=True)
-    writers = np.repeat(np.arange(len(labels)), [len(some) for some in labels])
-    kept = np.frombuffer(bytearray(msgspec.json.encode(names)), dtype=np.uint8)
-    return [np.concatenate(pixels), np.concatenate(labels), writers, kept]
+    writers = np.repeat(np.arange(len(labels)), [len(writer_labels) for writer_labels in labels])
+    encoded_names = np.frombuffer(bytearray(msgspec.json.encode(names)), dtype=np.uint8)
+    return [np.concatenate(pixels), np.concatenate(labels), writers, encoded_names]
 
 
-def _samples(path: Path) -> dict[str, tuple[np.ndarray, np.ndarray]]:
+def _read_writers(path: Path) -> dict[str, tuple[np.ndarray, np.ndarray]]:
     """Return the pixels and labels of each writer of a file.
 
     Raises:

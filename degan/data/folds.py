@@ -36,15 +36,17 @@ def assign(labels: Sequence[int], patients: Sequence[int], folds: int) -> np.nda
         counts.setdefault(patient, Counter())[label] += 1
 
     totals = Counter(labels)
-    held: list[Counter[int]] = [Counter() for _ in range(folds)]
+    fold_counts: list[Counter[int]] = [Counter() for _ in range(folds)]
     sizes = [0] * folds
     fold_of = {}
     for patient in sorted(counts, key=lambda patient: (-counts[patient].total(), patient)):
-        own = sorted(counts[patient].items())
-        crowding = [sum(count * fold[label] / totals[label] ** 2 for label, count in own) for fold in held]
+        class_counts = sorted(counts[patient].items())
+        crowding = [
+            sum(count * fold[label] / totals[label] ** 2 for label, count in class_counts) for fold in fold_counts
+        ]
         _, _, chosen = min(zip(crowding, sizes, range(folds), strict=True))
         fold_of[patient] = chosen
-        held[chosen].update(counts[patient])
+        fold_counts[chosen].update(counts[patient])
         sizes[chosen] += counts[patient].total()
     return np.array([fold_of[patient] for patient in patients], dtype=np.int64)
 
@@ -54,15 +56,17 @@ def with_fold(read: Reader, data: Data) -> DataSet:
     assert data.folds is not None and data.fold is not None
     original = read(data)
     pool = (
-        SamplePool.of_training_part(original, data) if original.is_test_given else SamplePool.of_all_parts(read, data)
+        SamplePool.from_training_part(original, data)
+        if original.is_test_given
+        else SamplePool.from_all_parts(read, data)
     )
     patients, digests = _numbered_by_content(pool, joins_copies=not data.is_private)
 
-    before = history.of_run(data)
-    seen = set(before.inherited) if before else lineage.of_initial_weights(data).used
-    is_free = ~np.isin(patients, patients[pool.is_among(seen)])
-    if (count := len(np.unique(patients[is_free]))) < data.folds:
-        which = " that init_from was not trained on" * (not is_free.all())
+    before = history.load_for_run(data)
+    seen = set(before.inherited) if before else lineage.load_for_initial_weights(data).used
+    is_eligible = ~np.isin(patients, patients[pool.is_among(seen)])
+    if (count := len(np.unique(patients[is_eligible]))) < data.folds:
+        which = " that init_from was not trained on" * (not is_eligible.all())
         raise DataError(
             f"data.folds: {data.folds} folds need at least {data.folds} patients, but the data has {count}{which}; "
             "lower data.folds, or add data"
@@ -70,11 +74,11 @@ def with_fold(read: Reader, data: Data) -> DataSet:
 
     fold = np.full(len(patients), -1)
     if data.is_private:
-        fold[is_free] = np.array([int.from_bytes(digest[:8], "big") % data.folds for digest in digests])[
-            patients[is_free]
+        fold[is_eligible] = np.array([int.from_bytes(digest[:8], "big") % data.folds for digest in digests])[
+            patients[is_eligible]
         ]
     else:
-        fold[is_free] = assign(pool.source.labels[is_free].tolist(), patients[is_free].tolist(), data.folds)
+        fold[is_eligible] = assign(pool.source.labels[is_eligible].tolist(), patients[is_eligible].tolist(), data.folds)
     is_test = fold == data.fold
     if before is not None and not pool.is_random:
         tested = {entry.content for entry in (*before.entries, *before.removed) if entry.is_test}
@@ -92,10 +96,10 @@ def with_fold(read: Reader, data: Data) -> DataSet:
     unused = len(original.read("test")) if original.is_test_given else 0
     parts = f"fold {data.fold} of folds 0 to {data.folds - 1} is the test part; no patient is in two folds"
     parts += f"; the data's own test part ({unused:,} samples) is not used" * bool(unused)
-    whole = pool.divided(data, train, ~is_test, is_test, seen, parts)
-    warning = f"init_from: {(~is_free).sum():,} samples are in no fold, because the earlier run used their patients"
-    warnings = [*whole.warnings, *([] if is_free.all() else [warning])]
-    return dataclasses.replace(whole, warnings=warnings, in_folds=int(is_free.sum()))
+    data_set = pool.with_parts(data, train, ~is_test, is_test, seen, parts)
+    warning = f"init_from: {(~is_eligible).sum():,} samples are in no fold, because the earlier run used their patients"
+    warnings = [*data_set.warnings, *([] if is_eligible.all() else [warning])]
+    return dataclasses.replace(data_set, warnings=warnings, in_folds=int(is_eligible.sum()))
 
 
 def _numbered_by_content(pool: SamplePool, joins_copies: bool) -> tuple[np.ndarray, list[bytes]]:
@@ -107,6 +111,6 @@ def _numbered_by_content(pool: SamplePool, joins_copies: bool) -> tuple[np.ndarr
     samples: list[list[str]] = [[] for _ in range(patients.max() + 1)]
     for patient, content, label in zip(patients.tolist(), contents, pool.source.labels.tolist(), strict=True):
         samples[patient].append(f"{pixels.get(content, content)} {label}")
-    digests = [hashlib.sha256("\n".join(sorted(own)).encode()).digest() for own in samples]
+    digests = [hashlib.sha256("\n".join(sorted(patient_samples)).encode()).digest() for patient_samples in samples]
     order = sorted(range(len(digests)), key=digests.__getitem__)
     return np.argsort(order)[patients], sorted(digests)

@@ -15,15 +15,15 @@ import torch
 
 from degan import HOME
 
-_KINDS = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
-_LIBRARIES = (
+_GENERATOR_TYPES = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
+_LIBRARY_PREFIXES = (
     "<frozen",
     *(f"{HOME / name}/" for name in ("degan", "peers")),
     *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib", "purelib", "platlib")),
 )
 
 
-def reachable(root: object) -> list[Any]:
+def find_reachable(root: object) -> list[Any]:
     """Find the generators in an object's attributes, classes and closures, and in the globals that user code names.
 
     The order follows the references, so it is the same in every process that builds the object in the same way.
@@ -41,26 +41,28 @@ def reachable(root: object) -> list[Any]:
     # Globals come last, because those of a notebook depend on which cells have run.
     stack: list[object] = [root]
     while stack := stack or named_globals():
-        one = stack.pop()
-        if id(one) in seen:
+        current = stack.pop()
+        if id(current) in seen:
             continue
-        seen.add(id(one))
-        if issubclass(type(one), _KINDS):
-            generators.append(one)
-        elif type(one) is FunctionType:
-            stack += [one.__closure__, one.__defaults__, one.__kwdefaults__]
+        seen.add(id(current))
+        if issubclass(type(current), _GENERATOR_TYPES):
+            generators.append(current)
+        elif type(current) is FunctionType:
+            stack += [current.__closure__, current.__defaults__, current.__kwdefaults__]
             # A generated function, such as a dataclass's `__init__`, has no file of its own.
-            if not str(one.__globals__.get("__file__") or one.__code__.co_filename).startswith(_LIBRARIES):
-                namespaces[id(one.__globals__)] = one.__globals__
-                names.update(_names_in(one.__code__))
-        elif issubclass(type(one), ModuleType):
-            if not str(vars(one).get("__file__") or "<frozen").startswith(_LIBRARIES):
-                namespaces[id(vars(one))] = vars(one)
+            if not str(current.__globals__.get("__file__") or current.__code__.co_filename).startswith(
+                _LIBRARY_PREFIXES
+            ):
+                namespaces[id(current.__globals__)] = current.__globals__
+                names.update(_names_in(current.__code__))
+        elif issubclass(type(current), ModuleType):
+            if not str(vars(current).get("__file__") or "<frozen").startswith(_LIBRARY_PREFIXES):
+                namespaces[id(vars(current))] = vars(current)
         # Skip loggers, which reference every handler in the process.
-        elif not issubclass(type(one), logging.Logger):
-            referents = [other for other in gc.get_referents(one) if type(other) not in (str, int, float)]
+        elif not issubclass(type(current), logging.Logger):
+            referents = [other for other in gc.get_referents(current) if type(other) not in (str, int, float)]
             # Push so that they pop in order; the garbage collector lists a sequence backwards.
-            stack += referents if issubclass(type(one), list | tuple) else referents[::-1]
+            stack += referents if issubclass(type(current), list | tuple) else referents[::-1]
     return generators
 
 

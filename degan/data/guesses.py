@@ -54,7 +54,7 @@ class Guesses:
         return {key: values[0] for key, values in self._values.items() if len(values) == 1}
 
 
-def name_repeating(columns: Mapping[str, Sequence[str]], labels: Sequence[int], guesses: Guesses) -> None:
+def warn_of_id_columns(columns: Mapping[str, Sequence[str]], labels: Sequence[int], guesses: Guesses) -> None:
     """Warn of unused columns whose values repeat like patient IDs.
 
     Among the columns in which nearly every value has a single label, the one with the fewest values is proposed.
@@ -98,5 +98,5 @@ def as_yaml(value: Any) -> str:
         return "{" + ", ".join(f"{key}: {as_yaml(one)}" for key, one in value.items()) + "}"
     if isinstance(value, list):
         return f"[{', '.join(map(as_yaml, value))}]"
-    is_plain = re.fullmatch(r"[^\W\d]\w*", value) and yaml_text.parse(value) == value
-    return shown(value if is_plain else json.dumps(value, ensure_ascii=False))
+    is_unquoted = re.fullmatch(r"[^\W\d]\w*", value) and yaml_text.parse(value) == value
+    return shown(value if is_unquoted else json.dumps(value, ensure_ascii=False))

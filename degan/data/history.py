@@ -46,7 +46,7 @@ class Rules(enum.IntEnum):
 
 
 class SampleRecord(NamedTuple):
-    """One sample: the hash of its name (`hashed`), the digest of its content, its label, and its split."""
+    """One sample: the hash of its name (`short_hash`), the digest of its content, its label, and its split."""
 
     name: str
     content: str
@@ -90,9 +90,9 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def trained(self) -> set[str]:
         """The content and pixel digests of all samples that the weights were trained on, including in earlier runs."""
-        own = {entry.content for entry in (*self.entries, *self.removed) if not entry.is_test}
-        own -= set(self.validation)
-        return own.union(self.inherited, (self.pixels[content] for content in own if content in self.pixels))
+        digests = {entry.content for entry in (*self.entries, *self.removed) if not entry.is_test}
+        digests -= set(self.validation)
+        return digests.union(self.inherited, (self.pixels[content] for content in digests if content in self.pixels))
 
     @property
     def used(self) -> set[str]:
@@ -117,47 +117,54 @@ class Matches(NamedTuple):
     altered: int = 0
 
 
-def hashed(name: bytes) -> str:
+def short_hash(name: bytes) -> str:
     """Return the first 16 hex digits of the SHA-256, to store instead of a name or content."""
     return hashlib.sha256(name).hexdigest()[:16]
 
 
-def of_run(data: Data) -> History | None:
+def load_for_run(data: Data) -> History | None:
     """Return the history of the run on this data; None for a new run. Raises DataError if the file is damaged."""
-    home = _home(data.history, data) if isinstance(data, RunData) else None
-    return None if home is None else _read(home / FILE)
+    worker_dir = _worker_folder(data.history, data) if isinstance(data, RunData) else None
+    return None if worker_dir is None else _read(worker_dir / FILE)
 
 
-def of_home(home: Path) -> History | None:
-    """Return the history in a worker's folder, if any. Raises like `of_run`."""
+def load_for_worker(home: Path) -> History | None:
+    """Return the history in a worker's folder, if any. Raises like `load_for_run`."""
     return _read(home / FILE)
 
 
-def of_ancestor(data: Data) -> History | None:
-    """Return the history of the `init_from` run, if any. Raises like `of_run`."""
-    home = _home(_ancestor(data), data)
-    return None if home is None else _read(home / FILE)
+def load_for_ancestor(data: Data) -> History | None:
+    """Return the history of the `init_from` run, if any. Raises like `load_for_run`."""
+    worker_dir = _worker_folder(_ancestor_folder(data), data)
+    return None if worker_dir is None else _read(worker_dir / FILE)
 
 
-def inherited(data: Data, before: History | None) -> list[str]:
-    """Return the content digests that the initial weights were trained on, at any worker. Raises like `of_run`.
+def inherited_digests(data: Data, before: History | None) -> list[str]:
+    """Return the content digests that the initial weights were trained on, at any worker. Raises like `load_for_run`.
 
     Args:
         before: the run's own history, which already records these digests.
     """
-    if before is not None or data.is_external or not (folder := _ancestor(data)):
+    if before is not None or data.is_external or not (folder := _ancestor_folder(data)):
         return [] if before is None or data.is_external else before.inherited
-    homes = (Path(folder), *run_of(Path(folder)).glob("w[0-9]*"))
-    return sorted({content for home in homes if (one := _read(home / FILE)) for content in one.trained})
+    worker_dirs = (Path(folder), *run_of(Path(folder)).glob("w[0-9]*"))
+    return sorted(
+        {content for worker_dir in worker_dirs if (one := _read(worker_dir / FILE)) for content in one.trained}
+    )
 
 
 def ancestor_without_history(data: Data, root: Path) -> tuple[str, int] | None:
-    """Like `first_release`, for the `init_from` run, if it read this folder and kept no history."""
-    home = None if data.is_external else _home(_ancestor(data), data)
-    summary = None if home is None or (home / FILE).exists() else _summary(home)
-    if home is None or summary is None or summary.data != data.name or Path(summary.root).resolve() != root.resolve():
+    """Like `first_release_info`, for the `init_from` run, if it read this folder and kept no history."""
+    worker_dir = None if data.is_external else _worker_folder(_ancestor_folder(data), data)
+    summary = None if worker_dir is None or (worker_dir / FILE).exists() else _read_summary(worker_dir)
+    if (
+        worker_dir is None
+        or summary is None
+        or summary.data != data.name
+        or Path(summary.root).resolve() != root.resolve()
+    ):
         return None
-    return summary.digest, (home / _SUMMARY).stat().st_mtime_ns
+    return summary.digest, (worker_dir / _SUMMARY).stat().st_mtime_ns
 
 
 def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
@@ -176,11 +183,13 @@ def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
         return None
 
 
-def first_release(data: Data) -> tuple[str, int] | None:
+def first_release_info(data: Data) -> tuple[str, int] | None:
     """For a run without a history, return its data's digest and its last start time in ns; None for a new run."""
-    home = _home(data.history, data) if isinstance(data, RunData) else None
-    summary = None if home is None else _summary(home)
-    return None if home is None or summary is None else (summary.digest, (home / _SUMMARY).stat().st_mtime_ns)
+    worker_dir = _worker_folder(data.history, data) if isinstance(data, RunData) else None
+    summary = None if worker_dir is None else _read_summary(worker_dir)
+    return (
+        None if worker_dir is None or summary is None else (summary.digest, (worker_dir / _SUMMARY).stat().st_mtime_ns)
+    )
 
 
 def match(history: History | None, names: Sequence[str], contents: Sequence[str]) -> Matches:
@@ -204,7 +213,7 @@ def match(history: History | None, names: Sequence[str], contents: Sequence[str]
     return Matches(entries, sum(entry is None and name in by_name for name, entry in zip(names, entries, strict=True)))
 
 
-def continued(before: History | None, now: History, matches: Matches) -> tuple[History, str]:
+def update_history(before: History | None, now: History, matches: Matches) -> tuple[History, str]:
     """Return the new history and a summary of the changes. Earlier digests are kept if the data is compatible.
 
     It is compatible if the classes are the same, at least half of the samples remain, and no sample has changed its
@@ -241,7 +250,7 @@ def continued(before: History | None, now: History, matches: Matches) -> tuple[H
     return msgspec.structs.replace(now, digests=digests, removed=gone), ", ".join(changes) or "images renamed"
 
 
-def _ancestor(data: Data) -> str:
+def _ancestor_folder(data: Data) -> str:
     """Return the run or worker folder that `init_from` refers to; "" if it is not set."""
     if not isinstance(data, RunData) or not data.ancestor:
         return ""
@@ -256,29 +265,29 @@ def run_of(folder: Path) -> Path:
     return folder.parent if re.fullmatch("w[0-9]+", folder.name) else folder
 
 
-def _home(folder: str, data: Data) -> Path | None:
+def _worker_folder(folder: str, data: Data) -> Path | None:
     """Return the folder of the worker that read this data: `folder` itself, or the best match inside it."""
     if not folder:
         return None
     path = Path(folder)
-    is_own = isinstance(data.split, Own)
+    has_site_data = isinstance(data.split, Own)
     # A worker that joins a run on a shared dataset uses the other workers' train/test split.
-    if re.fullmatch("w[0-9]+", path.name) and not is_own and not _has_trained(path):
+    if re.fullmatch("w[0-9]+", path.name) and not has_site_data and not _has_trained(path):
         path = path.parent
-    homes = list(filter(_has_trained, [path, *sorted(path.glob("w[0-9]*"))]))
-    if is_own and data.folder and len(homes) > 1:
+    worker_dirs = list(filter(_has_trained, [path, *sorted(path.glob("w[0-9]*"))]))
+    if has_site_data and data.folder and len(worker_dirs) > 1:
         root = str(expand(data.folder, "data.root"))
-        homes.sort(key=lambda home: (summary := _summary(home)) is None or summary.root != root)
-    return homes[0] if homes else None
+        worker_dirs.sort(key=lambda worker_dir: (summary := _read_summary(worker_dir)) is None or summary.root != root)
+    return worker_dirs[0] if worker_dirs else None
 
 
-def _has_trained(home: Path) -> bool:
-    return (home / _SUMMARY).is_file() and any(home.glob("checkpoints/[0-9]*"))
+def _has_trained(worker_dir: Path) -> bool:
+    return (worker_dir / _SUMMARY).is_file() and any(worker_dir.glob("checkpoints/[0-9]*"))
 
 
-def _summary(home: Path) -> DatasetSummary | None:
+def _read_summary(worker_dir: Path) -> DatasetSummary | None:
     try:
-        return msgspec.json.decode((home / _SUMMARY).read_bytes(), type=DatasetSummary)
+        return msgspec.json.decode((worker_dir / _SUMMARY).read_bytes(), type=DatasetSummary)
     except (OSError, msgspec.MsgspecError):
         return None
 

@@ -11,11 +11,13 @@ import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-# The cause and the fix, if `independently` holds out nothing.
-NONE_DRAWN = "with privacy.epsilon each patient is held out with probability 0.1, and none was; add more patients"
+# The cause and the fix, if `hold_out_independently` holds out nothing.
+EMPTY_HOLDOUT_HINT = (
+    "with privacy.epsilon each patient is held out with probability 0.1, and none was; add more patients"
+)
 
 
-def independently(groups: Sequence[bytes], share: float = 0.1) -> list[bool]:
+def hold_out_independently(groups: Sequence[bytes], share: float = 0.1) -> list[bool]:
     """Like `hold_out`, but decides from each group's name alone, so that no patient affects another's split."""
     return [int.from_bytes(hashlib.sha256(name).digest()[:8]) < share * 2**64 for name in groups]
 
@@ -32,43 +34,43 @@ def hold_out(
         share: the fraction of each class to hold out.
     """
     members: dict[bytes, list[int]] = defaultdict(list)
-    for number, name in enumerate(groups):
-        members[name].append(number)
+    for index, name in enumerate(groups):
+        members[name].append(index)
 
     is_test = [bool(one) for one in fixed]
-    free = []
+    unassigned = []
     for _, group in sorted(members.items(), key=lambda item: hashlib.sha256(item[0]).digest()):
-        before = {fixed[number] for number in group} - {None}
+        before = {fixed[index] for index in group} - {None}
         if not before:
-            free.append(group)
+            unassigned.append(group)
         elif before == {True}:
-            for number in group:
-                is_test[number] = True
+            for index in group:
+                is_test[index] = True
 
     totals = Counter(labels)
-    tested = Counter(label for label, is_one in zip(labels, is_test, strict=True) if is_one)
+    test_counts = Counter(label for label, in_test in zip(labels, is_test, strict=True) if in_test)
 
     def counts_of(group: list[int]) -> Counter[int]:
-        return Counter(labels[number] for number in group)
+        return Counter(labels[index] for index in group)
 
     def take(group: list[int]) -> None:
         counts = counts_of(group)
-        if not is_test[group[0]] and all(tested[label] + count < totals[label] for label, count in counts.items()):
-            tested.update(counts)
-            for number in group:
-                is_test[number] = True
+        if not is_test[group[0]] and all(test_counts[label] + count < totals[label] for label, count in counts.items()):
+            test_counts.update(counts)
+            for index in group:
+                is_test[index] = True
 
     # Hold out a group if that moves no class further from its target count.
-    wanted = {label: max(round(share * total), 1) for label, total in totals.items()}
-    for group in free:
-        if all(count <= 2 * (wanted[label] - tested[label]) for label, count in counts_of(group).items()):
+    targets = {label: max(round(share * total), 1) for label, total in totals.items()}
+    for group in unassigned:
+        if all(count <= 2 * (targets[label] - test_counts[label]) for label, count in counts_of(group).items()):
             take(group)
 
-    free.sort(key=len)
-    for group in free:
-        if any(not tested[labels[number]] for number in group):
+    unassigned.sort(key=len)
+    for group in unassigned:
+        if any(not test_counts[labels[index]] for index in group):
             take(group)
-    for group in free:
-        if tested.total() < least:
+    for group in unassigned:
+        if test_counts.total() < least:
             take(group)
     return is_test

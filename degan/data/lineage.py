@@ -25,9 +25,9 @@ from degan.utils.paths import expand
 
 _MODEL = "model.safetensors"
 # The weights below a run folder: checkpoints, models trained alone, personal models, and students.
-_IN_RUN = f"w[0-9]*/*/[0-9]*/{_MODEL}", "w[0-9]*/student/*.safetensors"
+_RUN_MODEL_GLOBS = f"w[0-9]*/*/[0-9]*/{_MODEL}", "w[0-9]*/student/*.safetensors"
 # The weights below a worker's folder, its checkpoints folder, and a single checkpoint.
-_BELOW_RUN = f"checkpoints/[0-9]*/{_MODEL}", f"[0-9]*/{_MODEL}", _MODEL
+_WORKER_MODEL_GLOBS = f"checkpoints/[0-9]*/{_MODEL}", f"[0-9]*/{_MODEL}", _MODEL
 
 
 class Lineage(NamedTuple):
@@ -41,16 +41,16 @@ class Lineage(NamedTuple):
         return set().union(*(one.used for one in self.histories))
 
 
-def of_initial_weights(data: Data) -> Lineage:
+def load_for_initial_weights(data: Data) -> Lineage:
     """Return the histories of `runs_of_initial_weights`. Raises UsageError if a history is damaged."""
-    return _of_runs(runs_of_initial_weights(data))
+    return _load_histories(runs_of_initial_weights(data))
 
 
 def runs_of_initial_weights(data: Data) -> list[Path]:
     """Return the folders of the runs that produced `init_from`, descendants first; [] if none is found."""
     if not isinstance(data, RunData) or not data.ancestor:
         return []
-    listed = _listed(data)
+    listed = _listed_runs(data)
     siblings = _run_folders(history.run_of(Path(data.history).absolute()).parent.glob("*")) if data.history else []
 
     runs: list[Path] = []
@@ -62,8 +62,8 @@ def runs_of_initial_weights(data: Data) -> list[Path]:
             producers = listed
         else:
             candidates = [*_run_folders([weights, *weights.parents[:4]]), *siblings, *listed]
-            files = [weights] if weights.is_file() else _files(weights, (*_IN_RUN, *_BELOW_RUN))
-            producers = [run for run in dict.fromkeys(candidates) if _has_any(run, files)]
+            files = [weights] if weights.is_file() else _glob(weights, (*_RUN_MODEL_GLOBS, *_WORKER_MODEL_GLOBS))
+            producers = [run for run in dict.fromkeys(candidates) if _has_matching_model(run, files)]
         for run in producers:
             if run not in runs:
                 runs.append(run)
@@ -71,12 +71,12 @@ def runs_of_initial_weights(data: Data) -> list[Path]:
     return runs
 
 
-def of_listed_runs(data: Data) -> Lineage:
+def load_for_listed_runs(data: Data) -> Lineage:
     """Return the histories of all `data.earlier_runs`. Raises UsageError if a history is damaged."""
-    return _of_runs(_listed(data))
+    return _load_histories(_listed_runs(data))
 
 
-def _listed(data: Data) -> list[Path]:
+def _listed_runs(data: Data) -> list[Path]:
     paths = [expand(one, "data.earlier_runs").absolute() for one in data.earlier_runs]
     for path in paths:
         if not path.is_dir():
@@ -84,15 +84,22 @@ def _listed(data: Data) -> list[Path]:
     return _run_folders(map(history.run_of, paths))
 
 
-def _of_runs(runs: Iterable[Path]) -> Lineage:
-    return Lineage([one for run in runs for home in sorted(run.glob("w[0-9]*")) if (one := history.of_home(home))])
+def _load_histories(runs: Iterable[Path]) -> Lineage:
+    return Lineage(
+        [
+            one
+            for run in runs
+            for worker_dir in sorted(run.glob("w[0-9]*"))
+            if (one := history.load_for_worker(worker_dir))
+        ]
+    )
 
 
 def _run_folders(paths: Iterable[Path]) -> list[Path]:
-    return [path for path in paths if _files(path, [f"w[0-9]*/{history.FILE}"])]
+    return [path for path in paths if _glob(path, [f"w[0-9]*/{history.FILE}"])]
 
 
-def _files(folder: Path, patterns: Sequence[str]) -> list[Path]:
+def _glob(folder: Path, patterns: Sequence[str]) -> list[Path]:
     """Return the files that match the patterns; [] if the folder is unreadable, as another user's may be."""
     with contextlib.suppress(OSError):
         return sorted(file for pattern in patterns for file in folder.glob(pattern))
@@ -102,13 +109,13 @@ def _files(folder: Path, patterns: Sequence[str]) -> list[Path]:
 def _initial_weights(run: Path) -> list[Path]:
     """Return the run's `init_from`, if it has one."""
     with contextlib.suppress(OSError, UsageError, UnicodeError, AttributeError):
-        if given := degan.settings.parse((run / FILE).read_text(encoding="utf-8")).get("init_from"):
-            return [expand(str(given), "init_from").absolute()]
+        if init_from := degan.settings.parse((run / FILE).read_text(encoding="utf-8")).get("init_from"):
+            return [expand(str(init_from), "init_from").absolute()]
     return []
 
 
-def _has_any(run: Path, files: Sequence[Path]) -> bool:
-    return any(_is_same_model(stored, file) for stored in _files(run, _IN_RUN) for file in files)
+def _has_matching_model(run: Path, files: Sequence[Path]) -> bool:
+    return any(_is_same_model(stored, file) for stored in _glob(run, _RUN_MODEL_GLOBS) for file in files)
 
 
 def _is_same_model(stored: Path, file: Path) -> bool:

@@ -41,7 +41,7 @@ _COLUMNS = {
 }
 CLASSES = tuple(f"{half / 2}" for half in range(1, 11))
 _LABELS = {float(name): label for label, name in enumerate(CLASSES)}
-_HELD_OUT = 0.3
+_TEST_FRACTION = 0.3
 _SEED = 20234
 
 
@@ -73,9 +73,9 @@ class RatingSource(Source):
 
 def movielens(data: Data) -> DataSet:
     """Load the ratings in `data.root`. Raises DataError, which names the file, if it is missing or invalid."""
-    path = _path(data)
+    path = _find_ratings_file(data)
     cells, labels, (users, films) = _read(path)
-    is_test = _held_out(cells[:, 0])
+    is_test = _test_mask(cells[:, 0])
 
     def read(part: Part) -> RatingSource:
         chosen = is_test if part == "test" else ~is_test
@@ -90,10 +90,10 @@ def movielens(data: Data) -> DataSet:
     )
 
 
-def _path(data: Data) -> Path:
+def _find_ratings_file(data: Data) -> Path:
     """Find the ratings file: `data.root` itself, or a file in it. Raises DataError."""
-    wanted = f"the folder that has {', '.join(FILES[:-1])} or {FILES[-1]} in it"
-    root = root_of(data, wanted)
+    expected = f"the folder that has {', '.join(FILES[:-1])} or {FILES[-1]} in it"
+    root = root_of(data, expected)
     if root.is_file():
         return root
     for name in FILES:
@@ -101,7 +101,7 @@ def _path(data: Data) -> Path:
             return root / name
     inner = next((path.parent for name in FILES for path in sorted(root.glob(f"*/{name}"))), None)
     hint = f"; set data.root to {shown(inner)}" if inner else ""
-    raise DataError(f"movielens: data.root must be {wanted}, but {shown(root)} has none of them{hint}")
+    raise DataError(f"movielens: data.root must be {expected}, but {shown(root)} has none of them{hint}")
 
 
 def _read(path: Path) -> tuple[np.ndarray, np.ndarray, tuple[int, int]]:
@@ -109,33 +109,33 @@ def _read(path: Path) -> tuple[np.ndarray, np.ndarray, tuple[int, int]]:
     where = f"movielens: {shown(path)}"
     content = text_files.read(path, where).replace("::", "\t")
     try:
-        rows = _ratings(text_files.rows(content, where, "\t;, "))
+        rows = _parse_ratings(text_files.rows(content, where, "\t;, "))
         ratings = np.fromiter(itertools.chain.from_iterable(rows), dtype=np.int64).reshape(-1, 3)
         if not len(ratings):
             raise ValueError("it has no ratings")
-        (names, users), (titles, films) = (np.unique(ratings[:, column], return_inverse=True) for column in (0, 1))
-        cells, counts = np.unique(users * len(titles) + films, return_counts=True)
+        (user_ids, users), (film_ids, films) = (np.unique(ratings[:, column], return_inverse=True) for column in (0, 1))
+        cells, counts = np.unique(users * len(film_ids) + films, return_counts=True)
         if (counts > 1).any():
-            user, film = divmod(int(cells[counts > 1][0]), len(titles))
-            raise ValueError(f"user {names[user]} has rated film {titles[film]} twice; remove one of the lines")
+            user, film = divmod(int(cells[counts > 1][0]), len(film_ids))
+            raise ValueError(f"user {user_ids[user]} has rated film {film_ids[film]} twice; remove one of the lines")
     except (ValueError, OverflowError) as error:
         raise DataError(f"{where} is not a MovieLens ratings file: {shown(str(error))}") from None
-    return np.stack([users, films], axis=1), ratings[:, 2], (len(names), len(titles))
+    return np.stack([users, films], axis=1), ratings[:, 2], (len(user_ids), len(film_ids))
 
 
-def _ratings(rows: Iterable[tuple[int, list[str]]]) -> Iterator[tuple[int, int, int]]:
+def _parse_ratings(rows: Iterable[tuple[int, list[str]]]) -> Iterator[tuple[int, int, int]]:
     """Yield the user, film and class of each row. Raises ValueError, which names the line."""
-    places = None
+    columns = None
     for line, row in rows:
-        if places is None:
+        if columns is None:
             if len(row) == 1 and not row[0].isdigit():
                 continue  # a title above the table
-            named = _places_by_name(line, row)
-            places = named or [0, 1, 2]
-            if named:
+            header = _header_columns(line, row)
+            columns = header or [0, 1, 2]
+            if header:
                 continue
         try:
-            user, film, rating = (row[place] for place in places)
+            user, film, rating = (row[column] for column in columns)
             # If a column has empty cells, pandas writes 7 as 7.0.
             yield int(user.removesuffix(".0")), int(film.removesuffix(".0")), _LABELS[float(rating.replace(",", "."))]
         except (ValueError, KeyError, IndexError):
@@ -144,22 +144,22 @@ def _ratings(rows: Iterable[tuple[int, list[str]]]) -> Iterator[tuple[int, int, 
             ) from None
 
 
-def _places_by_name(line: int, row: list[str]) -> list[int]:
+def _header_columns(line: int, row: list[str]) -> list[int]:
     """Return the column indices of user, film and rating if this is a header row; else []. Raises ValueError."""
     # Some recommender libraries write user_id:token.
     names = ["".join(filter(str.isalpha, cell.partition(":")[0].lower())) for cell in row]
-    places = [[place for place, name in enumerate(names) if name in known] for known in _COLUMNS.values()]
-    if any(places) and [len(some) for some in places] != [1, 1, 1]:
+    columns = [[column for column, name in enumerate(names) if name in known] for known in _COLUMNS.values()]
+    if any(columns) and [len(matches) for matches in columns] != [1, 1, 1]:
         raise ValueError(f"line {line} is a header, so it must have each of {', '.join(_COLUMNS)} exactly once")
-    return [place for some in places for place in some]
+    return [column for matches in columns for column in matches]
 
 
-def _held_out(users: np.ndarray) -> np.ndarray:
+def _test_mask(users: np.ndarray) -> np.ndarray:
     """Return the bool (n,) test mask: a random three tenths of each user's ratings, rounded down."""
     order = np.lexsort((np.random.default_rng(_SEED).random(len(users)), users))
     counts = np.bincount(users)
     # Each rating's rank among its user's ratings, in the shuffled order.
-    places = np.arange(len(users)) - np.repeat(np.cumsum(counts) - counts, counts)
+    ranks = np.arange(len(users)) - np.repeat(np.cumsum(counts) - counts, counts)
     is_test = np.zeros(len(users), dtype=bool)
-    is_test[order] = places < np.repeat(np.floor(_HELD_OUT * counts), counts)
+    is_test[order] = ranks < np.repeat(np.floor(_TEST_FRACTION * counts), counts)
     return is_test

@@ -36,6 +36,6 @@ def few(names: Sequence[str]) -> str:
     return ", ".join(map(shown, names[:_MAX_NAMES])) + more
 
 
-def reason_of(error: Exception) -> str:
+def error_line(error: Exception) -> str:
     """Format a library's error as one printable line."""
     return shown(" ".join(str(error).split())) or type(error).__name__

@@ -20,16 +20,16 @@ from degan.data.data_set import DIGEST_DIGITS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_PLANE, UNUSED_WINDOW, ClassMap, class_map
 from degan.data.extras import BY_CODE
-from degan.data.guesses import Guesses, name_repeating
+from degan.data.guesses import Guesses, warn_of_id_columns
 from degan.data.history import History, Rules, SampleRecord
-from degan.data.holdout import NONE_DRAWN, hold_out, independently
+from degan.data.holdout import EMPTY_HOLDOUT_HINT, hold_out, hold_out_independently
 from degan.data.names import few, normal, shown
-from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, pixels_of
+from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, to_pixels
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data, Own
 
 # Files that may accompany the archive.
-_NOTES = re.compile(
+_SIDECAR_FILES = re.compile(
     r"\..*|.*\.(txt|md|csv|json|ya?ml|pdf|py|ipynb)|license|readme|thumbs\.db|desktop\.ini|__macosx", re.IGNORECASE
 )
 _MAX_CLASSES = 100_000
@@ -49,7 +49,7 @@ def find(root: Path) -> Path | None:
             for entry in entries:
                 if entry.name.lower().endswith(".npz") and not entry.name.startswith("."):
                     archives.append(entry.name)
-                elif not _NOTES.fullmatch(entry.name):
+                elif not _SIDECAR_FILES.fullmatch(entry.name):
                     return None
     except OSError:
         return None
@@ -61,7 +61,7 @@ def find(root: Path) -> Path | None:
     return root / archives[0] if archives else None
 
 
-def _classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules: Rules) -> ClassMap:
+def _map_classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules: Rules) -> ClassMap:
     """Map the labels onto the classes. Raises DataError."""
     counts = dict(zip(*(one.tolist() for one in np.unique(labels, return_counts=True)), strict=True))
     are_indices = all(label.isdecimal() and int(label) < _MAX_CLASSES for label in counts)
@@ -82,26 +82,28 @@ def _classes(labels: list[str], data: Data, where: str, left_out: LeftOut, rules
 
 def _groups(contents: list[str], patients: list[str], joins_copies: bool = True) -> list[bytes]:
     """Return each image's group name, which a patient's images and duplicates share."""
-    groups = [b"\0" + normal(who) if who else one.encode() for who, one in zip(patients, contents, strict=True)]
+    groups = [
+        b"\0" + normal(patient) if patient else one.encode() for patient, one in zip(patients, contents, strict=True)
+    ]
     if not joins_copies:
         return groups
-    return overlap.joined(groups, contents, {group for group in groups if group.startswith(b"\0")})
+    return overlap.merge_groups(groups, contents, {group for group in groups if group.startswith(b"\0")})
 
 
-def _held_out(
-    numbers: list[int], contents: list[str], patients: list[str], fixed: list[bool | None], data: Data
+def _choose_test_set(
+    labels: list[int], contents: list[str], patients: list[str], fixed: list[bool | None], data: Data
 ) -> tuple[list[bool], str]:
     """Return whether each image is held out, and a description. Raises DataError if `data.group_by` allows none."""
     if data.is_private:
         names = _groups(contents, patients, joins_copies=False)
-        return independently(names), "about a tenth of the patients, or images, is held out for testing"
+        return hold_out_independently(names), "about a tenth of the patients, or images, is held out for testing"
     origin = "a tenth of each class is held out for testing"
     if any(patients):
-        if any(is_test := hold_out(numbers, _groups(contents, patients), fixed, least=2)):
+        if any(is_test := hold_out(labels, _groups(contents, patients), fixed, least=2)):
             return is_test, f"{origin}, by patient"
         if data.group_by is not None:
             raise DataError("data.group_by: no class has a second patient to hold out; add some, or set it to none")
-    return hold_out(numbers, [content.encode() for content in contents], fixed, least=2), origin
+    return hold_out(labels, [content.encode() for content in contents], fixed, least=2), origin
 
 
 def dataset(data: Data, file: Path) -> DataSet:
@@ -111,50 +113,61 @@ def dataset(data: Data, file: Path) -> DataSet:
     guesses = Guesses()
     if data.extra_images:
         raise DataError(f"data.extra_images: {shown(file)} has no headers that state image types; remove this setting")
-    given = {"label_file": data.label_file, "file_column": data.file_column, "part_folders": data.part_folders}
-    for key in (key for key, value in given.items() if value and value != NONE):
+    unsupported = {"label_file": data.label_file, "file_column": data.file_column, "part_folders": data.part_folders}
+    for key in (key for key, value in unsupported.items() if value and value != NONE):
         raise DataError(f"data.{key}: {shown(file)} has no label list and no folders; set it to null")
     (images, labels, patients), is_test, valid, columns = npz_arrays.read(file, where, left_out, data, guesses)
     labels = labels if any(labels) else ["all"] * len(labels)
 
-    before = history.of_run(data)
-    ancestor = None if before else history.of_ancestor(data)
-    inherited = set(history.inherited(data, before))
+    before = history.load_for_run(data)
+    ancestor = None if before else history.load_for_ancestor(data)
+    inherited = set(history.inherited_digests(data, before))
     rules = Rules.CURRENT if before is None else before.rules
-    classes = _classes(labels, data, where, left_out, rules)
-    kept = [number for number, label in enumerate(labels) if label in classes.numbers]
-    numbers, patients = [classes.numbers[labels[one]] for one in kept], [patients[one] for one in kept]
+    classes = _map_classes(labels, data, where, left_out, rules)
+    kept_indices = [number for number, label in enumerate(labels) if label in classes.numbers]
+    class_ids, patients = (
+        [classes.numbers[labels[one]] for one in kept_indices],
+        [patients[one] for one in kept_indices],
+    )
     if data.group_by is None and not any(patients):
-        name_repeating({name: [values[one] for one in kept] for name, values in columns.items()}, numbers, guesses)
+        warn_of_id_columns(
+            {name: [values[one] for one in kept_indices] for name, values in columns.items()}, class_ids, guesses
+        )
 
     # Images in an archive have no names, so their digests identify them.
-    contents = [history.hashed(images[number].tobytes()) for number in kept]
+    contents = [history.short_hash(images[number].tobytes()) for number in kept_indices]
     matches = history.match(before or ancestor, contents, contents)
-    is_test, origin, warnings = [is_test[number] for number in kept], "those of the file", list(classes.warnings)
+    is_test, origin, warnings = (
+        [is_test[number] for number in kept_indices],
+        "those of the file",
+        list(classes.warnings),
+    )
     is_test_given = any(is_test)
     if data.is_external:
         is_test = [False] * len(is_test)
     elif not any(is_test):
         fixed = overlap.fixed_parts(matches.entries, contents, inherited, before is not None)
-        is_test, origin = _held_out(numbers, contents, patients, fixed, data)
+        is_test, origin = _choose_test_set(class_ids, contents, patients, fixed, data)
     else:
-        is_test, moved = overlap.after_warm_start(is_test, contents, inherited, matches.entries, before is not None)
-        are_copies = overlap.copies(
-            contents, is_test, overlap.trained(contents, is_test) if rules == Rules.CURRENT else ()
+        is_test, move_warnings = overlap.adjust_for_warm_start(
+            is_test, contents, inherited, matches.entries, before is not None
         )
-        warnings += [*moved, *overlap.leave_out([file.name] * sum(are_copies), left_out)]
-        kept, numbers, is_test = (
-            overlap.others(kept, are_copies),
-            overlap.others(numbers, are_copies),
-            overlap.others(is_test, are_copies),
+        are_copies = overlap.mark_copies(
+            contents, is_test, overlap.training_digests(contents, is_test) if rules == Rules.CURRENT else ()
         )
-        contents, patients = overlap.others(contents, are_copies), overlap.others(patients, are_copies)
+        warnings += [*move_warnings, *overlap.leave_out([file.name] * sum(are_copies), left_out)]
+        kept_indices, class_ids, is_test = (
+            overlap.drop_marked(kept_indices, are_copies),
+            overlap.drop_marked(class_ids, are_copies),
+            overlap.drop_marked(is_test, are_copies),
+        )
+        contents, patients = overlap.drop_marked(contents, are_copies), overlap.drop_marked(patients, are_copies)
         matches = history.match(before, contents, contents)
-    images, trained = images[kept], overlap.trained(contents, is_test)
-    tested = [content for content, is_one in zip(contents, is_test, strict=True) if is_one]
-    warnings += [*overlap.warnings(tested, trained, inherited, "test"), *overlap.of_patients(patients, is_test)]
+    images, trained = images[kept_indices], overlap.training_digests(contents, is_test)
+    tested = [content for content, in_test in zip(contents, is_test, strict=True) if in_test]
+    warnings += [*overlap.warnings(tested, trained, inherited, "test"), *overlap.patient_warnings(patients, is_test)]
     if all(is_test) or not (any(is_test) or data.is_external or isinstance(data.split, Own)):
-        fix = NONE_DRAWN if data.is_private and not any(is_test) else "add some"
+        fix = EMPTY_HOLDOUT_HINT if data.is_private and not any(is_test) else "add some"
         raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; {fix}")
 
     kind = FLOATS if images.dtype.kind == "f" else INTEGERS
@@ -168,10 +181,10 @@ def dataset(data: Data, file: Path) -> DataSet:
         images = np.stack([scales[kind].apply(image) for image in images])
     channels = data.channels or min(images.shape[-1], 3)
 
-    entries = list(map(SampleRecord, contents, contents, numbers, is_test))
+    entries = list(map(SampleRecord, contents, contents, class_ids, is_test))
     content = [repr((classes.classes, entries)).encode()]
     digests = (sha256_of(content)[:DIGEST_DIGITS],)
-    now = History(
+    current = History(
         digests=digests,
         classes=classes.classes,
         channels=channels,
@@ -180,14 +193,14 @@ def dataset(data: Data, file: Path) -> DataSet:
         version=rules,
         inherited=sorted(inherited),
     )
-    now, changes = history.continued(before, now, matches)
+    current, changes = history.update_history(before, current, matches)
 
-    def source_of(volumes: np.ndarray, of_volumes: list[int], names: list[bytes], chosen: np.ndarray) -> Source:
+    def source_of(volumes: np.ndarray, volume_labels: list[int], names: list[bytes], chosen: np.ndarray) -> Source:
         slices = volumes[chosen].reshape(-1, *volumes.shape[2:])
-        of_slices = np.repeat(np.array(of_volumes)[chosen], volumes.shape[1])
-        source = ArchiveSource(converted(slices, channels), of_slices, classes.classes)
-        firsts: dict[bytes, int] = {}
-        groups = np.array([firsts.setdefault(names[number], number) for number in chosen.tolist()], dtype=np.int64)
+        slice_labels = np.repeat(np.array(volume_labels)[chosen], volumes.shape[1])
+        source = ArchiveSource(convert_images(slices, channels), slice_labels, classes.classes)
+        group_ids: dict[bytes, int] = {}
+        groups = np.array([group_ids.setdefault(names[number], number) for number in chosen.tolist()], dtype=np.int64)
         source.data_digest = digests[0]
         source.groups = np.repeat(groups, volumes.shape[1])
         source.patient_keys = [names[number] for number in np.repeat(chosen, volumes.shape[1]).tolist()]
@@ -196,7 +209,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     def read(part: str) -> Source:
         return source_of(
             images,
-            numbers,
+            class_ids,
             _groups(contents, patients, not data.is_private),
             np.flatnonzero(np.array(is_test) == (part == "test")),
         )
@@ -208,14 +221,16 @@ def dataset(data: Data, file: Path) -> DataSet:
             if valid.images.dtype == np.uint8
             else np.stack([scales[kind].apply(one) for one in valid.images])
         )
-        of_volumes = [classes.numbers.get(label or "all", -1) for label in valid.labels]
-        left_out.add("validation image of a class that is not trained on", *[file.name] * of_volumes.count(-1))
-        own = [history.hashed(volume.tobytes()) for volume in valid.images]
-        are_copies = overlap.copies(own, [True] * len(own), inherited.union(contents))
+        volume_labels = [classes.numbers.get(label or "all", -1) for label in valid.labels]
+        left_out.add("validation image of a class that is not trained on", *[file.name] * volume_labels.count(-1))
+        valid_digests = [history.short_hash(volume.tobytes()) for volume in valid.images]
+        are_copies = overlap.mark_copies(valid_digests, [True] * len(valid_digests), inherited.union(contents))
         warnings += overlap.leave_out([file.name] * sum(are_copies), left_out)
-        warnings += overlap.warnings(overlap.others(own, are_copies), trained, inherited, "validation")
-        chosen = np.flatnonzero((np.array(of_volumes) >= 0) & ~np.array(are_copies))
-        valid_source = source_of(volumes, of_volumes, _groups(own, valid.patients), chosen) if len(chosen) else None
+        warnings += overlap.warnings(overlap.drop_marked(valid_digests, are_copies), trained, inherited, "validation")
+        chosen = np.flatnonzero((np.array(volume_labels) >= 0) & ~np.array(are_copies))
+        valid_source = (
+            source_of(volumes, volume_labels, _groups(valid_digests, valid.patients), chosen) if len(chosen) else None
+        )
 
     warnings = [*guesses.warnings, *dict.fromkeys(warnings)]
     return DataSet(
@@ -231,11 +246,11 @@ def dataset(data: Data, file: Path) -> DataSet:
             *([UNUSED_WINDOW] if data.window and not scales else []),
         ],
         content=lambda: content,
-        history=now,
+        history=current,
         changes=changes,
         valid=valid_source,
         proposed=guesses.proposed,
-        files=len(kept) + (0 if valid is None else len(valid.labels)),
+        files=len(kept_indices) + (0 if valid is None else len(valid.labels)),
         is_test_given=is_test_given,
     )
 
@@ -247,17 +262,17 @@ class ArchiveSource(ImageSource):
         channels = self.sample_shape[0]
         if self.sample_shape[1:] == (image_size, image_size):
             return self
-        pixels = converted(self._pixels.transpose(0, 2, 3, 1), channels, image_size)
+        pixels = convert_images(self._pixels.transpose(0, 2, 3, 1), channels, image_size)
         source = ArchiveSource(pixels, self.labels, self.classes)
         source.data_digest, source.groups = self.data_digest, self.groups
         return source
 
 
-def converted(images: np.ndarray, channels: int, size: int | None = None) -> np.ndarray:
+def convert_images(images: np.ndarray, channels: int, size: int | None = None) -> np.ndarray:
     """Convert uint8 (n, H, W, C) to (n, channels, H, W), cropped and resized to `size` if it is given."""
     if not len(images):
         return np.empty((0, channels, *((size, size) if size else images.shape[1:3])), np.uint8)
     if size is None and images.shape[-1] == channels:
         return images.transpose(0, 3, 1, 2)
     planes = images[..., 0] if images.shape[-1] == 1 else images
-    return np.stack([pixels_of(Image.fromarray(np.ascontiguousarray(one)), channels, {}, size) for one in planes])
+    return np.stack([to_pixels(Image.fromarray(np.ascontiguousarray(one)), channels, {}, size) for one in planes])

@@ -20,10 +20,10 @@ from degan.data.dataset_summary import MASK, NO_PART, LeftOut
 from degan.data.extras import BY_CODE
 from degan.data.folder import patterns
 from degan.data.folder.released_rules import role
-from degan.data.folder.tables import plain
+from degan.data.folder.tables import normalise_header
 from degan.data.folder.tree import EXCLUDED
 from degan.data.guesses import Guesses
-from degan.data.names import few, reason_of, shown
+from degan.data.names import error_line, few, shown
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data
 
@@ -65,17 +65,17 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
     """Read a file. Raises DataError if it is unreadable or invalid."""
     try:
         with open(file, "rb") as stream, np.load(stream, allow_pickle=False) as archive:
-            keys = _wanted(list(archive), left_out, data, guesses)
-            parts, names, others = _parts(archive, keys, has_labels=data.label_column != NONE)
+            keys = _filter_keys(list(archive), left_out, data, guesses)
+            parts, names, others = _group_arrays(archive, keys, has_labels=data.label_column != NONE)
     except (OSError, ValueError, EOFError, TypeError, zipfile.BadZipFile, zlib.error) as error:
-        raise DataError(f"{where} cannot be read ({reason_of(error)}); replace it, or {BY_CODE}") from None
+        raise DataError(f"{where} cannot be read ({error_line(error)}); replace it, or {BY_CODE}") from None
     if not ("train" in parts or parts and data.is_external) or not all("images" in part for part in parts.values()):
         raise DataError(f"{where} has the arrays {few(keys)}; expected train_images and train_labels, or {BY_CODE}")
 
     first = next(iter(parts.values()))
     columns = [name for name in first if name not in _KINDS and all(name in part for part in parts.values())]
     label, part_column, patient = (
-        _column(key, name, columns, where)
+        _find_column(key, name, columns, where)
         for key, name in (
             ("label_column", data.label_column),
             ("part_column", data.part_column),
@@ -83,12 +83,12 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
         )
     )
     if data.group_by is None:
-        patient = next((name for name in columns if plain(name) in _PATIENTS and name != label), None)
+        patient = next((name for name in columns if normalise_header(name) in _PATIENTS and name != label), None)
     for part in parts.values() if label else ():
         part["labels"] = part[label or ""]
     _drop_masks(parts, file, left_out, guesses)
     if part_column is not None:
-        parts = _divided(parts, part_column, where, file, left_out)
+        parts = _split_by_column(parts, part_column, where, file, left_out)
 
     unused = [key for key, name in others.items() if name not in (label, part_column, patient)]
     if unused and data.label_column != NONE:
@@ -99,35 +99,35 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
 
     def samples_of(part: dict[str, np.ndarray]) -> ArchiveSamples:
         images = as_volumes(part["images"], where)
-        named = dict(zip(map(str, range(len(names))), names, strict=True))
-        labels = [named.get(one, one) for one in _labels(part.get("labels"), len(images), where, data)]
-        return ArchiveSamples(images, labels, _texts(part[patient].ravel()) if patient else [""] * len(images))
+        name_of = dict(zip(map(str, range(len(names))), names, strict=True))
+        labels = [name_of.get(one, one) for one in _parse_labels(part.get("labels"), len(images), where, data)]
+        return ArchiveSamples(images, labels, _to_strings(part[patient].ravel()) if patient else [""] * len(images))
 
-    apart = parts.pop("valid") if "test" in parts and "valid" in parts and not data.is_external else None
-    each = list(map(samples_of, parts.values()))
-    kinds = {(one.images.shape[1:], one.images.dtype) for one in each}
+    valid_arrays = parts.pop("valid") if "test" in parts and "valid" in parts and not data.is_external else None
+    part_samples = list(map(samples_of, parts.values()))
+    kinds = {(one.images.shape[1:], one.images.dtype) for one in part_samples}
     if len(kinds) > 1 or len({"labels" in part for part in parts.values()}) > 1:
         raise DataError(f"{where}: its parts differ in shape, in type or in having labels; correct it, or {BY_CODE}")
 
     valid = None
-    if apart is not None:
+    if valid_arrays is not None:
         # The weights do not depend on the validation set, so a mismatch is not an error.
         with contextlib.suppress(DataError):
-            found = samples_of(apart)
-            valid = found if (found.images.shape[1:], found.images.dtype) in kinds else None
+            valid_samples = samples_of(valid_arrays)
+            valid = valid_samples if (valid_samples.images.shape[1:], valid_samples.images.dtype) in kinds else None
         left_out.add(
-            "validation image that is unlike the others", *[file.name] * (0 if valid else len(apart["images"]))
+            "validation image that is unlike the others", *[file.name] * (0 if valid else len(valid_arrays["images"]))
         )
     return Arrays(
         ArchiveSamples(
-            np.concatenate([one.images for one in each]),
-            [label for one in each for label in one.labels],
-            [patient for one in each for patient in one.patients],
+            np.concatenate([one.images for one in part_samples]),
+            [label for one in part_samples for label in one.labels],
+            [patient for one in part_samples for patient in one.patients],
         ),
         is_test=[name != "train" for name, part in parts.items() for _ in part["images"]],
         valid=valid,
         columns={
-            name: [text for part in parts.values() for text in _texts(part[name].ravel())]
+            name: [text for part in parts.values() for text in _to_strings(part[name].ravel())]
             for name in columns
             if name not in (label, part_column, patient)
         },
@@ -136,20 +136,20 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
 
 def kind_of_key(key: str) -> str | None:
     """Return whether a key holds "images" or "labels"; None for any other key."""
-    words = _words(key)
+    words = _split_key(key)
     kinds = [_KINDS[one] for one in words if one in _KINDS]
     return kinds[0] if len(kinds) == 1 and len(words) == 1 + sum(bool(role(word)) for word in words) else None
 
 
-def _words(key: str) -> list[str]:
+def _split_key(key: str) -> list[str]:
     return re.split("[_ -]", key.lower())
 
 
-def _wanted(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) -> list[str]:
+def _filter_keys(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) -> list[str]:
     """Return the keys that neither `data.exclude` nor `data.masks` matches."""
     dropped = set()
-    for setting, reason, given in (("exclude", EXCLUDED, data.exclude), ("masks", MASK, data.masks or ())):
-        for pattern in given:
+    for setting, reason, globs in (("exclude", EXCLUDED, data.exclude), ("masks", MASK, data.masks or ())):
+        for pattern in globs:
             matched = [key for key in keys if patterns.matches(pattern, key)]
             if not matched:
                 guesses.warn(f"data.{setting}: no array matches {shown(pattern)}; correct it, or remove it")
@@ -158,42 +158,44 @@ def _wanted(keys: list[str], left_out: LeftOut, data: Data, guesses: Guesses) ->
     return [key for key in keys if key not in dropped]
 
 
-def _parts(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, list[str], dict[str, str]]:
+def _group_arrays(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Parts, list[str], dict[str, str]]:
     """Return the arrays by split, the class names, and each other key's name without its word for a split."""
     parts: _Parts = {}
     names = []
     others = {}
     for key in keys:
-        words = _words(key)
+        words = _split_key(key)
         roles = list(filter(None, map(role, words)))
         if kind := kind_of_key(key):
             if has_labels or kind == "images":
                 parts.setdefault(roles[0] if roles else "train", {})[kind] = archive[key]
         elif key == "class_names":
-            names = _texts(archive[key].ravel()) if has_labels else []
+            names = _to_strings(archive[key].ravel()) if has_labels else []
         else:
             others[key] = "_".join(word for word in words if not role(word)), roles[0] if roles else "train"
 
-    for key, (name, its_role) in others.items():
+    for key, (name, part_role) in others.items():
         # An object array cannot be read, and is not needed.
         with contextlib.suppress(ValueError, KeyError):
             array = archive[key]
-            images = parts[its_role]["images"]
+            images = parts[part_role]["images"]
             if array.shape in (images.shape[:1], (*images.shape[:1], 1)) and name not in _KINDS:
-                parts[its_role][name] = array
+                parts[part_role][name] = array
     return parts, names, {key: name for key, (name, _) in others.items()}
 
 
-def _column(key: str, name: str | None, columns: list[str], where: str) -> str | None:
+def _find_column(key: str, name: str | None, columns: list[str], where: str) -> str | None:
     """Return the column that `data.<key>` names, or None if it is unset. Raises DataError if there is no such array."""
     if name is None or name == NONE:
         return None
-    if (found := next((column for column in columns if plain(column) == plain(name)), None)) is None:
+    if (
+        match := next((column for column in columns if normalise_header(column) == normalise_header(name)), None)
+    ) is None:
         raise DataError(
             f"{where} has no array {name!r} with one value for each image; set data.{key} to "
             f"{f'one of {few(columns)}, or to ' * bool(columns)}null"
         )
-    return found
+    return match
 
 
 def _drop_masks(parts: _Parts, file: Path, left_out: LeftOut, guesses: Guesses) -> None:
@@ -212,20 +214,20 @@ def _drop_masks(parts: _Parts, file: Path, left_out: LeftOut, guesses: Guesses) 
         )
 
 
-def _divided(parts: _Parts, column: str, where: str, file: Path, left_out: LeftOut) -> _Parts:
+def _split_by_column(parts: _Parts, column: str, where: str, file: Path, left_out: LeftOut) -> _Parts:
     """Split by a column. Raises DataError if it marks nothing for training, or if the keys already name splits."""
     if len(parts) > 1:
         raise DataError(f"{where} already names its parts in its keys; set data.part_column: null")
-    (whole,) = parts.values()
-    roles = np.array([role(text) or "" for text in _texts(whole[column].ravel())])
+    (arrays,) = parts.values()
+    roles = np.array([role(text) or "" for text in _to_strings(arrays[column].ravel())])
     if "train" not in roles:
         raise DataError(f"{where}: data.part_column {column} marks no image as train; write train, val or test there")
     left_out.add(NO_PART, *[file.name] * int((roles == "").sum()))
     present = [name for name in ("train", "test", "valid") if name in roles]
-    return {name: {key: array[roles == name] for key, array in whole.items()} for name in present}
+    return {name: {key: array[roles == name] for key, array in arrays.items()} for name in present}
 
 
-def _texts(array: np.ndarray) -> list[str]:
+def _to_strings(array: np.ndarray) -> list[str]:
     """Convert a flat array to printable strings; bytes are decoded as UTF-8."""
     return [shown(os.fsdecode(value) if isinstance(value, bytes) else str(value)) for value in array.tolist()]
 
@@ -244,7 +246,7 @@ def as_volumes(array: np.ndarray, where: str) -> np.ndarray:
     return array.transpose(0, 2, 3, 1)[:, None] if array.shape[1] in (1, 3) else array[..., None]
 
 
-def _labels(array: np.ndarray | None, count: int, where: str, data: Data) -> list[str]:
+def _parse_labels(array: np.ndarray | None, count: int, where: str, data: Data) -> list[str]:
     """Return each image's label as text; "" without labels. Raises DataError if the labels are not classes."""
     if array is None:
         return [""] * count
@@ -254,7 +256,7 @@ def _labels(array: np.ndarray | None, count: int, where: str, data: Data) -> lis
         )
     array = array.reshape(count, -1)
     if array.dtype.kind in "US" and array.shape[1] == 1:
-        return _texts(array[:, 0])
+        return _to_strings(array[:, 0])
     if array.dtype.kind in "buif" and np.isfinite(array).all() and (array % 1 == 0).all():
         if array.shape[1] == 1:
             return [str(int(label)) for label in array[:, 0]]

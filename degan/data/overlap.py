@@ -22,7 +22,7 @@ _MAX_PATIENTS = 3
 T = TypeVar("T")
 
 
-def joined(groups: Sequence[bytes], contents: Sequence[str], patients: Collection[bytes] = ()) -> list[bytes]:
+def merge_groups(groups: Sequence[bytes], contents: Sequence[str], patients: Collection[bytes] = ()) -> list[bytes]:
     """Merge the groups that share a duplicate image, under the smallest of their names, and return each sample's group.
 
     Args:
@@ -32,24 +32,24 @@ def joined(groups: Sequence[bytes], contents: Sequence[str], patients: Collectio
     for group, content in zip(groups, contents, strict=True):
         holders[content].add(group)
 
-    first: dict[bytes, bytes] = {}
+    parent: dict[bytes, bytes] = {}
 
     def name_of(group: bytes) -> bytes:
-        while group in first:
-            group = first[group]
+        while group in parent:
+            group = parent[group]
         return group
 
-    for together in holders.values():
-        if len(together) > 1 and sum(group in patients for group in together) <= _MAX_PATIENTS:
-            kept, *rest = sorted(set(map(name_of, together)))
-            first |= dict.fromkeys(rest, kept)
+    for sharing in holders.values():
+        if len(sharing) > 1 and sum(group in patients for group in sharing) <= _MAX_PATIENTS:
+            root, *rest = sorted(set(map(name_of, sharing)))
+            parent |= dict.fromkeys(rest, root)
     return list(map(name_of, groups))
 
 
 def fixed_parts(
     earlier: Sequence[SampleRecord | None], contents: Sequence[str], inherited: Collection[str], is_resumed: bool
 ) -> list[bool | None]:
-    """For a hold-out, return each sample's fixed `is_test`, or None if it is free. See `after_warm_start`.
+    """For a hold-out, return each sample's fixed `is_test`, or None if it is free. See `adjust_for_warm_start`.
 
     If the initial weights were trained on all samples, the earlier test samples stay, and `warnings` reports that.
     """
@@ -61,7 +61,7 @@ def fixed_parts(
     return fixed if any(part is not False for part in fixed) else parts
 
 
-def after_warm_start(
+def adjust_for_warm_start(
     given: Sequence[bool],
     contents: Sequence[str],
     inherited: Collection[str],
@@ -80,7 +80,7 @@ def after_warm_start(
     """
     if not inherited or not any(given):
         return list(given), []
-    is_test = [is_one and content not in inherited for is_one, content in zip(given, contents, strict=True)]
+    is_test = [in_test and content not in inherited for in_test, content in zip(given, contents, strict=True)]
     moved = sum(given) - sum(is_test)
     if moved and (is_resumed or not any(is_test)):
         were_tested = (entry is not None and entry.is_test and entry.content not in inherited for entry in earlier)
@@ -96,19 +96,19 @@ def after_warm_start(
     ]
 
 
-def copies(contents: Sequence[str], is_measured: Sequence[bool], used: Collection[str]) -> list[bool]:
+def mark_copies(contents: Sequence[str], is_evaluated: Sequence[bool], used: Collection[str]) -> list[bool]:
     """Mark the evaluated samples that are in `used`, to be dropped. If that would drop all of them, mark none."""
-    are_copies = [is_one and content in used for content, is_one in zip(contents, is_measured, strict=True)]
-    return are_copies if sum(are_copies) < sum(is_measured) else [False] * len(contents)
+    are_copies = [in_test and content in used for content, in_test in zip(contents, is_evaluated, strict=True)]
+    return are_copies if sum(are_copies) < sum(is_evaluated) else [False] * len(contents)
 
 
-def others(values: Sequence[T], are_copies: Sequence[bool]) -> list[T]:
+def drop_marked(values: Sequence[T], are_copies: Sequence[bool]) -> list[T]:
     """Return the values whose entry in `are_copies` is False."""
     return [value for value, is_copy in zip(values, are_copies, strict=True) if not is_copy]
 
 
 def leave_out(names: Sequence[str], left_out: LeftOut) -> list[str]:
-    """Count the samples that `copies` marked, and return a warning if there are any."""
+    """Count the samples that `mark_copies` marked, and return a warning if there are any."""
     left_out.add(COPY, *names)
     return [
         f"{len(names):,} copies of images in another part are left out of the evaluation ({shown(name)})"
@@ -116,27 +116,27 @@ def leave_out(names: Sequence[str], left_out: LeftOut) -> list[str]:
     ]
 
 
-def trained(contents: Sequence[str], is_test: Sequence[bool]) -> set[str]:
+def training_digests(contents: Sequence[str], is_test: Sequence[bool]) -> set[str]:
     """Return the digests of the training samples."""
-    return {content for content, is_one in zip(contents, is_test, strict=True) if not is_one}
+    return {content for content, in_test in zip(contents, is_test, strict=True) if not in_test}
 
 
-def of_patients(patients: Sequence[str], is_test: Sequence[bool]) -> list[str]:
+def patient_warnings(patients: Sequence[str], is_test: Sequence[bool]) -> list[str]:
     """Warn if a patient has both training and test samples. "" means no patient."""
-    known = trained(patients, is_test) - {""}
-    shared = sum(is_one and patient in known for patient, is_one in zip(patients, is_test, strict=True))
+    train_patients = training_digests(patients, is_test) - {""}
+    shared = sum(in_test and patient in train_patients for patient, in_test in zip(patients, is_test, strict=True))
     return [
         f"{shared:,} of {sum(is_test):,} test images are from patients who also have training images, so the test "
         "results are too good"
     ] * bool(shared)
 
 
-def warnings(measured: Sequence[str], used: Collection[str], inherited: Collection[str], part: str) -> list[str]:
+def warnings(evaluated: Sequence[str], used: Collection[str], inherited: Collection[str], part: str) -> list[str]:
     """Warn of evaluated samples, given by their digests, that the model has nevertheless seen."""
     causes = {"are copies of training images": used, "were trained on in the earlier run (init_from)": inherited}
-    counts = {cause: sum(content in seen for content in measured) for cause, seen in causes.items()}
+    counts = {cause: sum(content in seen for content in evaluated) for cause, seen in causes.items()}
     return [
-        f"{count:,} of {len(measured):,} {part} images {cause}, so the {part} results are too good"
+        f"{count:,} of {len(evaluated):,} {part} images {cause}, so the {part} results are too good"
         for cause, count in counts.items()
         if count
     ]

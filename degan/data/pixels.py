@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 from PIL import ExifTags, Image, ImageOps
 
-_TURNS = {
+_EXIF_TRANSPOSES = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
     4: Image.Transpose.FLIP_TOP_BOTTOM,
@@ -28,13 +28,13 @@ _TURNS = {
     8: Image.Transpose.ROTATE_90,
 }
 GREY, COLOUR, INTEGERS, FLOATS = "grey", "colour", "integers", "floats"
-WIDE = (INTEGERS, FLOATS)
+WIDE_KINDS = (INTEGERS, FLOATS)
 # Values of more than 8 bits whose display range comes from their own file's header.
-OWN_RANGE = "DICOM values"
+FILE_RANGE = "DICOM values"
 # DICOM values that are Hounsfield units. A dataset has one scale for all of them.
 CT = "CT"
 RULE_OF_8_BITS = "8 bits, 0 to 255 becomes -1 to 1"
-_RANGES = {
+_STANDARD_RANGES = {
     INTEGERS: ((0.0, 1.0), (0.0, 255.0), (0.0, 4095.0), (0.0, 65535.0)),
     FLOATS: ((0.0, 1.0), (-1.0, 1.0), (0.0, 255.0)),
 }
@@ -90,23 +90,23 @@ class Ranges(dict[str, tuple[float, float]]):
                 range.
         """
         scales = {}
-        for kind in (kind for kind in WIDE if kind in self):
+        for kind in (kind for kind in WIDE_KINDS if kind in self):
             low, high = self[kind]
             is_ct = is_site and _AIR_OR_PADDING[0] <= low <= _AIR_OR_PADDING[1] and high > 0
-            scales[kind] = Scale(*window) if window else HOUNSFIELD if is_ct else scale_of(kind, low, high)
+            scales[kind] = Scale(*window) if window else HOUNSFIELD if is_ct else choose_scale(kind, low, high)
         return scales
 
 
-def scale_of(kind: str, low: float, high: float) -> Scale:
+def choose_scale(kind: str, low: float, high: float) -> Scale:
     """Choose the scale of a dataset's wide values, by the rule in the module's docstring.
 
     Args:
         kind: INTEGERS or FLOATS.
         low, high: the lowest and the highest value of all files.
     """
-    for least, most in _RANGES[kind]:
-        if least <= low and high <= most:
-            return Scale(least, most)
+    for range_min, range_max in _STANDARD_RANGES[kind]:
+        if range_min <= low and high <= range_max:
+            return Scale(range_min, range_max)
     return Scale(low, high, is_usual=False)
 
 
@@ -120,7 +120,7 @@ def kind_of(mode: str) -> str:
 
 
 def decode(path: Path, sample_shape: tuple[int, ...], scales: dict[str, Scale]) -> np.ndarray:
-    """Decode an image file to uint8 `(C, size, size)`, centre-cropped by `pixels_of`.
+    """Decode an image file to uint8 `(C, size, size)`, centre-cropped by `to_pixels`.
 
     Args:
         sample_shape: (1 or 3, size, size).
@@ -132,10 +132,10 @@ def decode(path: Path, sample_shape: tuple[int, ...], scales: dict[str, Scale]) 
     channels, size, _ = sample_shape
     with Image.open(path) as opened:
         opened.draft(None, (2 * size, 2 * size))  # a large JPEG is decoded at a fraction of its size
-        return pixels_of(upright(opened), channels, scales, size)
+        return to_pixels(make_upright(opened), channels, scales, size)
 
 
-def pixels_of(
+def to_pixels(
     image: Image.Image, channels: int, scales: dict[str, Scale], size: int | None = None, aspect: float = 1.0
 ) -> np.ndarray:
     """Convert an upright image of any mode to uint8 `(C, height, width)`, composited on white.
@@ -152,7 +152,7 @@ def pixels_of(
     kind = kind_of(image.mode)
     if kind in scales:
         image = Image.fromarray(scales[kind].apply(np.asarray(image)))
-    image = _flat(image, "L" if channels == 1 else "RGB")
+    image = _remove_alpha(image, "L" if channels == 1 else "RGB")
     if size is not None and aspect != 1:
         width = min(image.width, image.height * aspect)
         height = min(image.height, image.width / aspect)
@@ -165,24 +165,24 @@ def pixels_of(
     return pixels[None] if channels == 1 else pixels.transpose(2, 0, 1)
 
 
-def upright(image: Image.Image) -> Image.Image:
+def make_upright(image: Image.Image) -> Image.Image:
     """Apply the image's EXIF orientation, if the EXIF is readable.
 
     `ImageOps.exif_transpose` also rewrites the EXIF, and fails on tags that are unrelated to the orientation.
     """
     image.load()
     try:
-        turn = _TURNS.get(image.getexif().get(ExifTags.Base.Orientation, 1))
+        transpose = _EXIF_TRANSPOSES.get(image.getexif().get(ExifTags.Base.Orientation, 1))
     except Exception:  # Pillow raises many exception types for a damaged EXIF
-        turn = None
-    return image if turn is None else image.transpose(turn)
+        transpose = None
+    return image if transpose is None else image.transpose(transpose)
 
 
-def _flat(image: Image.Image, mode: str) -> Image.Image:
+def _remove_alpha(image: Image.Image, mode: str) -> Image.Image:
     """Convert an 8-bit image to "L" or "RGB", without transparency."""
     if "transparency" in image.info or image.mode in ("LA", "La", "PA", "RGBA", "RGBa"):
         if image.mode in ("La", "RGBa"):
             image = image.convert("LA" if image.mode == "La" else "RGBA")
-        clear = image.convert("RGBA")
-        image = Image.alpha_composite(Image.new("RGBA", clear.size, "white"), clear)
+        rgba = image.convert("RGBA")
+        image = Image.alpha_composite(Image.new("RGBA", rgba.size, "white"), rgba)
     return image.convert(mode)

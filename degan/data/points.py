@@ -8,7 +8,7 @@ from degan.data.base import PointSource
 from degan.data.data_set import DataSet, Part
 from degan.settings.schema.data import Data
 
-_REACH = 0.8  # the radius of the ring, and the coordinate of the grid's outermost centres
+_EXTENT = 0.8  # the radius of the ring, and the coordinate of the grid's outermost centres
 _STD = 0.02
 
 
@@ -19,8 +19,8 @@ def gaussian_ring(data: Data) -> DataSet:
     and deviation 0.02; scaled here into [-1, 1], with wider modes so that a classifier sees some spread.
     """
     angles = np.arange(8) * (2 * np.pi / 8)
-    places = _REACH * np.stack([np.cos(angles), np.sin(angles)], axis=1)
-    return _around(places, counts={"train": 8192, "test": 2048}, seeds={"train": 20232, "test": 20233})
+    centres = _EXTENT * np.stack([np.cos(angles), np.sin(angles)], axis=1)
+    return _gaussian_mixture(centres, counts={"train": 8192, "test": 2048}, seeds={"train": 20232, "test": 20233})
 
 
 def gaussian_grid(data: Data) -> DataSet:
@@ -29,20 +29,20 @@ def gaussian_grid(data: Data) -> DataSet:
     Source: the released code of Gulrajani et al., "Improved Training of Wasserstein GANs", 2017, whose centres are 2
     apart with a deviation of 0.05; scaled here into [-1, 1], with wider modes, as in the ring.
     """
-    line = np.linspace(-_REACH, _REACH, 5)
-    places = np.stack(np.meshgrid(line, line, indexing="ij"), axis=-1).reshape(-1, 2)
-    return _around(places, counts={"train": 8000, "test": 2000}, seeds={"train": 20235, "test": 20236})
+    line = np.linspace(-_EXTENT, _EXTENT, 5)
+    centres = np.stack(np.meshgrid(line, line, indexing="ij"), axis=-1).reshape(-1, 2)
+    return _gaussian_mixture(centres, counts={"train": 8000, "test": 2000}, seeds={"train": 20235, "test": 20236})
 
 
-def _around(places: np.ndarray, counts: dict[Part, int], seeds: dict[Part, int]) -> DataSet:
-    """Draw points around the centres `places`, float `(modes, 2)`, in round-robin order."""
+def _gaussian_mixture(centres: np.ndarray, counts: dict[Part, int], seeds: dict[Part, int]) -> DataSet:
+    """Draw points around the centres `centres`, float `(modes, 2)`, in round-robin order."""
 
     def read(part: Part) -> PointSource:
-        labels = np.arange(counts[part]) % len(places)
+        labels = np.arange(counts[part]) % len(centres)
         noise = np.random.default_rng(seeds[part]).standard_normal((counts[part], 2))
-        points = np.clip(places[labels] + _STD * noise, -1, 1)
-        return PointSource(points, labels, [str(mode) for mode in range(len(places))])
+        points = np.clip(centres[labels] + _STD * noise, -1, 1)
+        return PointSource(points, labels, [str(mode) for mode in range(len(centres))])
 
     # Two hosts may round a sine differently, so the digest covers the constants instead of the points.
-    constants = repr((len(places), _REACH, _STD, counts, seeds)).encode()
+    constants = repr((len(centres), _EXTENT, _STD, counts, seeds)).encode()
     return DataSet(read, parts="drawn apart", values="points in a plane, -1 to 1", content=lambda: [constants])

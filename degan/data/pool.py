@@ -11,10 +11,10 @@ import numpy as np
 from degan.data import history, overlap
 from degan.data.base import Content, Source, sha256_of
 from degan.data.custom.division import can_have_copies
-from degan.data.custom.raw_contents import contents_of
+from degan.data.custom.raw_contents import item_digests
 from degan.data.data_set import DIGEST_DIGITS, DataSet
 from degan.data.history import History, SampleRecord
-from degan.settings.schema.data import OF_SITES, Data, RunData
+from degan.settings.schema.data import SITE_DATASETS, Data, RunData
 
 Reader = Callable[[Data], DataSet]
 
@@ -37,19 +37,19 @@ class SamplePool:
     is_random: bool
 
     @classmethod
-    def of_all_parts(cls, read: Reader, data: Data) -> SamplePool:
+    def from_all_parts(cls, read: Reader, data: Data) -> SamplePool:
         """Pool the training, validation and test sets of a site's data. Raises UsageError like `read`."""
         values = msgspec.structs.asdict(data)
         values.update(external=True)
-        return cls.of_training_part(read(RunData(**values)), data)
+        return cls.from_training_part(read(RunData(**values)), data)
 
     @classmethod
-    def of_training_part(cls, whole: DataSet, data: Data) -> SamplePool:
+    def from_training_part(cls, whole: DataSet, data: Data) -> SamplePool:
         source, record = whole.read("train"), whole.history
         if record is not None:
             entries = [entry for entry in record.entries if not entry.is_test]
             record = msgspec.structs.replace(record, entries=entries, removed=[])
-        elif data.name in OF_SITES and (contents := _digests(source, range(len(source)))) is not None:
+        elif data.name in SITE_DATASETS and (contents := _digests(source, range(len(source)))) is not None:
             entries = [SampleRecord(content, content, 0, False) for content in contents]
             record = History(digests=("",), classes=source.classes, channels=0, scales={}, entries=entries)
         probes = np.linspace(0, len(source) - 1, _PROBES).astype(int).tolist()
@@ -76,13 +76,13 @@ class SamplePool:
         source, contents = self.source, self.contents
         # LEAF's writers and MovieLens's users appear in every split, so they are not treated as patients.
         has_groups = source.groups is not None and source.people is None
-        numbers = np.asarray(source.groups).tolist() if has_groups else range(len(source))
-        names = [b"%d" % number for number in numbers]
+        group_ids = np.asarray(source.groups).tolist() if has_groups else range(len(source))
+        names = [b"%d" % group_id for group_id in group_ids]
         if joins_copies and can_have_copies(contents):
-            names = overlap.joined(names, contents, set(names) if has_groups else ())
+            names = overlap.merge_groups(names, contents, set(names) if has_groups else ())
         return np.unique(names, return_inverse=True)[1]
 
-    def divided(
+    def with_parts(
         self, data: Data, train: Source, is_train: np.ndarray, is_test: np.ndarray, seen: Collection[str], parts: str
     ) -> DataSet:
         """Return the dataset with new splits and a matching history. A sample in neither split is left out.
@@ -92,10 +92,10 @@ class SamplePool:
             seen: the digests of the samples that the initial weights were trained on.
             parts: a description of how the splits were chosen, for the user.
         """
-        whole, test = self.whole, self.source.subset(np.flatnonzero(is_test))
+        data_set, test = self.whole, self.source.subset(np.flatnonzero(is_test))
 
         def content() -> Content:
-            return [*(self.source.content() if whole.content is None else whole.content()), is_train, is_test]
+            return [*(self.source.content() if data_set.content is None else data_set.content()), is_train, is_test]
 
         record, changes = self.record, ""
         if record is not None:
@@ -105,11 +105,11 @@ class SamplePool:
             entries = [entry._replace(is_test=tested) for entry, trained, tested in marked if trained or tested]
             digests = (sha256_of(content())[:DIGEST_DIGITS],)
             record = msgspec.structs.replace(record, digests=digests, entries=entries, inherited=sorted(seen))
-            before = history.of_run(data)
+            before = history.load_for_run(data)
             matches = history.match(before, [one.name for one in entries], [one.content for one in entries])
-            record, changes = history.continued(before, record, matches)
+            record, changes = history.update_history(before, record, matches)
         return dataclasses.replace(
-            whole,
+            data_set,
             read=lambda part: train if part == "train" else test,
             parts=parts,
             content=content,
@@ -119,7 +119,7 @@ class SamplePool:
 
 
 def _digests(source: Source, indices: Sequence[int]) -> list[str] | None:
-    return contents_of((source.items([index])[0] for index in indices), len(indices))
+    return item_digests((source.items([index])[0] for index in indices), len(indices))
 
 
 def _differs_between_reads(source: Source, indices: list[int]) -> bool | None:

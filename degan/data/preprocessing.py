@@ -11,11 +11,11 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from degan.data.custom.sample import FREE
+from degan.data.custom.sample import UNSCALED
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.folder.reading import FIRST, LATEST
 from degan.data.history import History
-from degan.data.pixels import CT, HOUNSFIELD, OWN_RANGE, RULE_OF_8_BITS, WIDE, Scale
+from degan.data.pixels import CT, FILE_RANGE, HOUNSFIELD, RULE_OF_8_BITS, WIDE_KINDS, Scale
 from degan.settings.schema.data import Data, Own
 
 # Where the samples came from: a folder or .npz file, a built-in dataset, or the user's `dataset`.
@@ -60,16 +60,18 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def scales(self) -> dict[str, Scale]:
         """The ranges in the form that the decoders take."""
-        return {kind: Scale(*ends) for kind, ends in self.ranges.items() if kind != EIGHT_BITS}
+        return {kind: Scale(*bounds) for kind, bounds in self.ranges.items() if kind != EIGHT_BITS}
 
     def with_window(self, window: tuple[float, float]) -> Preprocessing:
         """Return a copy with one range for all values of more than 8 bits, as `data.window` declares it."""
-        kinds = (*WIDE, FREE) if self.origin == "dataset" else (*WIDE, OWN_RANGE)
-        narrow = {kind: ends for kind, ends in self.ranges.items() if kind == EIGHT_BITS}
-        return msgspec.structs.replace(self, window=window, by_site=(), ranges=narrow | dict.fromkeys(kinds, window))
+        kinds = (*WIDE_KINDS, UNSCALED) if self.origin == "dataset" else (*WIDE_KINDS, FILE_RANGE)
+        ranges_8_bit = {kind: bounds for kind, bounds in self.ranges.items() if kind == EIGHT_BITS}
+        return msgspec.structs.replace(
+            self, window=window, by_site=(), ranges=ranges_8_bit | dict.fromkeys(kinds, window)
+        )
 
 
-def of_run(
+def derive_for_run(
     data: Data, sample_shape: tuple[int, ...], history: History | None, found: DatasetSummary | None, is_current: bool
 ) -> Preprocessing:
     """Derive a run's preprocessing from its settings and one worker's records.
@@ -80,7 +82,7 @@ def of_run(
         is_current: without a history, whether the sites are known to use the latest DICOM and NIfTI rules.
     """
     origin: Origin = "files" if data.name == "folder" else "dataset" if data.name == "own" else "built_in"
-    scales = dict(history.scales) if history else _stored_scales(found.scales if found else {})
+    scales = dict(history.scales) if history else _parse_scales(found.scales if found else {})
     reading = history.reading if history else LATEST if is_current else None
     if origin == "files" and isinstance(data.split, Own) and history is None and is_current:
         # The organiser has read no data, but every site scales CT this way.
@@ -90,9 +92,9 @@ def of_run(
     if origin == "dataset" and sample_shape and found is not None:
         rules = found.values.split("; ")
         has_8_bits = RULE_OF_8_BITS in rules
-        has_free = FREE in scales or len(rules) > has_8_bits + len(scales)
-        steps = msgspec.structs.replace(steps, kinds=(*[EIGHT_BITS] * has_8_bits, *[FREE] * has_free))
-    if len(sample_shape) == 3 and sample_shape[0] in (1, 3) and steps.kinds != (FREE,):
+        has_unscaled = UNSCALED in scales or len(rules) > has_8_bits + len(scales)
+        steps = msgspec.structs.replace(steps, kinds=(*[EIGHT_BITS] * has_8_bits, *[UNSCALED] * has_unscaled))
+    if len(sample_shape) == 3 and sample_shape[0] in (1, 3) and steps.kinds != (UNSCALED,):
         size = data.size if origin == "dataset" else sample_shape[1]
         is_known = origin != "dataset" or steps.kinds is not None
         steps = msgspec.structs.replace(
@@ -113,7 +115,7 @@ def of_run(
     return steps.with_window(data.window) if data.window else steps
 
 
-def _stored_scales(texts: Mapping[str, str]) -> dict[str, Scale]:
+def _parse_scales(texts: Mapping[str, str]) -> dict[str, Scale]:
     """Parse the scales of a run that predates histories. Its summary has them as `0 to 4095`, to six digits."""
     scales = {}
     for kind, text in texts.items():

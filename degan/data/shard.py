@@ -15,7 +15,7 @@ import numpy as np
 from degan.data.base import Batch, Source
 from degan.errors import DataError
 
-_PURPOSE = 0x5A4D  # keeps this stream of random numbers apart from others drawn from the same seed
+_RNG_STREAM = 0x5A4D  # keeps this stream of random numbers apart from others drawn from the same seed
 
 
 class BatchReader(Protocol):
@@ -63,7 +63,7 @@ class Shard:
         self._worker = worker
         self._batch_size = batch_size
         self._epoch, self._batch = 0, 0
-        self._order, self._per_epoch = self._permutation(0), max(1, len(self._indices) // batch_size)
+        self._order, self._batches_per_epoch = self._permutation(0), max(1, len(self._indices) // batch_size)
         self.reader: BatchReader | None = None
 
     def __len__(self) -> int:
@@ -93,7 +93,7 @@ class Shard:
     @property
     def batches_per_epoch(self) -> int:
         """The number of full batches in one epoch; at least 1."""
-        return self._per_epoch
+        return self._batches_per_epoch
 
     @property
     def epoch(self) -> int:
@@ -103,7 +103,7 @@ class Shard:
     @property
     def drawn(self) -> int:
         """The total number of samples drawn, across all epochs."""
-        return (self._epoch * self._per_epoch + self._batch) * self._batch_size
+        return (self._epoch * self._batches_per_epoch + self._batch) * self._batch_size
 
     @property
     def wait_s(self) -> float:
@@ -117,12 +117,12 @@ class Shard:
 
     def next_batch(self) -> Batch:
         """Return the next samples, float32 `(batch, *sample_shape)` in [-1, 1], and their labels, int64 `(batch,)`."""
-        if self._batch == self._per_epoch:
+        if self._batch == self._batches_per_epoch:
             self._epoch, self._batch = self._epoch + 1, 0
             self._order = self._permutation(self._epoch)
         start = self._batch * self._batch_size
         indices = self._order[start : start + self._batch_size]
-        number = self._epoch * self._per_epoch + self._batch
+        number = self._epoch * self._batches_per_epoch + self._batch
         batch = self._source.batch(indices) if self.reader is None else self.reader.batch(self, number, indices)
         self._batch += 1
         return batch
@@ -164,14 +164,14 @@ class Shard:
         Raises:
             DataError: the state has a different batch size or number of samples.
         """
-        for key, words, mine in (
+        for key, phrase, current in (
             ("batch_size", "batches of", self._batch_size),
             ("samples", "a shard of", len(self._indices)),
         ):
-            if state[key] != mine:
+            if state[key] != current:
                 raise DataError(
-                    f"worker {self._worker}: the checkpoint was made with {words} {state[key]} samples, this run "
-                    f"has {words} {mine}; resume with the same data settings or start a new run"
+                    f"worker {self._worker}: the checkpoint was made with {phrase} {state[key]} samples, this run "
+                    f"has {phrase} {current}; resume with the same data settings or start a new run"
                 )
         self._epoch, self._batch = int(state["epoch"]), int(state["batch"])
         self._order = self._permutation(self._epoch)
@@ -184,6 +184,6 @@ class Shard:
 
     def _permutation(self, epoch: int) -> np.ndarray:
         """Return the shard's indices in the order of `epoch`."""
-        random = np.random.default_rng(np.random.SeedSequence([self._seed, self._worker, epoch, _PURPOSE]))
+        random = np.random.default_rng(np.random.SeedSequence([self._seed, self._worker, epoch, _RNG_STREAM]))
         order = self._indices[random.permutation(len(self._indices))]
         return np.resize(order, max(len(order), self._batch_size))

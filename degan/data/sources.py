@@ -54,7 +54,7 @@ def dataset(data: Data) -> DataSet:
         return read(data)
     if data.is_test_only:
         return unseen.as_test_part(read, data)
-    return validation.with_part(folds.with_fold(read, data) if data.folds else read(data), data)
+    return validation.add_part(folds.with_fold(read, data) if data.folds else read(data), data)
 
 
 def load(data: Data, image_size: int, part: Part) -> Source:

@@ -25,8 +25,8 @@ from degan.settings.schema.data import All, Classes, Dirichlet, Fegan, Iid, Mixe
 Split = Iid | Classes | Dirichlet | Shards | Fegan | Mixed | People | All | Sample | Own
 
 MAX_REDRAWS = 1000
-MOST_OF_WORKER_0 = 7500  # samples, with `fegan`; the released code's number, an eighth of MNIST
-_PURPOSE = 0x5B17  # separates this random stream from others with the same seed
+MAX_SAMPLES_OF_WORKER_0 = 7500  # samples, with `fegan`; the released code's number, an eighth of MNIST
+_RNG_STREAM = 0x5B17  # separates this random stream from others with the same seed
 
 
 def split(
@@ -57,10 +57,10 @@ def split(
     if isinstance(kind, All | Own):
         return [np.arange(len(labels))] * workers
     if isinstance(kind, Sample):
-        return [_sampled(kind, len(labels), worker, seed) for worker in range(workers)]
+        return [_draw_sample(kind, len(labels), worker, seed) for worker in range(workers)]
     if len(labels) < workers:
         raise DataError(f"{len(labels)} samples cannot be split between {workers} workers; use fewer workers")
-    random = np.random.default_rng(np.random.SeedSequence([seed, _PURPOSE]))
+    random = np.random.default_rng(np.random.SeedSequence([seed, _RNG_STREAM]))
     if isinstance(kind, Iid):
         parts = np.array_split(random.permutation(len(labels)), workers)
     elif isinstance(kind, Classes):
@@ -115,29 +115,29 @@ def _by_classes(kind: Classes, labels: np.ndarray, workers: int, random: np.rand
     for number, group in enumerate(kind.groups):
         if not group:
             raise DataError(f"data.split.groups[{number}] is empty; give it a class or remove it")
-        for name in group:
-            if name not in present:
+        for label in group:
+            if label not in present:
                 raise DataError(
-                    f"data.split.groups[{number}] names class {name}, but the data has {_classes_in_words(present)}"
+                    f"data.split.groups[{number}] names class {label}, but the data has {_format_classes(present)}"
                 )
     parts: list[list[np.ndarray]] = [[] for _ in range(workers)]
     # One group per worker, or several if there are fewer workers than groups.
-    held = [kind.groups[worker % len(kind.groups) :: workers] for worker in range(workers)]
-    for name in present:
-        holders = [worker for worker, groups in enumerate(held) if any(name in group for group in groups)]
+    worker_groups = [kind.groups[worker % len(kind.groups) :: workers] for worker in range(workers)]
+    for label in present:
+        holders = [worker for worker, groups in enumerate(worker_groups) if any(label in group for group in groups)]
         if not holders:
             continue
-        shares = np.array_split(random.permutation(np.flatnonzero(labels == name)), len(holders))
+        shares = np.array_split(random.permutation(np.flatnonzero(labels == label)), len(holders))
         for position, share in enumerate(shares):
             # The first pieces are larger, by at most one sample, so each class starts at a different worker.
-            parts[holders[(position + int(name)) % len(holders)]].append(share)
+            parts[holders[(position + int(label)) % len(holders)]].append(share)
     return [np.concatenate(part) for part in parts]
 
 
 def _by_dirichlet(kind: Dirichlet, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
     """Cut each class into pieces with proportions from Dir(alpha); redraw until every worker has `min_samples`."""
     _check_enough(kind.min_samples, labels, workers)
-    members = [np.flatnonzero(labels == name) for name in np.unique(labels)]
+    members = [np.flatnonzero(labels == label) for label in np.unique(labels)]
     sizes = np.array([len(member) for member in members])
     for _ in range(MAX_REDRAWS):
         shares = random.dirichlet(np.full(workers, kind.alpha), size=len(members))  # (classes, workers)
@@ -164,8 +164,8 @@ def _by_shards(kind: Shards, labels: np.ndarray, workers: int, random: np.random
             f"{len(labels)} samples; lower it or use fewer workers"
         )
     cuts = np.array_split(np.argsort(labels, kind="stable"), count)
-    dealt = random.permutation(count).reshape(workers, kind.per_worker)
-    return [np.concatenate([cuts[number] for number in row]) for row in dealt]
+    assigned = random.permutation(count).reshape(workers, kind.per_worker)
+    return [np.concatenate([cuts[number] for number in row]) for row in assigned]
 
 
 def _by_fegan(kind: Fegan, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
@@ -184,23 +184,25 @@ def _by_fegan(kind: Fegan, labels: np.ndarray, workers: int, random: np.random.G
     not used here.
     """
     _check_enough(kind.min_samples, labels, workers)
-    members = [random.permutation(np.flatnonzero(labels == name)) for name in np.unique(labels)]
+    members = [random.permutation(np.flatnonzero(labels == label)) for label in np.unique(labels)]
     classes = len(members)
     magic_num = max(1, len(labels) // (2 * classes)) if kind.magic_num is None else kind.magic_num
-    held = [classes] + [min(classes, kind.ramp * worker // workers + 1) for worker in range(1, workers)]
-    if min(held) * magic_num < kind.min_samples:
+    classes_per_worker = [classes] + [min(classes, kind.ramp * worker // workers + 1) for worker in range(1, workers)]
+    if min(classes_per_worker) * magic_num < kind.min_samples:
         raise DataError(
-            f"data.split: a worker with {min(held)} classes and magic_num={magic_num} never has "
+            f"data.split: a worker with {min(classes_per_worker)} classes and magic_num={magic_num} never has "
             f"min_samples={kind.min_samples}; raise magic_num or ramp, or lower min_samples"
         )
     for _ in range(MAX_REDRAWS):
-        wanted = np.zeros((workers, classes), dtype=np.int64)
-        for worker, count in enumerate(held):
+        requested = np.zeros((workers, classes), dtype=np.int64)
+        for worker, count in enumerate(classes_per_worker):
             chosen = random.choice(classes, size=count, replace=False)
-            wanted[worker, chosen] = random.integers(1, magic_num, size=count, endpoint=True)
-        wanted[0] = _ration(wanted[0], MOST_OF_WORKER_0)
-        given = np.stack([_ration(wanted[:, name], len(member)) for name, member in enumerate(members)], axis=1)
-        if given.sum(axis=1).min() >= kind.min_samples:
+            requested[worker, chosen] = random.integers(1, magic_num, size=count, endpoint=True)
+        requested[0] = _allocate(requested[0], MAX_SAMPLES_OF_WORKER_0)
+        granted = np.stack(
+            [_allocate(requested[:, label], len(member)) for label, member in enumerate(members)], axis=1
+        )
+        if granted.sum(axis=1).min() >= kind.min_samples:
             break
     else:
         raise DataError(
@@ -208,33 +210,33 @@ def _by_fegan(kind: Fegan, labels: np.ndarray, workers: int, random: np.random.G
             f"fewer than min_samples={kind.min_samples}; raise magic_num or ramp, lower min_samples, "
             f"or use fewer workers"
         )
-    pieces = [np.split(member, np.cumsum(given[:, name])) for name, member in enumerate(members)]
+    pieces = [np.split(member, np.cumsum(granted[:, label])) for label, member in enumerate(members)]
     return [np.concatenate([piece[worker] for piece in pieces]) for worker in range(workers)]
 
 
-def _ration(wanted: np.ndarray, supply: int) -> np.ndarray:
+def _allocate(requested: np.ndarray, supply: int) -> np.ndarray:
     """Divide `supply` among the workers: in full, or else proportionally, with at least 1 each if possible.
 
     Args:
-        wanted: int64 `(k,)`, >= 0; a worker that wants 0 gets 0.
+        requested: int64 `(k,)`, >= 0; a worker that wants 0 gets 0.
         supply: the number of available samples, >= 0.
 
     Returns:
-        int64 `(k,)`, elementwise at most `wanted`; the sum is the smaller of `supply` and the sum of `wanted`.
+        int64 `(k,)`, elementwise at most `requested`; the sum is the smaller of `supply` and the sum of `requested`.
     """
-    if wanted.sum() <= supply:
-        return wanted
-    first = np.minimum(wanted, 1)
-    if first.sum() >= supply:
-        given = np.zeros_like(wanted)
-        given[np.argsort(-wanted, kind="stable")[:supply]] = 1
-        return given
+    if requested.sum() <= supply:
+        return requested
+    minimum = np.minimum(requested, 1)
+    if minimum.sum() >= supply:
+        granted = np.zeros_like(requested)
+        granted[np.argsort(-requested, kind="stable")[:supply]] = 1
+        return granted
     # One for each, the rest by largest remainder. All numbers are integers, so the result is the same on every machine.
-    more = wanted - first
-    left = supply - first.sum()
-    given = first + more * left // more.sum()
-    given[np.argsort(-(more * left % more.sum()), kind="stable")[: supply - given.sum()]] += 1
-    return np.asarray(given)
+    extra = requested - minimum
+    remaining = supply - minimum.sum()
+    granted = minimum + extra * remaining // extra.sum()
+    granted[np.argsort(-(extra * remaining % extra.sum()), kind="stable")[: supply - granted.sum()]] += 1
+    return np.asarray(granted)
 
 
 def _by_mixed(kind: Mixed, labels: np.ndarray, workers: int, random: np.random.Generator) -> list[np.ndarray]:
@@ -244,7 +246,7 @@ def _by_mixed(kind: Mixed, labels: np.ndarray, workers: int, random: np.random.G
     rest = rest[np.argsort(labels[rest], kind="stable")]
     shares = np.array_split(evenly, workers)
     # A worker's piece of the even fraction never exceeds its final shard size; the sorted slices fill the rest.
-    missing = [len(all_of) - len(share) for all_of, share in zip(np.array_split(order, workers), shares, strict=True)]
+    missing = [len(shard) - len(share) for shard, share in zip(np.array_split(order, workers), shares, strict=True)]
     cuts = np.split(rest, np.cumsum(missing)[:-1])
     return [np.concatenate(both) for both in zip(shares, cuts, strict=True)]
 
@@ -257,9 +259,9 @@ def _by_people(people: np.ndarray, workers: int, random: np.random.Generator) ->
     return [np.flatnonzero(np.isin(people, some)) for some in np.array_split(random.permutation(present), workers)]
 
 
-def _sampled(kind: Sample, count: int, worker: int, seed: int) -> np.ndarray:
+def _draw_sample(kind: Sample, count: int, worker: int, seed: int) -> np.ndarray:
     """Draw a worker's sorted indices from `count` samples: at least one, and independently of the other workers."""
-    random = np.random.default_rng(np.random.SeedSequence([seed, worker, _PURPOSE]))
+    random = np.random.default_rng(np.random.SeedSequence([seed, worker, _RNG_STREAM]))
     return np.sort(random.choice(count, size=max(1, round(kind.fraction * count)), replace=False))
 
 
@@ -271,8 +273,8 @@ def _check_enough(min_samples: int, labels: np.ndarray, workers: int) -> None:
         )
 
 
-def _classes_in_words(present: np.ndarray) -> str:
+def _format_classes(present: np.ndarray) -> str:
     """Format labels as "classes 0 to 9", or as a list if there are gaps."""
     if len(present) == present[-1] - present[0] + 1:
         return f"classes {present[0]} to {present[-1]}"
-    return "classes " + ", ".join(str(name) for name in present)
+    return "classes " + ", ".join(str(label) for label in present)

@@ -17,18 +17,18 @@ import numpy as np
 
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet, Part, root_of
-from degan.data.names import reason_of
+from degan.data.names import error_line
 from degan.data.pixels import RULE_OF_8_BITS
 from degan.errors import DataError
 from degan.settings.schema.data import Data
 from degan.utils.cache import locked
 
 _DOWNLOAD_TIMEOUT_S = 3600.0
-_IDX = tuple(f"{part}-{what}-ubyte" for part in ("train", "t10k") for what in ("images-idx3", "labels-idx1"))
-_BATCHES = (*(f"data_batch_{number}" for number in range(1, 6)), "test_batch", "batches.meta")
+_IDX_FILES = tuple(f"{part}-{what}-ubyte" for part in ("train", "t10k") for what in ("images-idx3", "labels-idx1"))
+_CIFAR_FILES = (*(f"data_batch_{number}" for number in range(1, 6)), "test_batch", "batches.meta")
 
 
-class _Set(NamedTuple):
+class _DatasetSpec(NamedTuple):
     """The name of a dataset's class in torchvision, and the location of its files below `data.root`."""
 
     reader: str
@@ -51,10 +51,10 @@ class _Set(NamedTuple):
             return getattr(datasets, self.reader)(str(root), train=part == "train", download=download)
 
 
-_SETS = {
-    "mnist": _Set("MNIST", "MNIST/raw", _IDX),
-    "fashion-mnist": _Set("FashionMNIST", "FashionMNIST/raw", _IDX),
-    "cifar10": _Set("CIFAR10", "cifar-10-batches-py", _BATCHES),
+_SPECS = {
+    "mnist": _DatasetSpec("MNIST", "MNIST/raw", _IDX_FILES),
+    "fashion-mnist": _DatasetSpec("FashionMNIST", "FashionMNIST/raw", _IDX_FILES),
+    "cifar10": _DatasetSpec("CIFAR10", "cifar-10-batches-py", _CIFAR_FILES),
 }
 
 
@@ -64,22 +64,22 @@ def torchvision_set(data: Data) -> DataSet:
     Raises:
         DataError: a file is missing or damaged, or the download failed.
     """
-    chosen = _SETS[data.name]
-    root = root_of(data, f"the folder that contains {chosen.folder}, or will after the download")
-    if data.download and chosen.missing(root):
+    spec = _SPECS[data.name]
+    root = root_of(data, f"the folder that contains {spec.folder}, or will after the download")
+    if data.download and spec.missing(root):
         _download(data.name, root)
-    if missing := chosen.missing(root):
+    if missing := spec.missing(root):
         raise DataError(
             f"{data.name} is not in data.root: looked for {missing[0]}; data.download=true fetches it, "
-            f"or set data.root to the folder that has {chosen.folder}"
+            f"or set data.root to the folder that has {spec.folder}"
         )
 
     def read(part: Part) -> ImageSource:
         try:
-            dataset = chosen.open(root, part)
+            dataset = spec.open(root, part)
         except Exception as error:
             raise DataError(
-                f"{data.name}: a file in {root / chosen.folder} is damaged ({reason_of(error)}); remove that folder "
+                f"{data.name}: a file in {root / spec.folder} is damaged ({error_line(error)}); remove that folder "
                 f"and fetch it again with data.download=true"
             ) from None
         pixels = np.asarray(dataset.data)
@@ -91,23 +91,23 @@ def torchvision_set(data: Data) -> DataSet:
 
 def _download(name: str, root: Path) -> None:
     """Fetch all files, unless another process has done so while this one waited for the lock. Raises DataError."""
-    chosen = _SETS[name]
+    spec = _SPECS[name]
     try:
         root.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise DataError(f"data.root: cannot create the folder {root} ({error.strerror}); choose another") from None
 
     with locked(root / ".degan-download.lock", _DOWNLOAD_TIMEOUT_S, f"downloading {name}"):
-        if not chosen.missing(root):
+        if not spec.missing(root):
             return
         try:
             with tempfile.TemporaryDirectory(prefix=".degan-download-", dir=root) as temporary:
-                chosen.open(Path(temporary), "train", download=True)
-                (root / chosen.folder).mkdir(parents=True, exist_ok=True)
-                for file in chosen.files:
-                    os.replace(Path(temporary, chosen.folder, file), root / chosen.folder / file)
+                spec.open(Path(temporary), "train", download=True)
+                (root / spec.folder).mkdir(parents=True, exist_ok=True)
+                for file in spec.files:
+                    os.replace(Path(temporary, spec.folder, file), root / spec.folder / file)
         except Exception as error:
             raise DataError(
-                f"{name}: could not download it to {root} ({reason_of(error)}); try again, or put {chosen.folder} "
+                f"{name}: could not download it to {root} ({error_line(error)}); try again, or put {spec.folder} "
                 "there by hand"
             ) from None

@@ -26,20 +26,20 @@ SEEN = "samples of patients that the model was trained or validated on"
 
 # A custom dataset must still contain this fraction of a run's training samples. Otherwise its preprocessing has
 # probably changed, and the digests no longer identify the remaining samples.
-_MIN_RECOGNISED = 0.9
+_MIN_RECOGNISED_FRACTION = 0.9
 _DECLARE = "if the model has never seen this site's data, list the site in run.test_sites"
 
 
 def as_test_part(read: Reader, data: Data) -> DataSet:
     """Return the dataset as a test set only. Raises UsageError if it is unreadable, or no sample is provably new."""
     assert isinstance(data, RunData)
-    pool = SamplePool.of_all_parts(read, data)
-    runs = lineage.of_initial_weights(data)
+    pool = SamplePool.from_all_parts(read, data)
+    runs = lineage.load_for_initial_weights(data)
     if not data.is_outside and not any(_is_recognised(pool, one, data) for one in runs.histories):
-        runs = lineage.Lineage([*runs.histories, *lineage.of_listed_runs(data).histories])
+        runs = lineage.Lineage([*runs.histories, *lineage.load_for_listed_runs(data).histories])
         _check_recognised(pool, runs, data)
 
-    before = history.of_run(data)
+    before = history.load_for_run(data)
     seen = runs.used.union(before.inherited if before else (), *_used_by_other_workers(Path(data.history)))
     is_seen = pool.is_among(seen)
     if pool.is_random and data.is_outside and is_seen.any():
@@ -55,20 +55,20 @@ def as_test_part(read: Reader, data: Data) -> DataSet:
             f"{len(is_test):,}; name other data"
         )
 
-    nothing = np.zeros_like(is_test)
+    is_train = np.zeros_like(is_test)
     parts = "this site does not train; all samples that the model has not seen are test samples"
-    whole = pool.divided(data, pool.source.subset(np.flatnonzero(nothing)), nothing, is_test, seen, parts)
+    data_set = pool.with_parts(data, pool.source.subset(np.flatnonzero(is_train)), is_train, is_test, seen, parts)
     if is_test.all():
-        return whole
-    left_out = LeftOut(whole.left_out)
+        return data_set
+    left_out = LeftOut(data_set.left_out)
     left_out.add(SEEN, *(f"sample {index}" for index in np.flatnonzero(~is_test).tolist()))
-    return dataclasses.replace(whole, left_out=left_out)
+    return dataclasses.replace(data_set, left_out=left_out)
 
 
-def _used_by_other_workers(home: Path) -> list[set[str]]:
+def _used_by_other_workers(worker_dir: Path) -> list[set[str]]:
     """Return the digests of the samples that this run's other workers train on, since this worker may share some."""
-    others = [one for one in history.run_of(home).glob("w[0-9]*") if one != home] if home.name else []
-    return [msgspec.structs.replace(one, inherited=[]).used for one in map(history.of_home, others) if one]
+    others = [one for one in history.run_of(worker_dir).glob("w[0-9]*") if one != worker_dir] if worker_dir.name else []
+    return [msgspec.structs.replace(one, inherited=[]).used for one in map(history.load_for_worker, others) if one]
 
 
 def _is_recognised(pool: SamplePool, earlier: History, data: Data) -> bool:
@@ -80,7 +80,7 @@ def _is_recognised(pool: SamplePool, earlier: History, data: Data) -> bool:
     matched = sum(one.content in present or earlier.pixels.get(one.content) in present for one in entries)
     if data.name != "own" or matched == len(entries):
         return matched > 0
-    return matched >= _MIN_RECOGNISED * len(entries) and not pool.has_rare_randomness()
+    return matched >= _MIN_RECOGNISED_FRACTION * len(entries) and not pool.has_rare_randomness()
 
 
 def _check_recognised(pool: SamplePool, runs: lineage.Lineage, data: Data) -> None:

@@ -20,17 +20,17 @@ from degan.data.holdout import hold_out
 from degan.settings.schema.data import Data
 
 
-def with_part(whole: DataSet, data: Data) -> DataSet:
+def add_part(whole: DataSet, data: Data) -> DataSet:
     """Add the validation set that `data.validation` asks for, unless the dataset already has one."""
     if whole.valid is not None or not data.validation:
         return whole
 
     train = whole.read("train")
-    earlier = history.of_run(data) or history.of_ancestor(data)
+    earlier = history.load_for_run(data) or history.load_for_ancestor(data)
     contents = whole.history.training_contents(len(train)) if whole.history else [""] * len(train)
     groups = _groups(train)
     if whole.history is not None and can_have_copies(contents):
-        groups = overlap.joined(groups, contents, () if train.groups is None else set(groups))
+        groups = overlap.merge_groups(groups, contents, () if train.groups is None else set(groups))
     known = whole.history.known_as(contents, earlier.trained) if whole.history and earlier else contents
     is_valid = np.array(hold_out(train.labels.tolist(), groups, _earlier_parts(earlier, known), share=data.validation))
     if not is_valid.any():
@@ -40,14 +40,14 @@ def with_part(whole: DataSet, data: Data) -> DataSet:
 
     record = whole.history
     if record is not None:
-        held_out = {content for content, is_one in zip(contents, is_valid, strict=True) if is_one}
+        held_out = {content for content, in_valid in zip(contents, is_valid, strict=True) if in_valid}
         record = msgspec.structs.replace(
             record, validation=sorted(held_out.union(earlier.validation if earlier else ()))
         )
-    rest = train.subset(np.flatnonzero(~is_valid))
+    train_subset = train.subset(np.flatnonzero(~is_valid))
     return dataclasses.replace(
         whole,
-        read=lambda part: rest if part == "train" else whole.read(part),
+        read=lambda part: train_subset if part == "train" else whole.read(part),
         valid=train.subset(np.flatnonzero(is_valid)),
         parts=f"{whole.parts}; {data.validation:.0%} of the rest is held out for validation",
         history=record,

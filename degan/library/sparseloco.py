@@ -53,17 +53,17 @@ class SparseLoCo(OnGraph):
     def compressed(self, vector: np.ndarray) -> dict[str, np.ndarray]:
         magnitudes, codes = [], []
         for chunk, count in zip(self._chunks, self._counts, strict=True):
-            sizes = np.abs(vector[chunk])
-            places = np.argsort(sizes, kind="stable")[-count:]
+            absolute = np.abs(vector[chunk])
+            indices = np.argsort(absolute, kind="stable")[-count:]
             is_large = np.arange(count) >= count // 2
-            magnitudes += [sizes[places[: max(1, count // 2)]].mean(), sizes[places[is_large]].mean()]
-            codes.append(4 * places + 2 * (vector[chunk][places] < 0) + is_large)
+            magnitudes += [absolute[indices[: max(1, count // 2)]].mean(), absolute[indices[is_large]].mean()]
+            codes.append(4 * indices + 2 * (vector[chunk][indices] < 0) + is_large)
         return {"magnitudes": np.array(magnitudes, np.float32), "codes": np.concatenate(codes).astype(np.uint16)}
 
     def expanded(self, message: Vectors) -> np.ndarray:
         codes, vector = message["codes"].astype(int), np.zeros_like(self.error)
-        numbers = np.repeat(np.arange(len(self._chunks)), self._counts)
-        starts = np.array([chunk.start for chunk in self._chunks])[numbers]
-        values = message["magnitudes"][2 * numbers + codes % 2] * np.where(codes & 2, -1, 1)
+        chunk_ids = np.repeat(np.arange(len(self._chunks)), self._counts)
+        starts = np.array([chunk.start for chunk in self._chunks])[chunk_ids]
+        values = message["magnitudes"][2 * chunk_ids + codes % 2] * np.where(codes & 2, -1, 1)
         vector.put(starts + codes // 4, values, mode="clip")
         return vector

@@ -40,16 +40,16 @@ VERSION = 1  # The version of the architecture and training below; increment it 
 FEATURES = 64
 
 _SEED = 977
-_LARGEST_SIDE = 32
+_MAX_SIDE = 32
 _BATCH_SIZE = 128
-_SAMPLES_SEEN = 160_000  # across all epochs, subject to the bounds in `_EPOCHS`
+_TOTAL_SAMPLES = 160_000  # across all epochs, subject to the bounds in `_EPOCHS`
 _EPOCHS = (2, 25)
-_LARGEST_EPOCH = 100_000
-_KEPT = 20_000  # images of 3 x 32 x 32 in memory, 250 MB
+_MAX_EPOCH_SAMPLES = 100_000
+_MAX_CACHED_IMAGES = 20_000  # images of 3 x 32 x 32 in memory, 250 MB
 _LEARNING_RATE = 4e-3
 _LOCK_TIMEOUT_S = 1800.0
 _INFERENCE_BATCH = 500
-_LOG_S = 10.0
+_LOG_INTERVAL_S = 10.0
 
 
 class Classifier(nn.Module):
@@ -65,15 +65,15 @@ class Classifier(nn.Module):
         self.sample_shape = tuple(sample_shape)
         self.classes = classes
         if len(sample_shape) == 3:
-            channels, *sides = _reduced(sample_shape)
+            channels, *sides = _downsampled_shape(sample_shape)
             layers: list[nn.Module] = []
-            for maps in (16, 32, 64):
+            for out_channels in (16, 32, 64):
                 layers += [
-                    nn.Conv2d(channels, maps, 3, stride=2, padding=1, bias=False),
-                    nn.BatchNorm2d(maps),
+                    nn.Conv2d(channels, out_channels, 3, stride=2, padding=1, bias=False),
+                    nn.BatchNorm2d(out_channels),
                     nn.ReLU(),
                 ]
-                channels, sides = maps, [math.ceil(side / 2) for side in sides]
+                channels, sides = out_channels, [math.ceil(side / 2) for side in sides]
             layers += [nn.Flatten(), nn.Linear(channels * math.prod(sides), FEATURES, bias=False)]
             self.trunk = nn.Sequential(*layers, nn.BatchNorm1d(FEATURES), nn.ReLU())
         else:
@@ -97,26 +97,26 @@ class Classifier(nn.Module):
     def accuracy(self, source: Source) -> float:
         """Return the fraction of `source` that is classified correctly."""
         device = self.head.weight.device
-        right = 0
+        correct = 0
         for start in range(0, len(source), size := batch_size_for(_INFERENCE_BATCH, source.sample_shape)):
             chosen = np.arange(start, min(start + size, len(source)))
-            answers = self(source.take(chosen).to(device)).argmax(dim=1).cpu().numpy()
-            right += int((answers == source.labels[chosen]).sum())
-        return right / len(source)
+            predicted = self(source.take(chosen).to(device)).argmax(dim=1).cpu().numpy()
+            correct += int((predicted == source.labels[chosen]).sum())
+        return correct / len(source)
 
 
-def _reduced(sample_shape: Sequence[int]) -> list[int]:
+def _downsampled_shape(sample_shape: Sequence[int]) -> list[int]:
     """Return the shape of an image after `reduce`."""
-    return [sample_shape[0], *(min(side, _LARGEST_SIDE) for side in sample_shape[1:])]
+    return [sample_shape[0], *(min(side, _MAX_SIDE) for side in sample_shape[1:])]
 
 
 def reduce(samples: torch.Tensor) -> torch.Tensor:
     """Downsample images to at most 32 pixels a side by area averaging; other samples are unchanged."""
-    sides = _reduced(samples.shape[1:])[1:]
+    sides = _downsampled_shape(samples.shape[1:])[1:]
     return samples if list(samples.shape[2:]) == sides else F.interpolate(samples, size=sides, mode="area")
 
 
-def obtain(train: Source) -> Classifier:
+def load_or_train(train: Source) -> Classifier:
     """Load this dataset's classifier from the cache, or train and cache it.
 
     Several processes may call this at once: one trains, the others wait and read. For a damaged cache
@@ -133,7 +133,7 @@ def obtain(train: Source) -> Classifier:
         CacheError: the cache folder cannot be written, or another process holds it for half an hour.
         DataError: a sample cannot be read.
     """
-    path = _path(train)
+    path = _cache_path(train)
     with locked(path.with_suffix(".lock"), _LOCK_TIMEOUT_S, "training the classifier"):
         classifier = _read(path, train)
         if classifier is None:
@@ -148,7 +148,7 @@ def obtain(train: Source) -> Classifier:
 
 
 def train_classifier(train: Source) -> Classifier:
-    """Train a classifier on `train`, without the cache; see `obtain`.
+    """Train a classifier on `train`, without the cache; see `load_or_train`.
 
     Raises:
         DataError: fewer than 2 samples.
@@ -157,64 +157,64 @@ def train_classifier(train: Source) -> Classifier:
         raise DataError(f"the metrics' classifier needs two training samples, but the data has {len(train)}; add some")
     log.info("training the classifier for the metrics on %d samples (once)", len(train))
     random = np.random.default_rng(_SEED)
-    epochs, per_epoch = _length(train)
-    take = _reader_of(train)
+    epochs, per_epoch = _training_length(train)
+    take = _make_reader(train)
     batches = [batch for _ in range(epochs) for batch in _batches(random.permutation(len(train))[:per_epoch])]
-    with _own_torch_state():
+    with _isolated_torch_state():
         classifier = Classifier(train.sample_shape, len(train.classes)).train()
         optimiser = torch.optim.AdamW(classifier.parameters(), lr=_LEARNING_RATE, weight_decay=1e-2)
         logged_at = time.monotonic()
         for step, batch in enumerate(batches):
-            if time.monotonic() - logged_at >= _LOG_S:
+            if time.monotonic() - logged_at >= _LOG_INTERVAL_S:
                 logged_at = time.monotonic()
                 log.info("training the classifier (%d of %d epochs)", step * epochs // len(batches) + 1, epochs)
             for group in optimiser.param_groups:
-                group["lr"] = _LEARNING_RATE * _schedule(step / len(batches))
+                group["lr"] = _LEARNING_RATE * _lr_multiplier(step / len(batches))
             loss = F.cross_entropy(classifier(take(batch)), torch.from_numpy(train.labels[batch]))
             optimiser.zero_grad(set_to_none=True)
             loss.backward()
             optimiser.step()
-    return _frozen(classifier)
+    return _freeze(classifier)
 
 
-def _length(train: Source) -> tuple[int, int]:
+def _training_length(train: Source) -> tuple[int, int]:
     """Return the number of epochs, and the number of samples per epoch."""
-    per_epoch = min(len(train), _LARGEST_EPOCH)
-    return min(max(round(_SAMPLES_SEEN / per_epoch), _EPOCHS[0]), _EPOCHS[1]), per_epoch
+    per_epoch = min(len(train), _MAX_EPOCH_SAMPLES)
+    return min(max(round(_TOTAL_SAMPLES / per_epoch), _EPOCHS[0]), _EPOCHS[1]), per_epoch
 
 
 def samples_to_train(train: Source) -> int:
-    """Return the number of samples that `obtain` would train on; 0 if the classifier is cached."""
-    epochs, per_epoch = _length(train)
-    return 0 if _path(train).exists() else epochs * per_epoch
+    """Return the number of samples that `load_or_train` would train on; 0 if the classifier is cached."""
+    epochs, per_epoch = _training_length(train)
+    return 0 if _cache_path(train).exists() else epochs * per_epoch
 
 
-def _reader_of(train: Source) -> Callable[[np.ndarray], torch.Tensor]:
+def _make_reader(train: Source) -> Callable[[np.ndarray], torch.Tensor]:
     """Return `train.take` followed by `reduce`. A small set of large images is read once and cached."""
 
     def take(indices: np.ndarray) -> torch.Tensor:
         size = batch_size_for(_BATCH_SIZE, train.sample_shape)
         return torch.cat([reduce(train.take(indices[start : start + size])) for start in range(0, len(indices), size)])
 
-    if not train.is_image or max(train.sample_shape[1:]) <= _LARGEST_SIDE or len(train) > _KEPT:
+    if not train.is_image or max(train.sample_shape[1:]) <= _MAX_SIDE or len(train) > _MAX_CACHED_IMAGES:
         return take
-    kept = take(np.arange(len(train)))
-    return lambda indices: kept[torch.from_numpy(indices)]
+    cached = take(np.arange(len(train)))
+    return lambda indices: cached[torch.from_numpy(indices)]
 
 
 def _batches(order: np.ndarray) -> list[np.ndarray]:
     """Split into equal batches; a last incomplete batch is dropped, unless it is the only one."""
-    whole = len(order) // _BATCH_SIZE
-    return np.split(order[: whole * _BATCH_SIZE], whole) if whole else [order]
+    full_batches = len(order) // _BATCH_SIZE
+    return np.split(order[: full_batches * _BATCH_SIZE], full_batches) if full_batches else [order]
 
 
-def _schedule(progress: float) -> float:
+def _lr_multiplier(progress: float) -> float:
     """Return the learning rate multiplier: linear warm-up over the first fifth, then linear decay to zero."""
     return progress / 0.2 if progress < 0.2 else (1 - progress) / 0.8
 
 
 @contextmanager
-def _own_torch_state() -> Iterator[None]:
+def _isolated_torch_state() -> Iterator[None]:
     """Set a fixed seed, grad mode and a single thread; restore the caller's settings afterwards."""
     threads = torch.get_num_threads()
     with torch.inference_mode(False), torch.enable_grad(), seeded(_SEED):
@@ -225,18 +225,18 @@ def _own_torch_state() -> Iterator[None]:
             torch.set_num_threads(threads)
 
 
-def _frozen(classifier: Classifier) -> Classifier:
+def _freeze(classifier: Classifier) -> Classifier:
     return classifier.eval().requires_grad_(False)
 
 
 # --- the cache ----------------------------------------------------------------------------------
 
 
-def _path(train: Source) -> Path:
-    return cache_folder("classifiers") / f"{_key(train)}.safetensors"
+def _cache_path(train: Source) -> Path:
+    return cache_folder("classifiers") / f"{_cache_key(train)}.safetensors"
 
 
-def _key(train: Source) -> str:
+def _cache_key(train: Source) -> str:
     """Return a hash of everything that determines the weights."""
     return hashlib.sha256(f"{VERSION}:{FEATURES}:{train.digest()}".encode()).hexdigest()[:32]
 
@@ -270,4 +270,4 @@ def _read(path: Path, train: Source) -> Classifier | None:
     except Exception as error:  # retraining replaces any damaged file
         log.warning("%s is damaged (%s); training the classifier again", path, " ".join(str(error).split()))
         return None
-    return _frozen(classifier)
+    return _freeze(classifier)

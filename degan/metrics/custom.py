@@ -20,10 +20,10 @@ from degan import user_code
 from degan.data.base import Batch, Source
 from degan.errors import UsageError
 from degan.metrics import directions, whole_part
-from degan.metrics.passes import BatchPass, OutputsPass, Pass, UnequalError, bytes_of
+from degan.metrics.passes import BatchPass, CollationError, OutputsPass, Pass, nested_bytes
 from degan.metrics.rows import BatchMean, Cases, PerCase, Statistic
 from degan.metrics.whole_part import Values
-from degan.models.evaluating import unchanged
+from degan.models.evaluating import preserve_state
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation
 from degan.storage.runs.metrics import Better, custom_name
@@ -32,7 +32,7 @@ from degan.training import task
 log = logging.getLogger(__name__)
 
 LOSS = "loss"
-LONGEST_NAME = 64
+MAX_NAME_LENGTH = 64
 # Above this sample size the loss may be skipped: one written for patches can run out of memory on a whole volume.
 _LARGE_CASE_BYTES = 2**20
 
@@ -53,8 +53,8 @@ class CustomMetrics:
 
     def __init__(self, settings: Experiment, train: Callable[[], Source]) -> None:
         self._settings, self._train = settings, train
-        self._known = _MetricSchema([], {})
-        self._keys = self._known.keys
+        self._schema = _MetricSchema([], {})
+        self._keys = self._schema.keys
         self._skips_metrics = self._skips_loss = False
 
     def statistics(
@@ -70,13 +70,13 @@ class CustomMetrics:
         Raises:
             UsageError: a function fails, or returns an invalid result.
         """
-        custom = task.custom_of(network)
+        custom = task.custom_functions(network)
         results = {}
         has_classes = task.has_classes(self._settings, cases.source.sample_shape)
 
-        def measured(name: str, given: Any) -> dict[str, Statistic]:
-            with unchanged(network):
-                function = _Function(self._settings, name, given, network, cases.source, self._known)
+        def measured(name: str, user_fn: Any) -> dict[str, Statistic]:
+            with preserve_state(network):
+                function = _UserFunction(self._settings, name, user_fn, network, cases.source, self._schema)
                 statistics = whole_part.measure(function, cases, batch_size, for_interval)
                 if function.may_be_padded and any(isinstance(one, BatchMean) for one in statistics.values()):
                     function.keeps_outputs = False
@@ -91,60 +91,71 @@ class CustomMetrics:
                     raise
                 self._skip_metrics(error)
             else:
-                results = self._named(statistics, custom.metrics, network)
+                results = self._name_statistics(statistics, custom.metrics, network)
 
-        is_ranked = bool(results) or has_classes or isinstance(self._settings.classifier, MatrixFactorisation)
-        if custom.loss is None or LOSS in self._keys or is_ranked and (for_interval or self._lacks_loss(cases)):
+        has_primary_metric = bool(results) or has_classes or isinstance(self._settings.classifier, MatrixFactorisation)
+        if (
+            custom.loss is None
+            or LOSS in self._keys
+            or has_primary_metric
+            and (for_interval or self._should_skip_loss(cases))
+        ):
             return results
         try:
             (loss,) = measured(LOSS, custom.loss).values()
         except UsageError as error:
-            if not is_ranked:
+            if not has_primary_metric:
                 raise
             self._skips_loss = True
             log.info("the evaluation reports no loss, because on that data %s", str(error).splitlines()[0])
             return results
-        _warn_of(LOSS, loss)
-        return results | {LOSS if is_ranked else custom_name(LOSS, "lower", ranks=True): loss}
+        _warn_if_inexact(LOSS, loss)
+        return results | {LOSS if has_primary_metric else custom_name(LOSS, "lower", ranks=True): loss}
 
     def _skip_metrics(self, error: UsageError) -> None:
         """Continue with a classifier's built-in metrics. Re-raises if the user passed the function explicitly."""
-        if user_code.optional("metrics") is None:
+        if user_code.optional_part("metrics") is None:
             user_code.warn(f"{str(error).splitlines()[0]}. Your classifier is evaluated without it")
         else:
-            user_code.pass_over("metrics", error)
+            user_code.warn_or_raise("metrics", error)
         self._skips_metrics = True
 
-    def _named(self, statistics: dict[str, Statistic], given: Any, network: nn.Module) -> dict[str, Statistic]:
+    def _name_statistics(
+        self, statistics: dict[str, Statistic], user_fn: Any, network: nn.Module
+    ) -> dict[str, Statistic]:
         # A LightningModule's step methods have no attributes of their own, so read `better` from the module.
-        owner, word = (network, type(network).__name__) if user_code.optional("metrics") is None else (given, "metrics")
-        better = {**self._known.better, **directions.stated(owner, self._keys)}
+        owner, owner_name = (
+            (network, type(network).__name__) if user_code.optional_part("metrics") is None else (user_fn, "metrics")
+        )
+        better = {**self._schema.better, **directions.declared_directions(owner, self._keys)}
         named = {}
         for key in self._keys:
-            _warn_of(key, statistics[key])
-            name = custom_name(key, better.get(key) or directions.of_name(key, word), ranks=key == self._keys[0])
+            _warn_if_inexact(key, statistics[key])
+            name = custom_name(
+                key, better.get(key) or directions.infer_direction(key, owner_name), ranks=key == self._keys[0]
+            )
             named[name] = statistics[key]
         return named
 
-    def _lacks_loss(self, cases: Cases) -> bool:
+    def _should_skip_loss(self, cases: Cases) -> bool:
         """Whether to skip the loss: it failed earlier, or these samples are far larger than the training samples."""
         if self._skips_loss or cases.source.sample_shape:
             return self._skips_loss
-        size_bytes = bytes_of(cases.source.items(cases.numbers[:1]))
+        size_bytes = nested_bytes(cases.source.items(cases.numbers[:1]))
         if size_bytes <= _LARGE_CASE_BYTES:
             return False
         train = self._train()
-        return not len(train) or size_bytes > 2 * bytes_of(train.items([0]))
+        return not len(train) or size_bytes > 2 * nested_bytes(train.items([0]))
 
 
-def _warn_of(key: str, statistic: Statistic) -> None:
+def _warn_if_inexact(key: str, statistic: Statistic) -> None:
     if isinstance(statistic, BatchMean):
         user_code.warn(f"your {key} is a mean of batches, not its value on the whole part: {statistic.why}")
     elif isinstance(statistic, PerCase) and 0 < statistic.left_out < len(statistic.values):
         user_code.warn(f"your {key} is NaN for some cases; they are left out of its mean, and counted")
 
 
-class _Function:
+class _UserFunction:
     """The user's `metrics` or `loss` as a `degan.metrics.whole_part.Function`.
 
     Attributes:
@@ -154,15 +165,15 @@ class _Function:
     def __init__(
         self, settings: Experiment, name: str, given: Any, network: nn.Module, source: Source, known: _MetricSchema
     ) -> None:
-        self._name, self._given, self._network, self._source = name, given, network, source
-        self._known, self._keys = known, known.keys
+        self._name, self._user_fn, self._network, self._source = name, given, network, source
+        self._schema, self._keys = known, known.keys
         self._device = next(network.parameters()).device
-        self._stateful = _stateful_in(network, given)
+        self._stateful = _find_stateful_metrics(network, given)
         self._needs_gradients = False
         self.is_loss = name == LOSS
-        self._of_batch = task.loss_of(settings, given) if self.is_loss else task.of_batch(settings, name, given)
-        self._of_outputs = None if self.is_loss else task.of_outputs(settings, name, given)
-        self.keeps_outputs = self._of_outputs is not None
+        self._batch_fn = task.loss_of(settings, given) if self.is_loss else task.as_batch_fn(settings, name, given)
+        self._outputs_fn = None if self.is_loss else task.as_outputs_fn(settings, name, given)
+        self.keeps_outputs = self._outputs_fn is not None
         self.fix = (
             "add metrics that return one value for each case"
             if self.is_loss
@@ -173,7 +184,7 @@ class _Function:
     @property
     def may_be_padded(self) -> bool:
         """Whether the outputs of batches may differ in length only because a `collate_fn` pads each batch."""
-        return self.keeps_outputs and user_code.optional("collate_fn") is not None
+        return self.keeps_outputs and user_code.optional_part("collate_fn") is not None
 
     def items(self, numbers: np.ndarray) -> list[Any]:
         return self._source.items(numbers)
@@ -189,44 +200,44 @@ class _Function:
         except UsageError:
             if len(items) == 1:
                 raise
-            raise UnequalError from None
+            raise CollationError from None
 
-        if self._of_outputs is not None and self.keeps_outputs:
-            inputs, targets = task.inputs_and_targets(self._name, self._given, batch)
+        if self._outputs_fn is not None and self.keeps_outputs:
+            inputs, targets = task.inputs_and_targets(self._name, self._user_fn, batch)
             with torch.no_grad():
                 outputs = user_code.call("model", self._network, inputs)
-            with contextlib.suppress(UnequalError):
-                return OutputsPass.run(self._on_outputs, outputs, targets, len(items))
+            with contextlib.suppress(CollationError):
+                return OutputsPass.run(self._call_on_outputs, outputs, targets, len(items))
             self.keeps_outputs = False
             batch = self._collate(items)
-        return BatchPass.run(self._on_batch, self._network, self._collate, items, batch)
+        return BatchPass.run(self._call_on_batch, self._network, self._collate, items, batch)
 
-    def _on_outputs(self, outputs: Any, targets: Any) -> Any:
+    def _call_on_outputs(self, outputs: Any, targets: Any) -> Any:
         """Call the function on the CPU, for scikit-learn; on failure retry on the device, where it may have tensors."""
-        assert self._of_outputs is not None, "the function takes outputs and targets"
+        assert self._outputs_fn is not None, "the function takes outputs and targets"
         try:
-            return self._fresh(functools.partial(self._of_outputs, outputs, targets), with_gradients=False)
+            return self._call_with_reset(functools.partial(self._outputs_fn, outputs, targets), with_gradients=False)
         except UsageError as error:
             if self._device.type != "cpu":
                 with contextlib.suppress(UsageError):
                     moved = task.on_device(Batch(outputs, targets), False, self._device)
-                    return self._fresh(functools.partial(self._of_outputs, *moved), with_gradients=False)
+                    return self._call_with_reset(functools.partial(self._outputs_fn, *moved), with_gradients=False)
             raise error
 
-    def _on_batch(self, batch: Any) -> Any:
+    def _call_on_batch(self, batch: Any) -> Any:
         """Call the function without gradients, unless it needs them, for example with respect to the inputs."""
-        call = functools.partial(self._of_batch, self._network, batch)
+        call = functools.partial(self._batch_fn, self._network, batch)
         try:
-            return self._fresh(call, self._needs_gradients)
+            return self._call_with_reset(call, self._needs_gradients)
         except UsageError as error:
             if not self._needs_gradients and isinstance(error.__context__, RuntimeError):
                 with contextlib.suppress(UsageError):
-                    result = self._fresh(call, with_gradients=True)
+                    result = self._call_with_reset(call, with_gradients=True)
                     self._needs_gradients = True
                     return result
             raise error
 
-    def _fresh(self, call: Callable[[], Any], with_gradients: bool) -> Any:
+    def _call_with_reset(self, call: Callable[[], Any], with_gradients: bool) -> Any:
         """Make a call independent of earlier calls, by resetting stateful metrics and restoring evaluation mode."""
         if self._network.training:
             self._network.eval()
@@ -241,58 +252,60 @@ class _Function:
         for key, one in objects.items():
             one.reset()
             if isinstance(is_higher := getattr(one, "higher_is_better", None), bool):
-                self._known.better[key] = "higher" if is_higher else "lower"
+                self._schema.better[key] = "higher" if is_higher else "lower"
         return {**result, **computed}
 
     def values(self, result: Any, count: int) -> Values:
         if self.is_loss:
             return {LOSS: np.array(float(result.detach()))}
-        given = self._given
+        user_fn = self._user_fn
         if not isinstance(result, Mapping) or not result:
             what = "nothing" if result is None or isinstance(result, Mapping) else f"a {type(result).__name__}"
-            raise user_code.refusal("metrics", given, f'returns {what}; return numbers by name: {{"dice": dice}}')
+            raise user_code.result_error(
+                "metrics", user_fn, f'returns {what}; return numbers by name: {{"dice": dice}}'
+            )
         for key in () if self._keys else result:
-            if not isinstance(key, str) or not key.strip() or not key.isprintable() or len(key) > LONGEST_NAME:
-                why = f"has the key {key!r}; use a name of 1 to {LONGEST_NAME} printable characters"
-                raise user_code.refusal("metrics", given, why)
+            if not isinstance(key, str) or not key.strip() or not key.isprintable() or len(key) > MAX_NAME_LENGTH:
+                why = f"has the key {key!r}; use a name of 1 to {MAX_NAME_LENGTH} printable characters"
+                raise user_code.result_error("metrics", user_fn, why)
         if self._keys and set(result) != set(self._keys):
             why = f"returns the keys {list(result)}, but earlier {self._keys}; return the same keys for every batch"
-            raise user_code.refusal("metrics", given, why)
-        values = {key: _numbers(key, result[key], count, given) for key in self._keys or result}
+            raise user_code.result_error("metrics", user_fn, why)
+        values = {key: _to_float64(key, result[key], count, user_fn) for key in self._keys or result}
         self._keys[:] = values
         return values
 
 
-def _numbers(key: str, value: Any, count: int, given: Callable[..., Any]) -> np.ndarray:
+def _to_float64(key: str, value: Any, count: int, user_fn: Callable[..., Any]) -> np.ndarray:
     """Convert a metric value to float64: shape () for all cases together, or (count,) per case. Raises UsageError."""
     if isinstance(value, list | tuple) and value:
-        return np.concatenate([_numbers(key, one, 1, given).reshape(1) for one in value]).reshape(
-            _shape(key, (len(value),), count, given)
+        return np.concatenate([_to_float64(key, one, 1, user_fn).reshape(1) for one in value]).reshape(
+            _checked_shape(key, (len(value),), count, user_fn)
         )
     if isinstance(value, torch.Tensor):
         value = value.detach().to("cpu", torch.float64).numpy()
     if not isinstance(value, int | float | np.ndarray | np.generic) or np.asarray(value).dtype.kind not in "buif":
-        raise user_code.refusal("metrics", given, f"returns a {type(value).__name__} as {key}; return a number")
+        raise user_code.result_error("metrics", user_fn, f"returns a {type(value).__name__} as {key}; return a number")
     array = np.array(value, dtype=np.float64)
-    return array.reshape(_shape(key, array.shape, count, given))
+    return array.reshape(_checked_shape(key, array.shape, count, user_fn))
 
 
-def _shape(key: str, shape: tuple[int, ...], count: int, given: Callable[..., Any]) -> tuple[int, ...]:
+def _checked_shape(key: str, shape: tuple[int, ...], count: int, user_fn: Callable[..., Any]) -> tuple[int, ...]:
     size = int(np.prod(shape))
     if shape[:1] == (count,) and size == count:
         return (count,)
     if size != 1:
-        found = f"{' x '.join(map(str, shape))} values as {key} for {count} {'case' if count == 1 else 'cases'}"
-        raise user_code.refusal("metrics", given, f"returns {found}; return one number, or one for each case")
+        actual = f"{' x '.join(map(str, shape))} values as {key} for {count} {'case' if count == 1 else 'cases'}"
+        raise user_code.result_error("metrics", user_fn, f"returns {actual}; return one number, or one for each case")
     return ()
 
 
-def _stateful_in(network: nn.Module, given: Any) -> list[Any]:
+def _find_stateful_metrics(network: nn.Module, user_fn: Any) -> list[Any]:
     """Return the torchmetrics objects that a function may update: in the network, or referenced by the function."""
-    candidates = [*network.modules(), given, *getattr(getattr(given, "__self__", given), "__dict__", {}).values()]
-    if inspect.isfunction(given):
+    candidates = [*network.modules(), user_fn, *getattr(getattr(user_fn, "__self__", user_fn), "__dict__", {}).values()]
+    if inspect.isfunction(user_fn):
         with contextlib.suppress(ValueError):  # A variable of its closure has no value yet.
-            variables = inspect.getclosurevars(given)
+            variables = inspect.getclosurevars(user_fn)
             candidates += [*variables.nonlocals.values(), *variables.globals.values()]
     for one in list(candidates):
         if isinstance(one, dict | list | tuple):

@@ -12,11 +12,11 @@ import torch.nn.functional as F
 
 from degan.models import pretrained
 
-PATCH, WIDTH, HEADS, LAYERS = 14, 384, 6, 12
-# Images up to `SMALL` pixels are resized to half of `SIDE`, in a quarter of the time.
-SIDE, SMALL = 224, 64
+PATCH_SIZE, WIDTH, HEADS, LAYERS = 14, 384, 6, 12
+# Images up to `MAX_SMALL_SIDE` pixels are resized to half of `INPUT_SIDE`, in a quarter of the time.
+INPUT_SIDE, MAX_SMALL_SIDE = 224, 64
 # The side of the learned position embeddings, in patches.
-POSITIONS = 37
+POSITION_GRID_SIDE = 37
 
 
 class Dinov2:
@@ -34,22 +34,22 @@ class Dinov2:
     @torch.no_grad()
     def features(self, images: torch.Tensor) -> torch.Tensor:
         """Images (batch, 1 or 3, height, width) in [-1, 1] to float32 (batch, WIDTH) on the CPU."""
-        side = SIDE // 2 if max(images.shape[2:]) <= SMALL else SIDE
+        side = INPUT_SIDE // 2 if max(images.shape[2:]) <= MAX_SMALL_SIDE else INPUT_SIDE
         images = F.interpolate(images.to(self._device, torch.float32), (side, side), mode="bicubic", antialias=True)
-        tokens = self._embedded(pretrained.normalised(images.clamp(-1, 1)))
+        tokens = self._embed(pretrained.normalise(images.clamp(-1, 1)))
         for layer in range(LAYERS):
             tokens = self._block(f"encoder.layer.{layer}", tokens)
         return self._norm("layernorm", tokens[:, 0]).cpu()
 
-    def _embedded(self, images: torch.Tensor) -> torch.Tensor:
+    def _embed(self, images: torch.Tensor) -> torch.Tensor:
         """Embed the class token and the patches, and add the position embeddings: (batch, tokens, WIDTH)."""
-        weight, bias = self._layer("embeddings.patch_embeddings.projection")
-        patches = F.conv2d(images, weight, bias, PATCH)
+        weight, bias = self._weight_and_bias("embeddings.patch_embeddings.projection")
+        patches = F.conv2d(images, weight, bias, PATCH_SIZE)
         positions = self._tensors["embeddings.position_embeddings"]
-        grid = positions[:, 1:].reshape(1, POSITIONS, POSITIONS, WIDTH).permute(0, 3, 1, 2)
+        grid = positions[:, 1:].reshape(1, POSITION_GRID_SIDE, POSITION_GRID_SIDE, WIDTH).permute(0, 3, 1, 2)
         patches += F.interpolate(grid, patches.shape[2:], mode="bicubic")
-        first = self._tensors["embeddings.cls_token"] + positions[:, :1]
-        return torch.cat([first.expand(len(images), 1, WIDTH), patches.flatten(2).transpose(1, 2)], dim=1)
+        cls_token = self._tensors["embeddings.cls_token"] + positions[:, :1]
+        return torch.cat([cls_token.expand(len(images), 1, WIDTH), patches.flatten(2).transpose(1, 2)], dim=1)
 
     def _block(self, name: str, tokens: torch.Tensor) -> torch.Tensor:
         normed = self._norm(f"{name}.norm1", tokens)
@@ -64,13 +64,13 @@ class Dinov2:
         hidden = F.gelu(self._dense(f"{name}.mlp.fc1", self._norm(f"{name}.norm2", tokens)))
         return tokens + self._tensors[f"{name}.layer_scale2.lambda1"] * self._dense(f"{name}.mlp.fc2", hidden)
 
-    def _layer(self, name: str) -> tuple[torch.Tensor, torch.Tensor]:
+    def _weight_and_bias(self, name: str) -> tuple[torch.Tensor, torch.Tensor]:
         return self._tensors[f"{name}.weight"], self._tensors[f"{name}.bias"]
 
     def _dense(self, name: str, tokens: torch.Tensor) -> torch.Tensor:
-        weight, bias = self._layer(name)
+        weight, bias = self._weight_and_bias(name)
         return F.linear(tokens, weight, bias)
 
     def _norm(self, name: str, tokens: torch.Tensor) -> torch.Tensor:
-        weight, bias = self._layer(name)
+        weight, bias = self._weight_and_bias(name)
         return F.layer_norm(tokens, (WIDTH,), weight, bias, 1e-6)

@@ -26,19 +26,19 @@ import torch
 
 from degan.data.base import Source
 from degan.metrics import frechet
-from degan.metrics.dinov2 import SMALL, Dinov2
+from degan.metrics.dinov2 import MAX_SMALL_SIDE, Dinov2
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
 # The maximum numbers of training and held-out images that are used: a CPU takes a minute per thousand.
-TRAINING, HELD_OUT = 3000, 300
+MAX_TRAIN_IMAGES, MAX_HELD_OUT_IMAGES = 3000, 300
 # Large images take four times as long, and other workers wait meanwhile.
-LARGE_TRAINING = 1000
+MAX_LARGE_TRAIN_IMAGES = 1000
 # A copy is nearer to a training image than this fraction of the median held-out image's distance.
-COPY = 0.6
-PAIRS = 8
+COPY_THRESHOLD = 0.6
+NEAREST_PAIRS = 8
 BATCH_SIZE, SEED, LOCK_TIMEOUT_S = 16, 1019, 3600.0
 
 
@@ -47,23 +47,25 @@ class Dinov2Metrics:
 
     Attributes:
         pairs: set by `measure`: the samples nearest to a training image, followed by those training images.
-        to_valid: set by `measure`: the Frechet distance to the validation set, if any.
+        valid_distance: set by `measure`: the Frechet distance to the validation set, if any.
     """
 
     def __init__(self, network: Dinov2, train: Source, test: Source, valid: Source | None = None):
         self._network, self._train = network, train
-        most = TRAINING if max(train.sample_shape[1:]) <= SMALL else LARGE_TRAINING
-        self._chosen = np.random.default_rng(SEED).permutation(len(train))[:most]
-        self._training = self._real_features(train, self._chosen)
-        self._held_out = self._real_features(test, np.random.default_rng(SEED).permutation(len(test))[:HELD_OUT])
-        self._usual = torch.cdist(self._held_out, self._training).min(dim=1).values
-        order = np.random.default_rng(SEED).permutation(len(valid or ()))[:HELD_OUT]
+        max_images = MAX_TRAIN_IMAGES if max(train.sample_shape[1:]) <= MAX_SMALL_SIDE else MAX_LARGE_TRAIN_IMAGES
+        self._train_indices = np.random.default_rng(SEED).permutation(len(train))[:max_images]
+        self._training = self._real_features(train, self._train_indices)
+        self._held_out_features = self._real_features(
+            test, np.random.default_rng(SEED).permutation(len(test))[:MAX_HELD_OUT_IMAGES]
+        )
+        self._held_out_distances = torch.cdist(self._held_out_features, self._training).min(dim=1).values
+        order = np.random.default_rng(SEED).permutation(len(valid or ()))[:MAX_HELD_OUT_IMAGES]
         self._valid = None if valid is None else self._real_features(valid, order)
         self.pairs: torch.Tensor | None = None
-        self.to_valid: float | None = None
+        self.valid_distance: float | None = None
 
-    def _real_features(self, source: Source, numbers: np.ndarray) -> torch.Tensor:
-        batches = np.array_split(numbers, math.ceil(len(numbers) / BATCH_SIZE))
+    def _real_features(self, source: Source, indices: np.ndarray) -> torch.Tensor:
+        batches = np.array_split(indices, math.ceil(len(indices) / BATCH_SIZE))
         key = hashlib.sha256(f"{self._network.sha256} {source.sample_shape}".encode())
         for batch in batches:
             key.update(source.take(batch).numpy().tobytes())
@@ -71,7 +73,7 @@ class Dinov2Metrics:
         with locked(path.with_suffix(".lock"), LOCK_TIMEOUT_S, "computing DINOv2's features"):
             with contextlib.suppress(FileNotFoundError, safetensors.SafetensorError):
                 return safetensors.torch.load(path.read_bytes())["features"]
-            log.info("computing the DINOv2 features of %d real images (once)", len(numbers))
+            log.info("computing the DINOv2 features of %d real images (once)", len(indices))
             features = torch.cat([self._network.features(source.take(batch)) for batch in batches])
             write_atomically(path, safetensors.torch.save({"features": features}))
         return features
@@ -83,28 +85,28 @@ class Dinov2Metrics:
         nearest: list[tuple[float, int, torch.Tensor]] = []
         for samples in (part for batch in batches for part in batch.split(BATCH_SIZE)):
             pieces.append(self._network.features(samples))
-            distances, places = torch.cdist(pieces[-1], self._training).min(dim=1)
-            nearest += zip(distances.tolist(), places.tolist(), samples.cpu(), strict=True)
-            nearest = sorted(nearest, key=lambda pair: pair[0])[:PAIRS]
-        originals = self._train.take(self._chosen[[place for _, place, _ in nearest]])
+            distances, train_indices = torch.cdist(pieces[-1], self._training).min(dim=1)
+            nearest += zip(distances.tolist(), train_indices.tolist(), samples.cpu(), strict=True)
+            nearest = sorted(nearest, key=lambda pair: pair[0])[:NEAREST_PAIRS]
+        originals = self._train.take(self._train_indices[[index for _, index, _ in nearest]])
         self.pairs = torch.cat([torch.stack([sample for _, _, sample in nearest]), originals])
 
         features = torch.cat(pieces)
-        limit = COPY * self._usual.median()
+        limit = COPY_THRESHOLD * self._held_out_distances.median()
         copies = (torch.cdist(features, self._training).min(dim=1).values <= limit).double().mean()
         count = len(features)
-        reals = torch.cat([self._held_out, self._training])
-        self.to_valid = None if self._valid is None else _distance(features, self._valid)
-        border = min(count, len(reals) // 2)
+        reals = torch.cat([self._held_out_features, self._training])
+        self.valid_distance = None if self._valid is None else _frechet_distance(features, self._valid)
+        split_at = min(count, len(reals) // 2)
         return {
-            f"fd{count}_dinov2": _distance(features, self._training),
-            f"fd{count}_dinov2_floor": _distance(reals[:border], reals[border:]),
+            f"fd{count}_dinov2": _frechet_distance(features, self._training),
+            f"fd{count}_dinov2_floor": _frechet_distance(reals[:split_at], reals[split_at:]),
             f"copies{count}_dinov2": float(copies) if features.isfinite().all() else math.nan,
-            f"copies{count}_dinov2_floor": float((self._usual <= limit).double().mean()),
+            f"copies{count}_dinov2_floor": float((self._held_out_distances <= limit).double().mean()),
             f"variety{count}_dinov2": float(
                 _median_neighbour_distance(features[: len(reals)]) / _median_neighbour_distance(reals[:count])
             ),
-            "searched_dinov2": len(self._chosen) / len(self._train),
+            "searched_dinov2": len(self._train_indices) / len(self._train),
         }
 
 
@@ -112,5 +114,5 @@ def _median_neighbour_distance(features: torch.Tensor) -> torch.Tensor:
     return torch.cdist(features, features).fill_diagonal_(math.inf).min(dim=1).values.median()
 
 
-def _distance(some: torch.Tensor, others: torch.Tensor) -> float:
+def _frechet_distance(some: torch.Tensor, others: torch.Tensor) -> float:
     return frechet.distance(frechet.fit(some.numpy()), frechet.fit(others.numpy()))

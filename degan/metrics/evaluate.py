@@ -40,9 +40,9 @@ log = logging.getLogger(__name__)
 # With fewer test samples per feature the distance is unreliable: their covariance is nearly singular, and even real
 # samples are far from them. Real digits score 1 against 360 test digits, 2 against 128, 4 against 64 and 19 against 16;
 # digits from half the classes score 22 against 360.
-PER_FEATURE = 2
+MIN_SAMPLES_PER_FEATURE = 2
 # The default numbers of generated samples to evaluate.
-SAMPLES, DINOV2_SAMPLES = 5000, 500
+DEFAULT_SAMPLES, DINOV2_SAMPLES = 5000, 500
 
 _BATCH_SIZE = 250
 _FLOOR_SEED = 1009
@@ -93,7 +93,7 @@ class Evaluator:
         self._device = torch.device(device)
         self._dinov2 = Dinov2(self._device) if "fd_dinov2" in settings.run.metrics else None
         self._dinov2_metrics: Dinov2Metrics | None = None
-        self.count = settings.run.evaluate_samples or (DINOV2_SAMPLES if self._dinov2 else SAMPLES)
+        self.count = settings.run.evaluate_samples or (DINOV2_SAMPLES if self._dinov2 else DEFAULT_SAMPLES)
         self._inception = None
         if inception is not None:
             # torchvision's models take a second and 90 MB, and most workers do not need them.
@@ -144,19 +144,19 @@ class Evaluator:
             CacheError: the classifier's cache cannot be used (at the first call).
         """
         real_features = self._real_features
-        generated, seen_s = self._features_of_samples(sample, self.count, self._networks)
+        generated, extraction_s = self._extract_sample_features(sample, self.count, self._networks)
         metrics = []
         for network in self._networks:
             for kind in table.asked(network, self._settings.run.metrics):
                 name = f"{kind.family}{self.count}_{kind.source or network}"
-                metrics.append(self._measure(name, kind, network, generated.get(network), seen_s[network]))
+                metrics.append(self._measure(name, kind, network, generated.get(network), extraction_s[network]))
                 if kind.has_floor:
                     metrics.append(self._floor(name + table.FLOOR, kind, network))
         metrics.append(Metric(table.CLASSES, float(self.classes), 0.0))
-        metrics += self._by_dinov2(sample)
+        metrics += self._measure_dinov2(sample)
         for network, reals in real_features.items():
             tests, features = reals.reference.values.shape
-            if tests < PER_FEATURE * features:
+            if tests < MIN_SAMPLES_PER_FEATURE * features:
                 metrics.append(Metric(table.TEST_SAMPLES + network, float(tests), 0.0))
         return metrics
 
@@ -164,15 +164,15 @@ class Evaluator:
         """Run `UtilityEvaluator.measure` if `run.metrics` asks for it. The first metric carries the total time."""
         if "utility" not in self._settings.run.metrics:
             return []
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         first, *others = self.utility.measure(generator, shard, seed)
-        return [replace(first, seconds=time.perf_counter() - began), *others]
+        return [replace(first, seconds=time.perf_counter() - started_at), *others]
 
     def _measure(
-        self, name: str, kind: MetricKind, network: Network, samples: Features | None, seen_s: float
+        self, name: str, kind: MetricKind, network: Network, samples: Features | None, extraction_s: float
     ) -> Metric:
-        """Compute one metric; NaN if `samples` is None. `seen_s` is the time spent on extracting the features."""
-        began = time.perf_counter()
+        """Compute one metric; NaN if `samples` is None. `extraction_s` is the time spent on extracting the features."""
+        started_at = time.perf_counter()
         reals = self._real_features[network]
         function: Callable[[FeatureSets], float] = getattr(measures, kind.family)
 
@@ -182,7 +182,7 @@ class Evaluator:
         value = against(reals.reference)
         valid = against(reals.valid) if kind.is_principal and reals.valid is not None else None
         sha256 = self._inception.sha256 if self._inception is not None and network == "inception" else None
-        return Metric(name, value, seen_s + time.perf_counter() - began, sha256, valid=valid)
+        return Metric(name, value, extraction_s + time.perf_counter() - started_at, sha256, valid=valid)
 
     def _floor(self, name: str, kind: MetricKind, network: Network) -> Metric:
         if name not in self._floors:
@@ -195,13 +195,13 @@ class Evaluator:
         return self._dinov2_metrics.pairs if self._dinov2_metrics else None
 
     @torch.no_grad()
-    def _by_dinov2(self, sample: Sampler) -> list[Metric]:
+    def _measure_dinov2(self, sample: Sampler) -> list[Metric]:
         if self._dinov2_metrics is None:
             return []
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         values = self._dinov2_metrics.measure(map(sample, self._batch_sizes(self.count)))
-        distance, *others = (Metric(name, value, time.perf_counter() - began) for name, value in values.items())
-        return [replace(distance, valid=self._dinov2_metrics.to_valid), *others]
+        distance, *others = (Metric(name, value, time.perf_counter() - started_at) for name, value in values.items())
+        return [replace(distance, valid=self._dinov2_metrics.valid_distance), *others]
 
     def _batch_sizes(self, total: int) -> list[int]:
         """Return the batch sizes in which `total` samples are requested."""
@@ -219,7 +219,7 @@ class Evaluator:
         Args:
             sample: as in `evaluate`; called for `count` samples in all.
         """
-        generated, _ = self._features_of_samples(sample, count, self._networks[-1:])
+        generated, _ = self._extract_sample_features(sample, count, self._networks[-1:])
         return generated[self._networks[-1]].gaussian if generated else None
 
     @property
@@ -242,29 +242,29 @@ class Evaluator:
         # Cache both before the test set is released.
         _ = self.classes, self.sample_shape
         del self._test
-        self._classifier = classifier.obtain(train).to(self._device)
+        self._classifier = classifier.load_or_train(train).to(self._device)
         if self._dinov2 is not None:
             self._dinov2_metrics = Dinov2Metrics(self._dinov2, train, test, self._valid)
         chosen = np.random.default_rng(_FLOOR_SEED).permutation(len(train))[: self.count]
         valid = self._valid
         return {
             network: RealFeatures(
-                self._features_of_reals(network, test, np.arange(len(test))),
-                self._features_of_reals(network, train, chosen),
-                None if valid is None else self._features_of_reals(network, valid, np.arange(len(valid))),
+                self._extract_real_features(network, test, np.arange(len(test))),
+                self._extract_real_features(network, train, chosen),
+                None if valid is None else self._extract_real_features(network, valid, np.arange(len(valid))),
             )
             for network in self._networks
         }
 
     @torch.no_grad()
-    def _features_of_reals(self, network: Network, source: Source, indices: np.ndarray) -> Features:
+    def _extract_real_features(self, network: Network, source: Source, indices: np.ndarray) -> Features:
         log.info("computing the features of %d real samples with the %s (once)", len(indices), network)
         size = batch_size_for(_BATCH_SIZE, source.sample_shape)
         starts = range(0, len(indices), size)
-        return _join([self._features(network, source.take(indices[start : start + size])) for start in starts])
+        return _concatenate([self._features(network, source.take(indices[start : start + size])) for start in starts])
 
     @torch.no_grad()
-    def _features_of_samples(
+    def _extract_sample_features(
         self, sample: Sampler, total: int, networks: Sequence[Network]
     ) -> tuple[dict[Network, Features], dict[Network, float]]:
         """Return features by network ({} if a sample is not finite), and seconds by network, including sampling."""
@@ -272,23 +272,23 @@ class Evaluator:
         seconds = dict.fromkeys(networks, 0.0)
         _ = self._real_features  # This also loads the classifier.
         for count in self._batch_sizes(total):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             samples = sample(count)
             if tuple(samples.shape) != (count, *self.sample_shape):
                 raise ValueError(f"expected samples {(count, *self.sample_shape)}, got {tuple(samples.shape)}")
             if not torch.isfinite(samples).all():
                 log.warning("the generator produces samples that are not finite; its metrics are NaN")
                 return {}, seconds
-            sampling_s = time.perf_counter() - began
+            sampling_s = time.perf_counter() - started_at
             for network in networks:
-                began = time.perf_counter()
+                started_at = time.perf_counter()
                 pieces[network].append(self._features(network, samples))
-                seconds[network] += sampling_s + time.perf_counter() - began
-        return {network: _join(pieces[network]) for network in networks}, seconds
+                seconds[network] += sampling_s + time.perf_counter() - started_at
+        return {network: _concatenate(pieces[network]) for network in networks}, seconds
 
     def _features(self, network: Network, samples: torch.Tensor) -> Features:
         size = self._settings.run.evaluate_batch_size or len(samples)
-        return _join([self._batch_features(network, some) for some in samples.split(size)])
+        return _concatenate([self._batch_features(network, batch) for batch in samples.split(size)])
 
     def _batch_features(self, network: Network, samples: torch.Tensor) -> Features:
         samples = samples.to(self._device, torch.float32)
@@ -298,6 +298,6 @@ class Evaluator:
         return Features(values.cpu().numpy(), self._classifier.head(values).argmax(dim=1).cpu().numpy())
 
 
-def _join(pieces: list[Features]) -> Features:
+def _concatenate(pieces: list[Features]) -> Features:
     values = np.concatenate([piece.values for piece in pieces])
     return Features(values, np.concatenate([piece.labels for piece in pieces]))

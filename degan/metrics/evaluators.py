@@ -19,7 +19,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
 
 
-def evaluator_of(
+def create_evaluator(
     settings: Experiment,
     inception: str | Path | None = None,
     device: str | torch.device = "cpu",
@@ -39,14 +39,14 @@ def evaluator_of(
     return TaskEvaluator(settings, train, generators)
 
 
-def conditional(learner: Learner) -> Conditional | None:
+def conditional_generator(learner: Learner) -> Conditional | None:
     """Return the learner's generator if it is conditional; else None."""
-    found = learner.by_class()
-    return None if found is None else Conditional.of(*found)
+    by_class = learner.by_class()
+    return None if by_class is None else Conditional.of(*by_class)
 
 
-def utility_of(learner: Learner, evaluator: Evaluator | TaskEvaluator, shard: Shard | None) -> list[Metric]:
+def measure_utility(learner: Learner, evaluator: Evaluator | TaskEvaluator, shard: Shard | None) -> list[Metric]:
     """Like `Evaluator.evaluate_utility`, for any learner."""
-    if isinstance(evaluator, Evaluator) and (generator := conditional(learner)) is not None:
+    if isinstance(evaluator, Evaluator) and (generator := conditional_generator(learner)) is not None:
         return evaluator.evaluate_utility(generator, shard)
     return []

@@ -48,10 +48,10 @@ def fit(features: np.ndarray) -> Gaussian:
     """
     if features.ndim != 2 or len(features) < 2:
         raise ValueError(f"a Gaussian needs features (n >= 2, d), got {features.shape}")
-    wide = features.astype(np.float64)
-    mean = wide.mean(axis=0)
-    wide -= mean
-    return Gaussian(mean, wide.T @ wide / (len(wide) - 1), len(wide))
+    centred = features.astype(np.float64)
+    mean = centred.mean(axis=0)
+    centred -= mean
+    return Gaussian(mean, centred.T @ centred / (len(centred) - 1), len(centred))
 
 
 def distance(a: Gaussian, b: Gaussian) -> float:
@@ -67,11 +67,11 @@ def distance(a: Gaussian, b: Gaussian) -> float:
     if not all(np.isfinite(part).all() for part in (a.mean, a.covariance, b.mean, b.covariance)):
         return float("nan")
     cross = np.linalg.svd(a.factor.T @ b.factor, compute_uv=False).sum()
-    apart = np.sum((a.mean - b.mean) ** 2)
-    return max(0.0, float(apart + np.trace(a.covariance) + np.trace(b.covariance) - 2 * cross))
+    mean_term = np.sum((a.mean - b.mean) ** 2)
+    return max(0.0, float(mean_term + np.trace(a.covariance) + np.trace(b.covariance) - 2 * cross))
 
 
-def of_mixtures(parts: Sequence[Gaussian], reference: Gaussian) -> Callable[[np.ndarray], float]:
+def mixture_distance_fn(parts: Sequence[Gaussian], reference: Gaussian) -> Callable[[np.ndarray], float]:
     """Return a function from mixture weights to the distance between the mixture of `parts` and the reference.
 
     The mean and the second moment of a mixture are the weighted sums of its components', so no sample is needed. All
@@ -89,12 +89,17 @@ def of_mixtures(parts: Sequence[Gaussian], reference: Gaussian) -> Callable[[np.
 
     def find(weights: np.ndarray) -> float:
         mean = weights @ means
-        apart = means - mean
-        turned = apart @ factor
-        eigenvalues = np.linalg.eigvalsh(np.tensordot(weights, projected, 1) + (turned.T * weights) @ turned)
+        offsets = means - mean
+        projected_offsets = offsets @ factor
+        eigenvalues = np.linalg.eigvalsh(
+            np.tensordot(weights, projected, 1) + (projected_offsets.T * weights) @ projected_offsets
+        )
         cross = np.sqrt(np.maximum(eigenvalues, 0.0)).sum()
         total = (
-            np.sum((mean - reference.mean) ** 2) + weights @ (traces + np.sum(apart**2, axis=1)) + ref_trace - 2 * cross
+            np.sum((mean - reference.mean) ** 2)
+            + weights @ (traces + np.sum(offsets**2, axis=1))
+            + ref_trace
+            - 2 * cross
         )
         return max(0.0, float(total))
 

@@ -6,20 +6,20 @@ from degan.data.dataset_summary import DatasetSummary
 from degan.errors import DataError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
-from degan.storage.runs.verdict import scarce
+from degan.storage.runs.verdict import small_class_warning
 
-ONE_SHARD = (
+SAME_DATA_WARNING = (
     "with data.split own and one data.root, all workers on this machine have the same data, so the run shows no gain "
     "of a study; list one folder for each worker in data.root, or choose another split"
 )
 
 
-def has_one_shard(settings: Experiment) -> bool:
+def has_identical_shards(settings: Experiment) -> bool:
     """Whether several workers on this machine would train on the same samples, as if they were sites."""
-    return settings.workers > 1 and not settings.deals_samples and not settings.data.site_roots
+    return settings.workers > 1 and not settings.splits_one_dataset and not settings.data.site_roots
 
 
-def is_tested(settings: Experiment, found: DatasetSummary) -> bool:
+def has_enough_test_samples(settings: Experiment, found: DatasetSummary) -> bool:
     """Whether the data has enough test samples for any metric."""
     return sum(found.test) >= (2 if settings.classifier is None else 1)
 
@@ -30,9 +30,9 @@ def check(settings: Experiment, found: DatasetSummary) -> list[str]:
     Raises:
         DataError: the settings ask for a measurement that this data does not allow.
     """
-    if settings.run.patience and not found.valid and (settings.deals_samples or settings.workers == 1):
+    if settings.run.patience and not found.valid and (settings.splits_one_dataset or settings.workers == 1):
         raise DataError("run.patience: needs validation data, and there is none; set data.validation: 0.1")
-    if not is_tested(settings, found) and not settings.deals_samples:
+    if not has_enough_test_samples(settings, found) and not settings.splits_one_dataset:
         # Such a site trains without metrics. If it has no test samples at all, the dataset summary already warns.
         return ["data: warning: a GAN's metrics need two test samples, so this site has none"] * sum(found.test)
     lines = _check_utility(settings, found)
@@ -44,12 +44,12 @@ def check(settings: Experiment, found: DatasetSummary) -> list[str]:
     return lines
 
 
-def _check_utility(settings: Experiment, found: DatasetSummary) -> list[str]:
+def _check_utility(settings: Experiment, summary: DatasetSummary) -> list[str]:
     """Like `check`, for the utility and the verdict."""
     has_utility = "utility" in settings.run.metrics
     if has_utility and not settings.conditional:
         raise DataError("run.metrics: utility needs a generator of labelled samples; train with conditional: true")
-    if has_utility and len(found.classes) < 2:
+    if has_utility and len(summary.classes) < 2:
         raise DataError(
             "run.metrics: utility needs labels, but the dataset has one class; sort it into two or more classes, or "
             "leave utility out"
@@ -57,10 +57,10 @@ def _check_utility(settings: Experiment, found: DatasetSummary) -> list[str]:
     if not has_utility and not (settings.run.has_verdict and (settings.conditional or settings.classifier)):
         return []
 
-    if not sum(found.test):
+    if not sum(summary.test):
         setting = "run.metrics: utility" if has_utility else "run.baseline: the verdict"
         raise DataError(f"{setting} needs held-out samples, but the dataset has none; add a test part")
     if isinstance(settings.classifier, OwnTask):
         return []
-    line = scarce(found.classes, found.train, found.test)
+    line = small_class_warning(summary.classes, summary.train, summary.test)
     return [f"data: warning: {line}"] if line else []

@@ -21,7 +21,7 @@ from degan.utils.cache import sha256_of_file
 from degan.utils.paths import expand
 
 FEATURES = "2048"
-_WANTED = "expected pytorch-fid's or torch-fidelity's state dict of 2015-12-05, .pth or .safetensors"
+_EXPECTED_FORMAT = "expected pytorch-fid's or torch-fidelity's state dict of 2015-12-05, .pth or .safetensors"
 
 
 class InceptionFeatures:
@@ -41,20 +41,20 @@ class InceptionFeatures:
 
     def __init__(self, path: str | Path, device: str | torch.device = "cpu") -> None:
         path = expand(path, "--inception")
-        state = _read(path)
+        state = _read_state_dict(path)
         try:
             from torch_fidelity.feature_extractor_inceptionv3 import FeatureExtractorInceptionV3
         except ImportError:
             raise UsageError("--inception needs torch-fidelity: pip install 'degan[inception]'") from None
-        checked = io.BytesIO()
-        torch.save(state, checked)
-        checked.seek(0)
+        buffer = io.BytesIO()
+        torch.save(state, buffer)
+        buffer.seek(0)
         try:
             with seeded(0):
-                network = FeatureExtractorInceptionV3("degan", [FEATURES], feature_extractor_weights_path=checked)
+                network = FeatureExtractorInceptionV3("degan", [FEATURES], feature_extractor_weights_path=buffer)
         except RuntimeError as error:
             why = " ".join(str(error).split())[:200]
-            raise WeightsError(f"{path}: {why}; {_WANTED}") from None
+            raise WeightsError(f"{path}: {why}; {_EXPECTED_FORMAT}") from None
         self.sha256 = sha256_of_file(path)
         self._device = torch.device(device)
         self._network = network.to(self._device)
@@ -74,10 +74,10 @@ class InceptionFeatures:
         return found
 
 
-def _read(path: Path) -> dict[str, torch.Tensor]:
+def _read_state_dict(path: Path) -> dict[str, torch.Tensor]:
     """Return the file's tensors by name. Raises WeightsError."""
     if not path.is_file():
-        raise WeightsError(f"no Inception weights file {path}; {_WANTED}")
+        raise WeightsError(f"no Inception weights file {path}; {_EXPECTED_FORMAT}")
     try:
         if path.suffix == ".safetensors":
             state = load_file(path)
@@ -88,8 +88,8 @@ def _read(path: Path) -> dict[str, torch.Tensor]:
     except OSError as error:
         raise WeightsError(f"cannot read {path}: {error.strerror or error}") from None
     except Exception as error:  # torch and safetensors raise many exception types
-        raise WeightsError(f"{path}: not a state dict ({type(error).__name__}); {_WANTED}") from None
+        raise WeightsError(f"{path}: not a state dict ({type(error).__name__}); {_EXPECTED_FORMAT}") from None
     if not isinstance(state, dict) or not all(isinstance(value, torch.Tensor) for value in state.values()):
-        raise WeightsError(f"{path}: not a state dict; {_WANTED}")
+        raise WeightsError(f"{path}: not a state dict; {_EXPECTED_FORMAT}")
     # A state dict carries version metadata, with which torch would require BatchNorm counters that older files lack.
     return dict(state)

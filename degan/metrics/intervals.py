@@ -21,8 +21,8 @@ from degan.metrics.paired import MIN_PATIENTS, RESAMPLES
 from degan.metrics.rows import PerCase, Statistic, WholeSet
 from degan.storage.runs.verdict import CONFIDENCE
 
-_UPPER = (1 + CONFIDENCE) / 2
-_MAX_UNDEFINED = 0.05
+_UPPER_QUANTILE = (1 + CONFIDENCE) / 2
+_MAX_UNDEFINED_FRACTION = 0.05
 _SEED = 1031
 
 Bounds = tuple[float, float]
@@ -32,19 +32,19 @@ def of(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
     """Return the interval; None for too few patients, a mean of batches, or the same value in all resamples."""
     if isinstance(statistic, PerCase):
         is_kept = ~np.isnan(statistic.values)
-        return of_mean(statistic.values[is_kept], patients[is_kept])
-    return _of_whole(statistic, patients) if isinstance(statistic, WholeSet) else None
+        return mean_interval(statistic.values[is_kept], patients[is_kept])
+    return _bootstrap_interval(statistic, patients) if isinstance(statistic, WholeSet) else None
 
 
-def of_share(share: float, cases: float) -> Bounds:
+def wilson_interval(share: float, cases: float) -> Bounds:
     """Return Wilson's interval for a proportion of independent cases."""
-    square = float(ndtri(_UPPER)) ** 2
-    centre = (share * cases + square / 2) / (cases + square)
-    margin = math.sqrt(square * (share * (1 - share) * cases + square / 4)) / (cases + square)
+    z_squared = float(ndtri(_UPPER_QUANTILE)) ** 2
+    centre = (share * cases + z_squared / 2) / (cases + z_squared)
+    margin = math.sqrt(z_squared * (share * (1 - share) * cases + z_squared / 4)) / (cases + z_squared)
     return max(0.0, centre - margin), min(1.0, centre + margin)
 
 
-def of_mean(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
+def mean_interval(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
     """Return the interval of the mean of float64 (n,) values; None in the same cases as `of`."""
     _, patient = np.unique(patients, return_inverse=True)
     sums, sizes = np.bincount(patient, values), np.bincount(patient)
@@ -53,35 +53,35 @@ def of_mean(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
     mean = float(values.mean())
     count = len(sizes)
     variance = float(np.square(sums - sizes * mean).sum()) / len(values) ** 2 * count / (count - 1)
-    quantile = float(stdtrit(count - 1, _UPPER))
+    quantile = float(stdtrit(count - 1, _UPPER_QUANTILE))
 
     if not np.isin(values, (0, 1)).all():
         margin = quantile * math.sqrt(variance)
-        return _clipped(mean - margin, mean + margin, values) if variance else None
+        return _clip_bounds(mean - margin, mean + margin, values) if variance else None
     if count == len(values):
-        return of_share(mean, count)
+        return wilson_interval(mean, count)
     # Without a variance, assume that a patient's cases are perfectly correlated.
     effective = mean * (1 - mean) / variance if variance else len(values) ** 2 / float(np.square(sizes).sum())
-    return of_share(mean, min(effective, len(values)) * (float(ndtri(_UPPER)) / quantile) ** 2)
+    return wilson_interval(mean, min(effective, len(values)) * (float(ndtri(_UPPER_QUANTILE)) / quantile) ** 2)
 
 
-def _of_whole(statistic: WholeSet, patients: np.ndarray) -> Bounds | None:
+def _bootstrap_interval(statistic: WholeSet, patients: np.ndarray) -> Bounds | None:
     _, patient = np.unique(patients, return_inverse=True)
     count = int(patient.max()) + 1
-    everybody = np.arange(len(patient))
+    all_indices = np.arange(len(patient))
     random = np.random.default_rng(_SEED)
     if count < MIN_PATIENTS or not math.isfinite(statistic.value):
         return None
     weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))
-    resampled = np.array([statistic.on(np.repeat(everybody, times[patient])) for times in weights])
+    resampled = np.array([statistic.on(np.repeat(all_indices, repeats[patient])) for repeats in weights])
     finite = resampled[np.isfinite(resampled)]
-    if len(finite) < (1 - _MAX_UNDEFINED) * RESAMPLES or finite.min() == finite.max():
+    if len(finite) < (1 - _MAX_UNDEFINED_FRACTION) * RESAMPLES or finite.min() == finite.max():
         return None
-    low, high = np.quantile(finite, [1 - _UPPER, _UPPER]).tolist()
-    margin = float(stdtrit(count - 1, _UPPER) * finite.std()) * math.sqrt(count / (count - 1))
-    return _clipped(min(low, statistic.value - margin), max(high, statistic.value + margin), finite)
+    low, high = np.quantile(finite, [1 - _UPPER_QUANTILE, _UPPER_QUANTILE]).tolist()
+    margin = float(stdtrit(count - 1, _UPPER_QUANTILE) * finite.std()) * math.sqrt(count / (count - 1))
+    return _clip_bounds(min(low, statistic.value - margin), max(high, statistic.value + margin), finite)
 
 
-def _clipped(low: float, high: float, observed: np.ndarray) -> Bounds:
+def _clip_bounds(low: float, high: float, observed: np.ndarray) -> Bounds:
     """Clip the bounds to [0, 1] if all observed values lie there, as for Dice or AUROC; a t interval may exceed it."""
     return (max(low, 0.0), min(high, 1.0)) if observed.min() >= 0 and observed.max() <= 1 else (low, high)

@@ -23,11 +23,11 @@ from collections.abc import Iterator
 
 import numpy as np
 
-OF_PRECISION, OF_DENSITY = 3, 5
+PRECISION_K, DENSITY_K = 3, 5
 # Rows of a matrix of distances that are in memory at once.
-ROWS = 1000
+BLOCK_ROWS = 1000
 # The rounding error of a squared distance, relative to the squared norms.
-ROUNDING = 1e-13
+ROUNDING_TOLERANCE = 1e-13
 
 
 def kid(generated: np.ndarray, real: np.ndarray) -> float:
@@ -41,47 +41,54 @@ def kid(generated: np.ndarray, real: np.ndarray) -> float:
     return sum(within) - 2 * _kernel_sum(generated, real, False) / (len(generated) * len(real))
 
 
-def precision(generated: np.ndarray, real: np.ndarray, k: int = OF_PRECISION) -> float:
+def precision(generated: np.ndarray, real: np.ndarray, k: int = PRECISION_K) -> float:
     """Return the fraction of generated samples in a real sample's neighbourhood. Swap the sets to get the recall."""
-    reach = _squared_radii(real, k)
-    return float(np.concatenate([(far <= reach).any(axis=1) for far in _distances(generated, real)]).mean())
+    radii = _squared_radii(real, k)
+    return float(
+        np.concatenate([(distances <= radii).any(axis=1) for distances in _squared_distances(generated, real)]).mean()
+    )
 
 
-def density(generated: np.ndarray, real: np.ndarray, k: int = OF_DENSITY) -> float:
+def density(generated: np.ndarray, real: np.ndarray, k: int = DENSITY_K) -> float:
     """Return the mean number of real neighbourhoods that a generated sample is in, divided by k."""
-    reach = _squared_radii(real, k)
-    return float(np.concatenate([(far <= reach).sum(axis=1) for far in _distances(generated, real)]).mean() / k)
+    radii = _squared_radii(real, k)
+    return float(
+        np.concatenate([(distances <= radii).sum(axis=1) for distances in _squared_distances(generated, real)]).mean()
+        / k
+    )
 
 
-def cover(generated: np.ndarray, real: np.ndarray, k: int = OF_DENSITY) -> float:
+def cover(generated: np.ndarray, real: np.ndarray, k: int = DENSITY_K) -> float:
     """Return the fraction of real samples whose neighbourhood contains a generated sample."""
-    nearest = np.concatenate([far.min(axis=1) for far in _distances(real, generated)])
+    nearest = np.concatenate([distances.min(axis=1) for distances in _squared_distances(real, generated)])
     return float((nearest <= _squared_radii(real, k)).mean())
 
 
 def _squared_radii(samples: np.ndarray, k: int) -> np.ndarray:
     """Return the squared distance of each sample to its k-th nearest neighbour, (n,)."""
     # The nearest neighbour, at index 0, is the sample itself.
-    place = min(k, len(samples) - 1)
-    return np.concatenate([np.partition(far, place, axis=1)[:, place] for far in _distances(samples, samples)])
+    kth = min(k, len(samples) - 1)
+    return np.concatenate(
+        [np.partition(distances, kth, axis=1)[:, kth] for distances in _squared_distances(samples, samples)]
+    )
 
 
-def _distances(one: np.ndarray, other: np.ndarray) -> Iterator[np.ndarray]:
+def _squared_distances(one: np.ndarray, other: np.ndarray) -> Iterator[np.ndarray]:
     """Yield the squared distances to all samples of the other set, in blocks of rows."""
-    wide = other.astype(np.float64)
+    other64 = other.astype(np.float64)
     squares = (other.astype(np.float64) ** 2).sum(axis=1)
-    for start in range(0, len(one), ROWS):
-        rows = one[start : start + ROWS].astype(np.float64)
-        together = (rows**2).sum(axis=1)[:, None] + squares
-        far = together - 2 * rows @ wide.T
+    for start in range(0, len(one), BLOCK_ROWS):
+        rows = one[start : start + BLOCK_ROWS].astype(np.float64)
+        norm_sums = (rows**2).sum(axis=1)[:, None] + squares
+        distances = norm_sums - 2 * rows @ other64.T
         # Equal samples have distance 0; rounding would put them outside a neighbourhood of radius 0.
-        yield np.where(far < ROUNDING * together, 0.0, far)
+        yield np.where(distances < ROUNDING_TOLERANCE * norm_sums, 0.0, distances)
 
 
 def _kernel_sum(one: np.ndarray, other: np.ndarray, is_same: bool) -> float:
     """Sum the kernel over all pairs; within one set, without the diagonal."""
-    wide = other.astype(np.float64)
+    other64 = other.astype(np.float64)
     total = 0.0
-    for start in range(0, len(one), ROWS):
-        total += float(((one[start : start + ROWS].astype(np.float64) @ wide.T / one.shape[1] + 1) ** 3).sum())
-    return total - float((((wide**2).sum(axis=1) / one.shape[1] + 1) ** 3).sum()) if is_same else total
+    for start in range(0, len(one), BLOCK_ROWS):
+        total += float(((one[start : start + BLOCK_ROWS].astype(np.float64) @ other64.T / one.shape[1] + 1) ** 3).sum())
+    return total - float((((other64**2).sum(axis=1) / one.shape[1] + 1) ** 3).sum()) if is_same else total

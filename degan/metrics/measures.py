@@ -19,7 +19,7 @@ from degan.metrics import frechet, kid_precision_recall
 
 # A class is covered if its frequency is at least this fraction of its frequency in the test set. High enough to ignore
 # blurred samples of other classes that are misclassified as this one; low enough for a class that is learnt late.
-COVERED = 0.1
+COVERAGE_THRESHOLD = 0.1
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class FeatureSets:
     classes: int
 
     @property
-    def some_reference(self) -> np.ndarray:
+    def reference_subset(self) -> np.ndarray:
         """The features of the test samples, subsampled to at most the number of generated samples."""
         real = self.reference.values
         count = min(len(self.generated.values), len(real))
@@ -92,8 +92,8 @@ def coverage(sets: FeatureSets) -> float:
     """The number of covered classes. A class that the classifier finds nowhere in the test set is never covered."""
     real, generated = sets.counts(sets.reference), sets.counts(sets.generated)
     # Counts are cross-multiplied, because a quotient is rounded: a ratio of exactly a tenth would not count.
-    least = COVERED * (real * generated.sum())
-    return float(np.sum((real > 0) & (generated * real.sum() >= least)))
+    threshold = COVERAGE_THRESHOLD * (real * generated.sum())
+    return float(np.sum((real > 0) & (generated * real.sum() >= threshold)))
 
 
 def tv(sets: FeatureSets) -> float:
@@ -104,27 +104,27 @@ def tv(sets: FeatureSets) -> float:
 
 def kid(sets: FeatureSets) -> float:
     """The kernel distance; this and the next four are explained in `degan.metrics.kid_precision_recall`."""
-    return kid_precision_recall.kid(sets.generated.values, sets.some_reference)
+    return kid_precision_recall.kid(sets.generated.values, sets.reference_subset)
 
 
 def precision(sets: FeatureSets) -> float:
     """The fraction of the generated samples that are among the real ones."""
-    return kid_precision_recall.precision(sets.generated.values, sets.some_reference)
+    return kid_precision_recall.precision(sets.generated.values, sets.reference_subset)
 
 
 def recall(sets: FeatureSets) -> float:
     """The fraction of the real samples that are among the generated ones."""
-    return kid_precision_recall.precision(sets.some_reference, sets.generated.values)
+    return kid_precision_recall.precision(sets.reference_subset, sets.generated.values)
 
 
 def density(sets: FeatureSets) -> float:
     """The mean number of real neighbourhoods that contain a generated sample, relative to the expected number."""
-    return kid_precision_recall.density(sets.generated.values, sets.some_reference)
+    return kid_precision_recall.density(sets.generated.values, sets.reference_subset)
 
 
 def cover(sets: FeatureSets) -> float:
     """The fraction of the real samples that have a generated one in their neighbourhood."""
-    return kid_precision_recall.cover(sets.generated.values, sets.some_reference)
+    return kid_precision_recall.cover(sets.generated.values, sets.reference_subset)
 
 
 # --- classifier metrics -------------------------------------------------------------------------------

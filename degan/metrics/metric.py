@@ -30,21 +30,21 @@ class Metric:
     valid: float | None = None
 
 
-def deciding(metrics: Sequence[Metric]) -> Metric | None:
+def primary_metric(metrics: Sequence[Metric]) -> Metric | None:
     """Return the primary metric, which ranks models; None if there is no distance, accuracy or error."""
     by_name = {metric.name: metric for metric in metrics}
-    return by_name.get(table.deciding(by_name) or "")
+    return by_name.get(table.primary_metric(by_name) or "")
 
 
 def score(metrics: Sequence[Metric]) -> float | None:
     """Return a checkpoint's score by the primary metric; lower is better."""
-    metric = deciding(metrics)
+    metric = primary_metric(metrics)
     if metric is None or isinstance(metric.value, list):
         return None
     return metric.value if table.is_lower_better(metric.name) else 1 - metric.value
 
 
-def on_validation(metrics: Sequence[Metric]) -> Metric | None:
+def validation_metric(metrics: Sequence[Metric]) -> Metric | None:
     """Return a generator's primary metric with its validation value; None if there is no such value."""
-    metric = deciding(metrics)
+    metric = primary_metric(metrics)
     return None if metric is None or metric.valid is None else replace(metric, value=metric.valid, valid=None)

@@ -29,7 +29,7 @@ RESAMPLES = 200
 _MAX_GROUPS = 50
 # The largest accepted fraction of resamples with an undefined metric. A metric that needs events exceeds it if fewer
 # than five patients have one.
-_MAX_UNDEFINED = 0.01
+_MAX_UNDEFINED_FRACTION = 0.01
 _SEED = 1021
 
 
@@ -41,7 +41,7 @@ class Interval(NamedTuple):
     doubt: str = ""
 
 
-def of_means(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | None = None) -> Interval:
+def mean_difference_interval(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | None = None) -> Interval:
     """Return the interval of the difference of two means over cases.
 
     Args:
@@ -55,8 +55,8 @@ def of_means(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | Non
     observations = len(sizes)
     size = sizes.mean()
 
-    usual = _usual(differences[differences != 0], alone)
-    sums, sizes = np.append(sums, [usual * size, -usual * size]), np.append(sizes, [size, size])
+    typical = _typical_difference(differences[differences != 0], alone)
+    sums, sizes = np.append(sums, [typical * size, -typical * size]), np.append(sizes, [size, size])
     centre = sums.sum() / sizes.sum()
     # A patient with many cases pulls the centre towards itself, which hides some of its residual.
     residuals = (sums - sizes * centre) * (sizes.sum() - size) / (sizes.sum() - sizes)
@@ -67,11 +67,11 @@ def of_means(alone: np.ndarray, together: np.ndarray, patients: np.ndarray | Non
         terms.append((differences.mean(axis=1).var(ddof=1) / seeds, seeds - 1))
 
     variance = sum(term for term, _ in terms)
-    margin = _margin(variance, variance**2 / sum(term**2 / degrees for term, degrees in terms))
-    return _doubted(centre - margin, centre + margin, _too_few(observations))
+    margin = _t_margin(variance, variance**2 / sum(term**2 / degrees for term, degrees in terms))
+    return _make_interval(centre - margin, centre + margin, _few_patients_caveat(observations))
 
 
-def of_wholes(
+def bootstrap_difference_interval(
     alone: WholeSet, together: WholeSet, patients: np.ndarray, tick: Callable[[], None] = lambda: None
 ) -> Interval:
     """Return the interval of the difference in any metric. Both values must be finite.
@@ -84,42 +84,42 @@ def of_wholes(
     difference = together.value - alone.value
     _, patient = np.unique(patients, return_inverse=True)
     count = int(patient.max()) + 1
-    everybody = np.arange(len(patient))
+    all_indices = np.arange(len(patient))
 
-    def difference_on(places: np.ndarray) -> float:
+    def difference_on(indices: np.ndarray) -> float:
         tick()
-        found = together.on(places) - alone.on(places) if len(places) else math.nan
-        return found if math.isfinite(found) else math.nan
+        delta = together.on(indices) - alone.on(indices) if len(indices) else math.nan
+        return delta if math.isfinite(delta) else math.nan
 
     weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))
-    resampled = np.array([difference_on(np.repeat(everybody, times[patient])) for times in weights])
+    resampled = np.array([difference_on(np.repeat(all_indices, repeats[patient])) for repeats in weights])
     undefined, resampled = np.isnan(resampled).mean(), resampled[~np.isnan(resampled)]
     variance = (resampled.var() if len(resampled) else 0.0) * count / max(1, count - 1)
-    freedom = max(1.0, count - 1)
+    dof = max(1.0, count - 1)
 
     if not (alone.is_random or together.is_random):
         group = (random.permutation(count) % _MAX_GROUPS)[patient]
-        left_out = np.array([difference_on(everybody[group != number]) for number in range(group.max() + 1)])
-        left_out = left_out[~np.isnan(left_out)]
-        squares = np.square(left_out - left_out.mean()) if len(left_out) else left_out
+        jackknife = np.array([difference_on(all_indices[group != number]) for number in range(group.max() + 1)])
+        jackknife = jackknife[~np.isnan(jackknife)]
+        squares = np.square(jackknife - jackknife.mean()) if len(jackknife) else jackknife
         if squares.sum() > 0:
             variance = max(variance, squares.sum() * (len(squares) - 1) / len(squares))
-            freedom = min(freedom, 2 * squares.sum() ** 2 / np.square(squares).sum())
+            dof = min(dof, 2 * squares.sum() ** 2 / np.square(squares).sum())
 
-    # As in `of_means`, with each patient's difference known only by its mean and its variance.
-    usual = _usual(np.sqrt([difference**2 + count * variance]), np.array([alone.value]))
+    # As in `mean_difference_interval`, with each patient's difference known only by its mean and its variance.
+    typical = _typical_difference(np.sqrt([difference**2 + count * variance]), np.array([alone.value]))
     centre = difference * count / (count + 2)
-    spread = count**2 * variance + count * (difference - centre) ** 2 + 2 * (usual**2 + centre**2)
-    margin = _margin(spread / (count + 2) ** 2, freedom)
+    spread = count**2 * variance + count * (difference - centre) ** 2 + 2 * (typical**2 + centre**2)
+    margin = _t_margin(spread / (count + 2) ** 2, dof)
     tails = np.quantile(resampled, [(1 - CONFIDENCE) / 2, (1 + CONFIDENCE) / 2]) if len(resampled) else [0.0, 0.0]
 
-    doubt = _too_few(count)
-    if not doubt and undefined > _MAX_UNDEFINED:
+    doubt = _few_patients_caveat(count)
+    if not doubt and undefined > _MAX_UNDEFINED_FRACTION:
         doubt = f"too few patients have an event; the metric is undefined in {undefined:.0%} of the resamples"
-    return _doubted(min(centre - margin, tails[0]), max(centre + margin, tails[1]), doubt)
+    return _make_interval(min(centre - margin, tails[0]), max(centre + margin, tails[1]), doubt)
 
 
-def _usual(differences: np.ndarray, values: np.ndarray) -> float:
+def _typical_difference(differences: np.ndarray, values: np.ndarray) -> float:
     """Return the RMS of the differences, or of the values if no case differs. It is 1 for right/wrong answers."""
     for sizes in (differences, values[values != 0].astype(np.float64)):
         if sizes.any():
@@ -127,15 +127,15 @@ def _usual(differences: np.ndarray, values: np.ndarray) -> float:
     return 1.0
 
 
-def _margin(variance: float, freedom: float) -> float:
-    return float(stdtrit(freedom, (1 + CONFIDENCE) / 2) * math.sqrt(variance))
+def _t_margin(variance: float, dof: float) -> float:
+    return float(stdtrit(dof, (1 + CONFIDENCE) / 2) * math.sqrt(variance))
 
 
-def _too_few(patients: int) -> str:
+def _few_patients_caveat(patients: int) -> str:
     if patients >= MIN_PATIENTS:
         return ""
     return f"too few test patients ({patients}); a difference needs at least {MIN_PATIENTS} to show"
 
 
-def _doubted(low: float, high: float, doubt: str) -> Interval:
+def _make_interval(low: float, high: float, doubt: str) -> Interval:
     return Interval(float(min(low, 0.0) if doubt else low), float(max(high, 0.0) if doubt else high), doubt)

@@ -28,14 +28,14 @@ from degan.errors import UsageError
 # Test-time augmentation calls the model a few times; a sliding window calls it too often to cache every call.
 _MAX_CALLS = 4
 # A pass over all cases at once needs about this multiple of the memory of its inputs.
-_ACTIVATIONS = 32
+_ACTIVATION_FACTOR = 32
 _CPU = torch.device("cpu")
 
 # Called with a module, its arguments, and the function that runs it on them; returns the outputs.
 Handler = Callable[[nn.Module, Any, Callable[[], Any]], Any]
 
 
-class UnequalError(Exception):
+class CollationError(Exception):
     """Cases cannot be collated into one batch: they differ in shape, or a tensor lacks one row per case."""
 
 
@@ -54,7 +54,7 @@ class RowTree(NamedTuple):
         return cls(leaves, structure, [isinstance(one, torch.Tensor) and one.shape[:1] == (count,) for one in leaves])
 
     @property
-    def is_rows(self) -> bool:
+    def is_per_case(self) -> bool:
         """Whether every leaf is None or has one row per case."""
         return all(has or one is None for one, has in zip(self.leaves, self.has_rows, strict=True))
 
@@ -69,13 +69,13 @@ class RowTree(NamedTuple):
         """Concatenate the trees' rows. Raises UnequalError if they do not match."""
         first = trees[0]
         if any((one.structure, one.has_rows) != (first.structure, first.has_rows) for one in trees):
-            raise UnequalError
+            raise CollationError
         leaves = []
         for has_rows, pieces in zip(first.has_rows, zip(*(one.leaves for one in trees), strict=True), strict=True):
             if has_rows and len({piece.shape[1:] for piece in pieces}) > 1:
-                raise UnequalError
+                raise CollationError
             if not has_rows and not all(_are_equal(piece, pieces[0]) for piece in pieces):
-                raise UnequalError
+                raise CollationError
             leaves.append(torch.cat(pieces) if has_rows else pieces[0])
         return cls(leaves, first.structure, first.has_rows)
 
@@ -102,13 +102,13 @@ class OutputsPass:
         if count == 1 and isinstance(outputs, torch.Tensor) and not outputs.dim():
             outputs = outputs[None]  # A model that ends with `squeeze()`.
         rows = RowTree.of((outputs, targets), count)
-        if not rows.is_rows:
-            raise UnequalError
+        if not rows.is_per_case:
+            raise CollationError
         return cls(function, rows, count)
 
     @property
     def size_bytes(self) -> int:
-        return bytes_of(self.rows.leaves)
+        return nested_bytes(self.rows.leaves)
 
     def __call__(self, places: np.ndarray | None = None) -> Any:
         """Call the function on the cases at these indices, or on all cases. Raises UsageError if it fails."""
@@ -117,7 +117,7 @@ class OutputsPass:
     def joined(self, passes: Sequence[Any]) -> OutputsPass:
         """Concatenate the cases of all these passes. Raises UnequalError."""
         if not all(isinstance(one, OutputsPass) for one in passes):
-            raise UnequalError
+            raise CollationError
         return OutputsPass(
             self.function, RowTree.joined([one.rows for one in passes]), sum(one.count for one in passes)
         )
@@ -152,7 +152,7 @@ class BatchPass:
         """Call the function on the batch of these items. An error is stored, since the whole set may still work."""
         batch_pass = cls(function, network, collate, items, [])
         try:
-            with _intercepted(network, batch_pass._record):
+            with _intercept_calls(network, batch_pass._record):
                 batch_pass.result = (function(batch),)
         except UsageError as error:
             batch_pass.result = error
@@ -164,8 +164,8 @@ class BatchPass:
 
     @property
     def size_bytes(self) -> int:
-        kept = sum(bytes_of(call.inputs.leaves) + bytes_of(call.outputs.leaves) for call in self.calls)
-        return kept + bytes_of(self.items) * (1 if self.calls else _ACTIVATIONS)
+        cached_bytes = sum(nested_bytes(call.inputs.leaves) + nested_bytes(call.outputs.leaves) for call in self.calls)
+        return cached_bytes + nested_bytes(self.items) * (1 if self.calls else _ACTIVATION_FACTOR)
 
     def __call__(self, places: np.ndarray | None = None) -> Any:
         """Like `OutputsPass.__call__`."""
@@ -174,60 +174,60 @@ class BatchPass:
         if places is None and isinstance(self.result, tuple):
             return self.result[0]
         places = np.arange(self.count) if places is None else places
-        batch = self.collate([self.items[place] for place in places.tolist()])
-        with _intercepted(self.network, functools.partial(_replay, list(self.calls), places)):
+        batch = self.collate([self.items[index] for index in places.tolist()])
+        with _intercept_calls(self.network, functools.partial(_replay, list(self.calls), places)):
             return self.function(batch)
 
     def joined(self, passes: Sequence[Any]) -> BatchPass:
         """Like `OutputsPass.joined`."""
         if not all(isinstance(one, BatchPass) for one in passes):
-            raise UnequalError
+            raise CollationError
         items = [item for one in passes for item in one.items]
         try:
             self.collate(items)
         except UsageError:
-            raise UnequalError from None
+            raise CollationError from None
         calls = []
-        for alike in zip(*(one.calls for one in passes), strict=False):
-            with contextlib.suppress(UnequalError):
-                if len({call.module for call in alike}) == 1:
+        for matching_calls in zip(*(one.calls for one in passes), strict=False):
+            with contextlib.suppress(CollationError):
+                if len({call.module for call in matching_calls}) == 1:
                     inputs, outputs = (
-                        RowTree.joined([one.inputs for one in alike]),
-                        RowTree.joined([one.outputs for one in alike]),
+                        RowTree.joined([one.inputs for one in matching_calls]),
+                        RowTree.joined([one.outputs for one in matching_calls]),
                     )
-                    calls.append(ModuleCall(alike[0].module, inputs, outputs))
+                    calls.append(ModuleCall(matching_calls[0].module, inputs, outputs))
         return BatchPass(self.function, self.network, self.collate, items, calls)
 
     def _record(self, module: nn.Module, inputs: Any, forward: Callable[[], Any]) -> Any:
         if len(self.calls) == _MAX_CALLS:
             return forward()
-        kept = RowTree.of(inputs, self.count)
-        attributes = _attributes(module)
+        cached_inputs = RowTree.of(inputs, self.count)
+        attributes = _snapshot_attributes(module)
         outputs = forward()
-        call = ModuleCall(module, kept, RowTree.of(outputs, self.count))
+        call = ModuleCall(module, cached_inputs, RowTree.of(outputs, self.count))
         is_pure = _is_unchanged(module, attributes) and not _has_inner_hooks(module)
-        if is_pure and any(call.inputs.has_rows) and call.outputs.is_rows:
+        if is_pure and any(call.inputs.has_rows) and call.outputs.is_per_case:
             self.calls.append(call)
         return outputs
 
 
 def _replay(
-    calls: list[ModuleCall], places: np.ndarray, module: nn.Module, inputs: Any, forward: Callable[[], Any]
+    calls: list[ModuleCall], indices: np.ndarray, module: nn.Module, inputs: Any, forward: Callable[[], Any]
 ) -> Any:
     """Return the outputs of the first cached call with these inputs, and consume it; otherwise run the model."""
     leaves, structure = tree_flatten(inputs)
     for number, call in enumerate(calls):
-        is_alike = call.module is module and call.inputs.structure == structure
-        if is_alike and all(map(_are_equal, tree_leaves(call.inputs.at(places)), leaves)):
+        is_match = call.module is module and call.inputs.structure == structure
+        if is_match and all(map(_are_equal, tree_leaves(call.inputs.at(indices)), leaves)):
             del calls[number]
-            return call.outputs.at(places, next(one.device for one in leaves if isinstance(one, torch.Tensor)))
+            return call.outputs.at(indices, next(one.device for one in leaves if isinstance(one, torch.Tensor)))
     return forward()
 
 
 Pass = OutputsPass | BatchPass
 
 
-def bytes_of(value: Any) -> int:
+def nested_bytes(value: Any) -> int:
     """Return the size in bytes of the tensors and arrays in a nested value."""
     return sum(one.nbytes for one in tree_leaves(value) if isinstance(one, np.ndarray) or _is_dense(one))
 
@@ -242,14 +242,14 @@ def _are_equal(first: Any, second: Any) -> bool:
     return type(first) is type(second) and isinstance(first, int | float | str | None) and first == second
 
 
-def _attributes(module: nn.Module) -> list[tuple[Any, int]]:
+def _snapshot_attributes(module: nn.Module) -> list[tuple[Any, int]]:
     """Take a snapshot that reveals a pass's side effects on a module's layers, such as a stored auxiliary loss."""
     values = (value for layer in module.modules() for value in (*vars(layer).values(), *layer.buffers(recurse=False)))
     return [(value, len(value) if isinstance(value, list | dict) else 0) for value in values]
 
 
 def _is_unchanged(module: nn.Module, before: list[tuple[Any, int]]) -> bool:
-    now = _attributes(module)
+    now = _snapshot_attributes(module)
     return len(now) == len(before) and all(a is b and m == n for (a, m), (b, n) in zip(before, now, strict=True))
 
 
@@ -267,13 +267,13 @@ class _Interceptor:
         self._outermost = outermost
         self.__wrapped__ = module.forward
 
-    def __call__(self, *arguments: Any, **named: Any) -> Any:
-        forward = functools.partial(self._forward, *arguments, **named)
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        forward = functools.partial(self._forward, *args, **kwargs)
         if self._outermost or torch.is_grad_enabled() or self._module.training:
             return forward()
         self._outermost.append(self)
         try:
-            return self._handle(self._module, (arguments, named), forward)
+            return self._handle(self._module, (args, kwargs), forward)
         finally:
             self._outermost.clear()
 
@@ -283,7 +283,7 @@ class _Interceptor:
 
 
 @contextlib.contextmanager
-def _intercepted(network: nn.Module, handle: Handler) -> Iterator[None]:
+def _intercept_calls(network: nn.Module, handle: Handler) -> Iterator[None]:
     """Within this context, route the outermost calls of a network and of its children to `handle`.
 
     A call that needs gradients, or one in training mode, whose outputs depend on the whole batch, is left alone.

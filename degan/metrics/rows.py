@@ -61,7 +61,7 @@ class PerCase:
 
     @property
     def value(self) -> float:
-        return mean_of(self.values)
+        return nanmean(self.values)
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ class Rows:
     answers: Answers | None = None
 
 
-def mean_of(values: np.ndarray) -> float:
+def nanmean(values: np.ndarray) -> float:
     """Return the mean, ignoring NaN; NaN if no value remains."""
     kept = values[~np.isnan(values)]
     with np.errstate(invalid="ignore"):

@@ -27,7 +27,7 @@ from degan.metrics import measures
 from degan.metrics.custom import CustomMetrics
 from degan.metrics.metric import Metric
 from degan.metrics.rows import BatchMean, Cases, PerCase, Rows, Statistic, WholeSet
-from degan.models.evaluating import device_of, unchanged
+from degan.models.evaluating import device_of, preserve_state
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn, MatrixFactorisation
 from degan.storage.runs import metrics as table
@@ -39,7 +39,7 @@ from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
 
 # For built-in networks, whose memory use is known.
 _BATCH_SIZE = 250
-_REHEARSED_BATCHES = 16
+_DRY_RUN_BATCHES = 16
 # Selects the test samples; the same in every run, so that runs can be compared.
 _SEED = 1013
 
@@ -67,11 +67,11 @@ class TaskEvaluator:
     @cached_property
     def _parts(self) -> tuple[Source, Source | None]:
         with self.isolated():
-            whole = dataset(self._settings.data)
+            data_set = dataset(self._settings.data)
             size = self._settings.image_size
-            test = whole.read("train" if self._settings.data.is_external else "test")
+            test = data_set.read("train" if self._settings.data.is_external else "test")
             test.check_unchanged(self._digest)
-            return test.resized(size), None if whole.valid is None else whole.valid.resized(size)
+            return test.resized(size), None if data_set.valid is None else data_set.valid.resized(size)
 
     @cached_property
     def test(self) -> Cases:
@@ -106,7 +106,7 @@ class TaskEvaluator:
             stack.enter_context(libraries_seeded(seed))
             stack.enter_context(generators_seeded(seed, self._generators))
             for network in networks if isinstance(self._settings.classifier, AnyOwn) else ():
-                stack.enter_context(unchanged(network))
+                stack.enter_context(preserve_state(network))
                 stack.enter_context(for_evaluation(self._settings.optimiser, network))
             yield
 
@@ -126,22 +126,22 @@ class TaskEvaluator:
         is_built_in = settings.run.evaluate_batch_size is None and not isinstance(settings.classifier, AnyOwn)
         batches = cases.batches(batch_size_for(_BATCH_SIZE, shape) if is_built_in and len(shape) != 2 else size)
 
-        answers = None
+        predictions = None
         built_in = dict[str, Statistic]()
         custom = dict[str, Statistic]()
         with self.isolated(model), torch.no_grad():
             if isinstance(settings.classifier, MatrixFactorisation):
                 built_in = _rating_statistics(model, cases)
             elif has_classes(settings, shape):
-                answers = _answers(model, cases, batches)
-                built_in = _classifier_statistics(answers)
+                predictions = _predict(model, cases, batches)
+                built_in = _classifier_statistics(predictions)
             if isinstance(model, nn.Module):
                 is_test = cases is self.test
                 custom = self._custom.statistics(model, cases, size, for_interval, may_skip=is_test)
-        taken = {table.plain(name) for name in custom}
-        statistics = custom | {name: one for name, one in built_in.items() if name not in taken}
-        ranking = table.deciding(statistics)
-        return Rows(cases, dict(sorted(statistics.items(), key=lambda item: item[0] != ranking)), answers)
+        overridden = {table.plain(name) for name in custom}
+        statistics = custom | {name: one for name, one in built_in.items() if name not in overridden}
+        primary = table.primary_metric(statistics)
+        return Rows(cases, dict(sorted(statistics.items(), key=lambda item: item[0] != primary)), predictions)
 
     def evaluate(self, model: Model, cases: Cases | None = None) -> list[Metric]:
         """Compute all metrics on these cases, by default the test cases; [] if there are none. Raises like `rows`.
@@ -151,7 +151,7 @@ class TaskEvaluator:
         cases = self.test if cases is None else cases
         if not len(cases):
             return []
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         rows = self.rows(model, cases)
         metrics = [Metric(name, one.value, 0.0, details=_details(one, cases)) for name, one in rows.statistics.items()]
         if rows.answers is not None:
@@ -159,17 +159,17 @@ class TaskEvaluator:
             by_class = {"classes": list(cases.source.classes), "counts": list(map(sum, self.newest_confusion))}
             values = measures.accuracy_by_class(rows.answers)
             metrics.insert(len(metrics) - 1, Metric("accuracy_by_class", values, 0.0, details=cases.counts | by_class))
-        return [dataclasses.replace(metrics[0], seconds=time.perf_counter() - began), *metrics[1:]]
+        return [dataclasses.replace(metrics[0], seconds=time.perf_counter() - started_at), *metrics[1:]]
 
     def rehearse(self, model: Model) -> None:
         """Try the user's functions on a few test cases, and on all cases if that fails. Raises like `rows`."""
         cases = self.test if len(self.test) else self.valid
         if cases is None:
             return
-        count = min(len(cases), _REHEARSED_BATCHES * self._settings.data.batch_size)
-        some = Cases(cases.source, cases.numbers[np.arange(count) * len(cases) // count])
+        count = min(len(cases), _DRY_RUN_BATCHES * self._settings.data.batch_size)
+        subset = Cases(cases.source, cases.numbers[np.arange(count) * len(cases) // count])
         try:
-            self.rows(model, cases if count == len(cases) else some)
+            self.rows(model, cases if count == len(cases) else subset)
         except UsageError:
             self.evaluate(model)
 
@@ -197,18 +197,18 @@ def _details(statistic: Statistic, cases: Cases) -> dict[str, Any]:
     return details
 
 
-def _answers(model: Model, cases: Cases, batches: list[np.ndarray]) -> measures.Answers:
+def _predict(model: Model, cases: Cases, batches: list[np.ndarray]) -> measures.Answers:
     """Run a classifier on the cases. Raises ValueError if its logits have the wrong shape."""
     pieces = []
     classes = len(cases.source.classes)
-    for numbers in batches:
-        pieces.append(_outputs(model, cases.source.take(numbers)))
-        if tuple(pieces[-1].shape) != (len(numbers), classes):
-            raise ValueError(f"expected logits {(len(numbers), classes)}, got {tuple(pieces[-1].shape)}")
-    return answers_of(torch.cat(pieces).double(), cases.labels)
+    for indices in batches:
+        pieces.append(_run_model(model, cases.source.take(indices)))
+        if tuple(pieces[-1].shape) != (len(indices), classes):
+            raise ValueError(f"expected logits {(len(indices), classes)}, got {tuple(pieces[-1].shape)}")
+    return predictions_from_logits(torch.cat(pieces).double(), cases.labels)
 
 
-def answers_of(logits: torch.Tensor, labels: np.ndarray) -> measures.Answers:
+def predictions_from_logits(logits: torch.Tensor, labels: np.ndarray) -> measures.Answers:
     """Build the predictions from float64 logits `(n, classes)` on the CPU, and int64 labels `(n,)`."""
     predicted = logits.argmax(dim=1).numpy()
     return measures.Answers(
@@ -221,27 +221,27 @@ def answers_of(logits: torch.Tensor, labels: np.ndarray) -> measures.Answers:
     )
 
 
-def _classifier_statistics(answers: measures.Answers) -> dict[str, Statistic]:
+def _classifier_statistics(predictions: measures.Answers) -> dict[str, Statistic]:
     """Return the built-in classifier metrics that are scalars."""
 
     def whole(function: Callable[[measures.Answers], float]) -> WholeSet:
-        return WholeSet(function(answers), lambda places: function(answers.at(places)))
+        return WholeSet(function(predictions), lambda indices: function(predictions.at(indices)))
 
     kinds = [kind for kind in table.asked("answers", ()) if not kind.key.endswith(table.BY_CLASS)]
-    found: dict[str, Statistic] = {kind.key: whole(getattr(measures, kind.family)) for kind in kinds}
-    return found | {"accuracy": PerCase(answers.is_right.astype(np.float64))}
+    statistics: dict[str, Statistic] = {kind.key: whole(getattr(measures, kind.family)) for kind in kinds}
+    return statistics | {"accuracy": PerCase(predictions.is_right.astype(np.float64))}
 
 
 def _rating_statistics(model: Model, cases: Cases) -> dict[str, Statistic]:
     """Return the root mean square error of the predicted stars, and the mean square error."""
     batch = cases.source.batch(cases.numbers)
-    squares = (_outputs(model, batch.samples) - stars(batch.labels)).double().square().numpy()
+    squares = (_run_model(model, batch.samples) - stars(batch.labels)).double().square().numpy()
     return {
-        "rmse": WholeSet(math.sqrt(squares.mean()), lambda places: math.sqrt(squares[places].mean())),
-        "loss": WholeSet(float(squares.mean()), lambda places: float(squares[places].mean())),
+        "rmse": WholeSet(math.sqrt(squares.mean()), lambda indices: math.sqrt(squares[indices].mean())),
+        "loss": WholeSet(float(squares.mean()), lambda indices: float(squares[indices].mean())),
     }
 
 
-def _outputs(model: Model, samples: torch.Tensor) -> torch.Tensor:
+def _run_model(model: Model, samples: torch.Tensor) -> torch.Tensor:
     """Run the model on its own device, and return the outputs on the CPU."""
     return model(samples.to(device_of(model)) if isinstance(model, nn.Module) else samples).detach().cpu()

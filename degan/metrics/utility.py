@@ -19,7 +19,7 @@ from torch.nn import functional as F
 
 from degan.metrics.classifier import reduce
 from degan.models.evaluating import device_of
-from degan.training.moving import moved
+from degan.training.moving import move_to_device
 from degan.training.random_generators import CPU
 
 STEPS = 400
@@ -53,13 +53,13 @@ def train(samples: torch.Tensor, labels: Labels, classes: int, seed: int = 0, de
         device = CPU
 
     with torch.inference_mode(False), torch.enable_grad():
-        network = _network(samples, classes, random).to(device)
+        network = _build_network(samples, classes, random).to(device)
         optimiser = torch.optim.AdamW(network.parameters(), _LEARNING_RATE, weight_decay=_WEIGHT_DECAY, fused=True)
         schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, _LEARNING_RATE, total_steps=STEPS)
         for _ in range(STEPS):
             chosen = torch.randint(len(samples), (BATCH_SIZE,), generator=random)
-            batch, wanted = moved((_shifted(samples[chosen], random), targets[chosen]), device)
-            loss = F.cross_entropy(network(batch), wanted)
+            batch, batch_labels = move_to_device((_random_shift(samples[chosen], random), targets[chosen]), device)
+            loss = F.cross_entropy(network(batch), batch_labels)
             optimiser.zero_grad()
             torch.autograd.backward(loss)
             optimiser.step()
@@ -88,7 +88,7 @@ class _Standardise(nn.Module):
         return (samples - self._mean) / self._deviation
 
 
-def _network(samples: torch.Tensor, classes: int, random: torch.Generator) -> nn.Module:
+def _build_network(samples: torch.Tensor, classes: int, random: torch.Generator) -> nn.Module:
     """Build three strided convolutions for images, or an MLP for all other samples."""
     is_image = samples.ndim == 4
     layers: list[nn.Module] = []
@@ -96,8 +96,8 @@ def _network(samples: torch.Tensor, classes: int, random: torch.Generator) -> nn
     # On the meta device the layers draw no initial weights from the global generator.
     with torch.device("meta"):
         if is_image:
-            for before, after in (samples.shape[1], 24), (24, 48), (48, 64):
-                layers += [nn.Conv2d(before, after, 3, 2, 1), nn.GroupNorm(4, after), nn.ReLU()]
+            for in_channels, out_channels in (samples.shape[1], 24), (24, 48), (48, 64):
+                layers += [nn.Conv2d(in_channels, out_channels, 3, 2, 1), nn.GroupNorm(4, out_channels), nn.ReLU()]
             layers += [nn.AdaptiveAvgPool2d(2), nn.Flatten(), nn.Linear(64 * 2 * 2, classes)]
         else:
             layers += [nn.Linear(math.prod(samples.shape[1:]), _HIDDEN), nn.ReLU()]
@@ -115,13 +115,13 @@ def _network(samples: torch.Tensor, classes: int, random: torch.Generator) -> nn
     return network if is_image else nn.Sequential(_Standardise(samples), nn.Flatten(), *network)
 
 
-def _shifted(batch: torch.Tensor, random: torch.Generator) -> torch.Tensor:
+def _random_shift(batch: torch.Tensor, random: torch.Generator) -> torch.Tensor:
     """Shift a batch of images by a few pixels. They are not mirrored: that can change the class, as with b and d."""
     if batch.ndim != 4:
         return batch
     height, width = batch.shape[2:]
-    most = min(height, width) // _PIXELS_PER_SHIFT
-    top, left = torch.randint(2 * most + 1, (2,), generator=random).tolist()
-    shifted = F.pad(batch, (most,) * 4, "reflect")[:, :, top : top + height, left : left + width]
+    max_shift = min(height, width) // _PIXELS_PER_SHIFT
+    top, left = torch.randint(2 * max_shift + 1, (2,), generator=random).tolist()
+    shifted = F.pad(batch, (max_shift,) * 4, "reflect")[:, :, top : top + height, left : left + width]
     # The convolutions are a fifth faster in this layout.
     return shifted.contiguous(memory_format=torch.channels_last)

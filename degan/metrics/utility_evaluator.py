@@ -27,9 +27,9 @@ from degan.training.random_generators import CPU, seeded
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
 # The number of samples per class, and the bounds on the total over all classes.
-PER_CLASS, LEAST, MOST = 150, 1200, 6000
+SAMPLES_PER_CLASS, MIN_SAMPLES, MAX_SAMPLES = 150, 1200, 6000
 # The maximum number of samples that the classifier sees in training.
-_SEEN = utility.STEPS * utility.BATCH_SIZE
+_MAX_TRAINED_SAMPLES = utility.STEPS * utility.BATCH_SIZE
 _BATCH_SIZE = 250
 
 
@@ -74,7 +74,7 @@ class UtilityEvaluator:
     def test(self) -> Source:
         """The test set. Raises DataError if it cannot be read, or the data has changed."""
         data = self._settings.data
-        with _undisturbed():
+        with _isolated_rng():
             test = load(data, self._settings.image_size, "train" if data.is_external else "test")
         test.check_unchanged(self._digest)
         return test
@@ -86,40 +86,42 @@ class UtilityEvaluator:
             shard: the worker's real data, for a baseline classifier; None if the generator belongs to no worker.
             seed: the seed for the latents.
         """
-        samples = self._draw(generator, self._per_class(generator), seed)
+        samples = self._draw(generator, self._samples_per_class(generator), seed)
         network = None if samples is None else self._trained(samples, 0)
         overall, by_class = self._accuracies(table.UTILITY.key, network, 0 if samples is None else len(samples.labels))
         if self._valid is not None:
             valid = math.nan if network is None else float(self.is_right(network, self._valid).mean())
             overall = dataclasses.replace(overall, valid=valid)
-        of_reals = (
+        real_metrics = (
             []
             if shard is None
-            else self._accuracies(table.ON_REAL_DATA.key, self.alone(shard, 0), min(len(shard), _SEEN))
+            else self._accuracies(table.ON_REAL_DATA.key, self.alone(shard, 0), min(len(shard), _MAX_TRAINED_SAMPLES))
         )
-        return [overall, by_class, *of_reals]
+        return [overall, by_class, *real_metrics]
 
     def alone(self, shard: Shard, seed: int) -> nn.Module:
         """Return the classifier trained on the shard alone."""
-        known = self._alone.setdefault(shard, {})
-        if seed not in known:
-            known[seed] = self._trained(self._read(shard), seed)
-        return known[seed]
+        by_seed = self._alone.setdefault(shard, {})
+        if seed not in by_seed:
+            by_seed[seed] = self._trained(self._read(shard), seed)
+        return by_seed[seed]
 
     def together(self, shard: Shard, generator: Conditional, seed: int) -> nn.Module | None:
         """Return the classifier trained on the shard plus generated samples; None if a sample is not finite."""
         real = self._read(shard)
         # A large shard must not outweigh the classes that only the samples have.
-        like_real = min(len(real.labels) // len(real.labels.unique()), _SEEN // len(generator.classes))
-        made = self._draw(generator, max(self._per_class(generator), like_real), seed)
-        if made is None:
+        real_per_class = min(
+            len(real.labels) // len(real.labels.unique()), _MAX_TRAINED_SAMPLES // len(generator.classes)
+        )
+        generated = self._draw(generator, max(self._samples_per_class(generator), real_per_class), seed)
+        if generated is None:
             return None
-        both = Batch(torch.cat([real.samples, made.samples]), torch.cat([real.labels, made.labels]))
+        both = Batch(torch.cat([real.samples, generated.samples]), torch.cat([real.labels, generated.labels]))
         return self._trained(both, seed)
 
     def is_right(self, network: nn.Module, part: Source) -> np.ndarray:
         """Return which samples of a split a classifier gets right, bool `(n,)`."""
-        predicted = [utility.predict(network, some) for some in self._chunks(part.take, np.arange(len(part)))]
+        predicted = [utility.predict(network, batch) for batch in self._chunks(part.take, np.arange(len(part)))]
         return np.asarray(np.concatenate(predicted) == part.labels)
 
     def _trained(self, data: Batch, seed: int) -> nn.Module:
@@ -131,24 +133,24 @@ class UtilityEvaluator:
         is_right = np.full(len(test), math.nan) if network is None else self.is_right(network, test)
         cases = Cases(test, np.arange(len(test)))
         counts = cases.counts
-        bounds = intervals.of_mean(is_right.astype(np.float64), cases.patients)
+        bounds = intervals.mean_interval(is_right.astype(np.float64), cases.patients)
         basis = {"trained_on": trained_on} | ({} if bounds is None else {"low": bounds[0], "high": bounds[1]})
-        of_classes = {"classes": list(test.classes), "counts": np.bincount(test.labels, minlength=classes).tolist()}
+        class_details = {"classes": list(test.classes), "counts": np.bincount(test.labels, minlength=classes).tolist()}
         by_class = measures.mean_by_class(is_right, test.labels, classes)
         return [
             Metric(name, float(is_right.mean()), 0.0, details=counts | basis),
-            Metric(name + table.BY_CLASS, by_class, 0.0, details=counts | of_classes),
+            Metric(name + table.BY_CLASS, by_class, 0.0, details=counts | class_details),
         ]
 
     @staticmethod
-    def _per_class(generator: Conditional) -> int:
+    def _samples_per_class(generator: Conditional) -> int:
         classes = len(generator.classes)
-        return math.ceil(min(max(PER_CLASS * classes, LEAST), MOST) / classes)
+        return math.ceil(min(max(SAMPLES_PER_CLASS * classes, MIN_SAMPLES), MAX_SAMPLES) / classes)
 
     def _draw(self, generator: Conditional, per_class: int, seed: int) -> Batch | None:
         random = torch.Generator().manual_seed(spawn_seed(seed, "utility"))
         size = batch_size_for(_BATCH_SIZE, self.test.sample_shape)
-        with torch.no_grad(), _undisturbed():
+        with torch.no_grad(), _isolated_rng():
             pieces = [
                 reduce(generator.draw(min(size, per_class - start), random, label))
                 for label in generator.classes
@@ -160,7 +162,7 @@ class UtilityEvaluator:
         return Batch(samples, torch.tensor(list(generator.classes)).repeat_interleave(per_class))
 
     def _read(self, shard: Shard) -> Batch:
-        chosen = np.sort(np.random.default_rng(0).permutation(len(shard))[:_SEEN])
+        chosen = np.sort(np.random.default_rng(0).permutation(len(shard))[:_MAX_TRAINED_SAMPLES])
         pieces = self._chunks(lambda numbers: shard.take(numbers).samples, chosen)
         return Batch(torch.cat(list(pieces)), torch.from_numpy(shard.labels[chosen]))
 
@@ -168,13 +170,13 @@ class UtilityEvaluator:
         """Yield downsampled real samples, a few at a time."""
         size = batch_size_for(_BATCH_SIZE, self.test.sample_shape)
         for start in range(0, len(indices), size):
-            with _undisturbed(start):
+            with _isolated_rng(start):
                 samples = take(indices[start : start + size])
             yield reduce(samples)
 
 
 @contextlib.contextmanager
-def _undisturbed(seed: int = 0) -> Iterator[None]:
+def _isolated_rng(seed: int = 0) -> Iterator[None]:
     """Seed the global generators, which custom datasets and networks may use, and restore them afterwards."""
     with seeded(seed), libraries_seeded(seed):
         yield

@@ -24,22 +24,22 @@ import torch
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from degan.errors import UsageError
-from degan.metrics.passes import BatchPass, Pass, UnequalError
-from degan.metrics.rows import BatchMean, Cases, PerCase, Statistic, WholeSet, mean_of
+from degan.metrics.passes import BatchPass, CollationError, Pass
+from degan.metrics.rows import BatchMean, Cases, PerCase, Statistic, WholeSet, nanmean
 from degan.training.random_generators import seeded
 from degan.utils import memory
 
 SMALL_BYTES = 32 * 2**20
 # Joining the rows and selecting from them copies them, and other workers may share the host.
-_SHARE_OF_MEMORY = 1 / 8
-_USUAL_MEMORY_BYTES = 8 * 2**30
+_MEMORY_FRACTION = 1 / 8
+_DEFAULT_MEMORY_BYTES = 8 * 2**30
 # Up to this many cases, a function of (model, batch) is called per case; with more, one call on all is faster.
 _FEW_CASES = 256
 _RANDOM_PAIRS, _RANDOM_PAIRS_OF_CONSTANT = 2, 16
 _SHUFFLED_BATCHES = 32
 _TOLERANCE = 1e-4
 
-UNEQUAL = "the cases differ in size, and do not form one batch"
+UNEQUAL_SIZES = "the cases differ in size, and do not form one batch"
 TOO_LARGE = "all cases together do not fit into memory"
 
 # Float64 values by key: shape () for all cases together, or (n,) per case.
@@ -100,34 +100,34 @@ class _Measurement:
     def run(self, for_interval: bool) -> dict[str, Statistic]:
         whole: dict[str, Statistic] | None = None
         if not for_interval:
-            with contextlib.suppress(UsageError, UnequalError, MemoryError):
-                whole = self._at_once(SMALL_BYTES, is_shortcut=True)
+            with contextlib.suppress(UsageError, CollationError, MemoryError):
+                whole = self._evaluate_at_once(SMALL_BYTES, is_shortcut=True)
             if whole and not any(math.isnan(one.value) for one in whole.values()):
                 return whole
 
         if for_interval and self._function.is_loss:
             self._batch_size = 1
-        with _quietly():
-            stream = self._stream()
-            means = {key: np.concatenate(values) for key, values in stream.values.items()}
-            means = {key: values for key, values in means.items() if self._holds_for_pairs(key, values, stream)}
-            for key in self._fail_when_shuffled({key: means[key] for key in means.keys() - stream.are_explicit}):
+        with _suppress_warnings():
+            batches = self._stream()
+            means = {key: np.concatenate(values) for key, values in batches.values.items()}
+            means = {key: values for key, values in means.items() if self._holds_for_pairs(key, values, batches)}
+            for key in self._keys_failing_shuffle({key: means[key] for key in means.keys() - batches.are_explicit}):
                 del means[key]
         per_case: dict[str, Statistic] = {key: self._per_case(values) for key, values in means.items()}
         # A constant per-case value proves nothing: it may be a fallback for too few cases, such as an AUROC of 0.5.
-        are_sure = {key for key in means if key in stream.are_explicit or not _is_constant(means[key])}
-        if stream.error is None and are_sure == stream.of_batches.keys():
+        confirmed = {key for key in means if key in batches.are_explicit or not _is_constant(means[key])}
+        if batches.error is None and confirmed == batches.of_batches.keys():
             return per_case
 
-        whole, why = (whole, "") if whole else self._whole_or_why(stream)
+        whole, why = (whole, "") if whole else self._try_at_once(batches)
         if whole is not None:
             return {
-                key: per_case[key] if _is_same(per_case.get(key), one, key in are_sure) else one
+                key: per_case[key] if _can_use_per_case(per_case.get(key), one, key in confirmed) else one
                 for key, one in whole.items()
             }
         means_of_batches = {
-            key: BatchMean(float(np.average(values, weights=stream.sizes)), f"{why}; {self._function.fix}")
-            for key, values in stream.of_batches.items()
+            key: BatchMean(float(np.average(values, weights=batches.sizes)), f"{why}; {self._function.fix}")
+            for key, values in batches.of_batches.items()
         }
         return means_of_batches | per_case
 
@@ -138,19 +138,19 @@ class _Measurement:
     def _passes(self) -> Iterator[Pass]:
         """Yield the passes over all cases in order; cases of unequal size are run one by one."""
         for numbers in self._cases.batches(self._batch_size):
-            before = torch.get_rng_state()
+            rng_state = torch.get_rng_state()
             items = self._function.items(numbers)
             try:
                 passes: Iterator[Pass] = iter([self._function.run(items)])
-            except UnequalError:
+            except CollationError:
                 passes = (self._function.run([item]) for item in items)
-            for one in passes:
-                self._is_random = self._is_random or not torch.equal(before, torch.get_rng_state())
-                yield one
+            for batch_pass in passes:
+                self._is_random = self._is_random or not torch.equal(rng_state, torch.get_rng_state())
+                yield batch_pass
 
     # --- all cases at once ----------------------------------------------------------------------
 
-    def _at_once(self, most_bytes: float, is_shortcut: bool = False) -> dict[str, Statistic] | None:
+    def _evaluate_at_once(self, max_bytes: float, is_shortcut: bool = False) -> dict[str, Statistic] | None:
         """Call the function once on all cases; None if `is_shortcut` is set and the shortcut would save nothing.
 
         Raises:
@@ -165,117 +165,120 @@ class _Measurement:
                 return None
             passes.append(one)
             size_bytes, count = size_bytes + one.size_bytes, count + one.count
-            if size_bytes * len(self._cases) / count > most_bytes and count < len(self._cases):
+            if size_bytes * len(self._cases) / count > max_bytes and count < len(self._cases):
                 raise MemoryError
         whole = passes[0] if len(passes) == 1 else passes[0].joined(passes)
         del passes
         values = self._function.values(whole(), count)
-        resampled = _Resampled(self._function, whole, self._is_random)
+        resampled = _Resampler(self._function, whole, self._is_random)
         return {
             key: self._per_case(one) if one.ndim else WholeSet(float(one), resampled.of(key), self._is_random)
             for key, one in values.items()
         }
 
-    def _whole_or_why(self, stream: _BatchResults) -> tuple[dict[str, Statistic] | None, str]:
+    def _try_at_once(self, batches: _BatchResults) -> tuple[dict[str, Statistic] | None, str]:
         """Return the values of one call on all cases, or why that failed. Raises UsageError if a batch fails too."""
         try:
-            return self._at_once(_SHARE_OF_MEMORY * (memory.free_bytes() or _USUAL_MEMORY_BYTES)), ""
-        except (UnequalError, MemoryError) as error:
-            why = UNEQUAL if isinstance(error, UnequalError) else TOO_LARGE
-            if stream.error is not None:
-                cause, newline, traceback = str(stream.error).partition("\n")
+            return self._evaluate_at_once(_MEMORY_FRACTION * (memory.free_bytes() or _DEFAULT_MEMORY_BYTES)), ""
+        except (CollationError, MemoryError) as error:
+            why = UNEQUAL_SIZES if isinstance(error, CollationError) else TOO_LARGE
+            if batches.error is not None:
+                cause, newline, traceback = str(batches.error).partition("\n")
                 raise UsageError(f"{cause} (it got a batch, because {why}){newline}{traceback}") from None
             return None, why
         except UsageError as error:
-            if stream.error is not None:
+            if batches.error is not None:
                 raise
             return None, f"on all cases at once {str(error).splitlines()[0]}"
 
     # --- batch by batch -------------------------------------------------------------------------
 
     def _stream(self) -> _BatchResults:
-        stream = _BatchResults()
-        for one in self._passes():
+        batches = _BatchResults()
+        for batch_pass in self._passes():
             try:
-                result = one()
+                result = batch_pass()
             except UsageError as error:
                 return _BatchResults(error=error)
-            values = self._function.values(result, one.count)
-            if not stream.sizes:
-                stream.values = {key: [] for key in values}
-                stream.of_batches = {key: [] for key in values}
-                stream.are_explicit = set(values)
-            stream.sizes.append(one.count)
-            stream.are_explicit &= {key for key, value in values.items() if value.ndim}
+            values = self._function.values(result, batch_pass.count)
+            if not batches.sizes:
+                batches.values = {key: [] for key in values}
+                batches.of_batches = {key: [] for key in values}
+                batches.are_explicit = set(values)
+            batches.sizes.append(batch_pass.count)
+            batches.are_explicit &= {key for key, value in values.items() if value.ndim}
             for key, value in values.items():
-                stream.of_batches[key].append(mean_of(value.reshape(-1)))
+                batches.of_batches[key].append(nanmean(value.reshape(-1)))
 
-            of_cases = self._per_case_values(one, {key: values[key] for key in stream.values})
-            stream.values = {key: kept for key, kept in stream.values.items() if key in of_cases}
-            for key, kept in stream.values.items():
-                kept.append(of_cases[key])
-        return stream
+            case_values = self._per_case_values(batch_pass, {key: values[key] for key in batches.values})
+            batches.values = {key: collected for key, collected in batches.values.items() if key in case_values}
+            for key, collected in batches.values.items():
+                collected.append(case_values[key])
+        return batches
 
-    def _per_case_values(self, one: Pass, values: Values) -> Values:
+    def _per_case_values(self, batch_pass: Pass, values: Values) -> Values:
         """Return the per-case values of a batch, for the keys whose batch value is the mean of those values."""
-        if one.count == 1 or self._is_random and self._function.is_loss:
-            return {key: np.broadcast_to(value, one.count) for key, value in values.items()}
+        if batch_pass.count == 1 or self._is_random and self._function.is_loss:
+            return {key: np.broadcast_to(value, batch_pass.count) for key, value in values.items()}
         per_case = {key: value for key, value in values.items() if value.ndim}
         if len(per_case) == len(values):
             return per_case
         try:
-            results = [one(np.array([place])) for place in range(one.count)]
+            results = [batch_pass(np.array([index])) for index in range(batch_pass.count)]
         except UsageError:
             return per_case
         singles = [self._function.values(result, 1) for result in results]
         for key in values.keys() - per_case.keys():
-            of_cases = np.array([single[key].item() for single in singles])
-            if _is_mean(float(values[key]), of_cases):
-                per_case[key] = of_cases
+            case_values = np.array([single[key].item() for single in singles])
+            if _is_mean(float(values[key]), case_values):
+                per_case[key] = case_values
         return per_case
 
-    def _holds_for_pairs(self, key: str, values: np.ndarray, stream: _BatchResults) -> bool:
+    def _holds_for_pairs(self, key: str, values: np.ndarray, batches: _BatchResults) -> bool:
         """Whether a key is also a mean on pairs of cases across batches: the extreme pair, and some random pairs."""
-        if len(values) < 2 or self._is_random and (self._function.is_loss or key in stream.are_explicit):
+        if len(values) < 2 or self._is_random and (self._function.is_loss or key in batches.are_explicit):
             return True
         random = np.random.default_rng(0)
         ranked = np.argsort(values)[: max(2, len(values) - int(np.isnan(values).sum()))]
-        count = _RANDOM_PAIRS_OF_CONSTANT if _is_constant(values) and key not in stream.are_explicit else _RANDOM_PAIRS
+        count = _RANDOM_PAIRS_OF_CONSTANT if _is_constant(values) and key not in batches.are_explicit else _RANDOM_PAIRS
         for pair in [ranked[[0, -1]], *(random.choice(len(values), 2, replace=False) for _ in range(count))]:
             try:
                 passes = [
-                    self._function.run([item]) for item in _cropped(self._function.items(self._cases.numbers[pair]))
+                    self._function.run([item])
+                    for item in _crop_to_common_shape(self._function.items(self._cases.numbers[pair]))
                 ]
                 results = [one() for one in passes], passes[0].joined(passes)()
-            except (UsageError, UnequalError):
+            except (UsageError, CollationError):
                 # If no pair can be tested, the only evidence is per-case values, or batches of several cases.
-                return key in stream.are_explicit or min(stream.sizes) > 1 and not _is_constant(values)
+                return key in batches.are_explicit or min(batches.sizes) > 1 and not _is_constant(values)
             singles = np.array([self._function.values(result, 1)[key].item() for result in results[0]])
-            if not _is_mean(mean_of(self._function.values(results[1], 2)[key].reshape(-1)), singles):
+            if not _is_mean(nanmean(self._function.values(results[1], 2)[key].reshape(-1)), singles):
                 return False
         return True
 
-    def _fail_when_shuffled(self, means: Values) -> set[str]:
+    def _keys_failing_shuffle(self, means: Values) -> set[str]:
         """Return the keys that are not a mean over the cases of shuffled batches.
 
         Recall, for example, is such a mean in every single-class batch, and a split sorted by class has such batches.
         """
         failed: set[str] = set()
         order = np.random.default_rng(0).permutation(len(self._cases))
-        for places in np.array_split(order, max(1, len(order) // max(2, self._batch_size)))[:_SHUFFLED_BATCHES]:
+        for indices in np.array_split(order, max(1, len(order) // max(2, self._batch_size)))[:_SHUFFLED_BATCHES]:
             if self._is_random or len(failed) == len(means):
                 break
-            items = self._function.items(self._cases.numbers[places[: max(2, self._batch_size)]])
+            items = self._function.items(self._cases.numbers[indices[: max(2, self._batch_size)]])
             if len(set(map(_shapes, items))) > 1:
                 continue
-            with contextlib.suppress(UsageError, UnequalError):
-                found = self._function.values(self._function.run(items)(), len(items))
-                of_cases = {key: values[places[: len(items)]] for key, values in means.items()}
-                failed |= {key for key in means if not _is_mean(mean_of(found[key].reshape(-1)), of_cases[key])}
+            with contextlib.suppress(UsageError, CollationError):
+                batch_values = self._function.values(self._function.run(items)(), len(items))
+                case_values = {key: values[indices[: len(items)]] for key, values in means.items()}
+                failed |= {
+                    key for key in means if not _is_mean(nanmean(batch_values[key].reshape(-1)), case_values[key])
+                }
         return failed
 
 
-class _Resampled:
+class _Resampler:
     """Evaluates the function on any subset of the cases of a pass."""
 
     def __init__(self, function: Function, whole: Pass, is_random: bool):
@@ -284,12 +287,12 @@ class _Resampled:
     def of(self, key: str) -> Callable[[np.ndarray], float]:
         """Return a function from case indices to the value of one key; it returns NaN on failure."""
 
-        def on(places: np.ndarray) -> float:
+        def on(indices: np.ndarray) -> float:
             # Two models get the same noise for the same cases.
-            noise = seeded(int(places.sum())) if self._is_random else contextlib.nullcontext()
+            noise = seeded(int(indices.sum())) if self._is_random else contextlib.nullcontext()
             try:
-                with _quietly(), noise:
-                    return mean_of(self._function.values(self._whole(places), len(places))[key].reshape(-1))
+                with _suppress_warnings(), noise:
+                    return nanmean(self._function.values(self._whole(indices), len(indices))[key].reshape(-1))
             except UsageError:
                 return math.nan
 
@@ -300,24 +303,24 @@ def _is_constant(values: np.ndarray) -> bool:
     return len(np.unique(values[~np.isnan(values)])) < 2
 
 
-def _is_mean(value: float, of_cases: np.ndarray) -> bool:
+def _is_mean(value: float, case_values: np.ndarray) -> bool:
     """Whether `value` is the mean of the per-case values, with NaN either ignored or propagated."""
     if math.isnan(value):
-        return bool(np.isnan(of_cases).any())
-    mean = mean_of(of_cases)
-    return value == mean or abs(value - mean) <= _TOLERANCE * mean_of(np.abs(of_cases)) < math.inf
+        return bool(np.isnan(case_values).any())
+    mean = nanmean(case_values)
+    return value == mean or abs(value - mean) <= _TOLERANCE * nanmean(np.abs(case_values)) < math.inf
 
 
-def _is_same(per_case: Statistic | None, whole: Statistic, is_sure: bool) -> bool:
+def _can_use_per_case(per_case: Statistic | None, whole: Statistic, is_confirmed: bool) -> bool:
     """Whether the per-case values can replace the whole-split value, so that cases can be compared individually."""
-    return isinstance(per_case, PerCase) and (is_sure or _is_mean(whole.value, per_case.values))
+    return isinstance(per_case, PerCase) and (is_confirmed or _is_mean(whole.value, per_case.values))
 
 
 def _shapes(item: Any) -> tuple[tuple[int, ...], ...]:
     return tuple(tuple(getattr(leaf, "shape", ())) for leaf in tree_flatten(item)[0])
 
 
-def _cropped(items: Sequence[Any]) -> list[Any]:
+def _crop_to_common_shape(items: Sequence[Any]) -> list[Any]:
     """Crop each array of the items to the largest shape that all items share."""
     flat = [tree_flatten(item) for item in items]
     if any(structure != flat[0][1] for _, structure in flat):
@@ -333,7 +336,7 @@ def _cropped(items: Sequence[Any]) -> list[Any]:
 
 
 @contextlib.contextmanager
-def _quietly() -> Iterator[None]:
+def _suppress_warnings() -> Iterator[None]:
     """Silence libraries' warnings about metrics that are undefined on the small subsets that degan probes."""
     with warnings.catch_warnings(), np.errstate(all="ignore"):
         warnings.simplefilter("ignore")

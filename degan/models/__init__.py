@@ -66,19 +66,19 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
     elif len(shape) != 3 or shape[0] not in (1, 3):
         raise SettingsError(f"model.name: {name} makes images of 1 or 3 channels, not samples of shape {shape}")
     else:
-        settings = _of_size(settings, *shape[1:])
+        settings = _with_image_size(settings, *shape[1:])
         size.check(lambda: _BUILDERS[name](settings, shape), shape, f"model.name: {name}")
     return _BUILDERS[name](settings, shape)
 
 
-def _of_size(settings: AnyModel, height: int, width: int) -> AnyModel:
+def _with_image_size(settings: AnyModel, height: int, width: int) -> AnyModel:
     """Return the settings for images of this size. Raises SettingsError if the model does not support it."""
     sizes = get_args(get_type_hints(type(settings))["image_size"])
     if sizes and (height != width or height not in sizes):
         name = settings.__struct_config__.tag
-        known = " or ".join(f"{side} x {side}" for side in sizes)
+        supported = " or ".join(f"{side} x {side}" for side in sizes)
         raise SettingsError(
-            f"model.name: {name} makes images of {known}, and the samples are {height} x {width}; "
+            f"model.name: {name} makes images of {supported}, and the samples are {height} x {width}; "
             "resize the samples, or use mlp or your own networks, which take any size"
         )
     return msgspec.structs.replace(settings, image_size=height)
@@ -134,6 +134,6 @@ def _add_class_parts(
     if settings.regularisation.reconstruction:
         generator.become_decoder()
     if settings.tracks_classes:
-        class_statistics.track(generator, classes)
+        class_statistics.track_class_mix(generator, classes)
     if settings.tracks_means and len(sample_shape) == 3:
         class_statistics.track_means(generator, sample_shape, classes)

@@ -50,7 +50,7 @@ class Backbone(nn.Module):
         )
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
-        maps = pretrained.normalised(images).contiguous(memory_format=torch.channels_last)
+        maps = pretrained.normalise(images).contiguous(memory_format=torch.channels_last)
         maps = F.max_pool2d(F.relu(self.conv1(maps)), 3, 2, 1)
         pooled = []
         for stage in self.stages:
@@ -61,25 +61,25 @@ class Backbone(nn.Module):
     def read(self, name: str) -> str:
         """Load the named weights from the hub, and return the SHA-256 of their file. Raises WeightsError."""
         tensors, digest = pretrained.load(name)
-        refusal = WeightsError(
+        error = WeightsError(
             f"classifier.features: {name} is not a ResNet-18 with torchvision's parameter names; choose one"
         )
         if "layer1.2.conv1.weight" in tensors:
-            raise refusal
+            raise error
 
         for path, layer in self.named_modules():
             if isinstance(layer, nn.Conv2d):
                 try:
-                    weight, bias = _folded(tensors, path)
+                    weight, bias = _fold_batch_norm(tensors, path)
                 except KeyError:
-                    raise refusal from None
+                    raise error from None
                 if weight.shape != layer.weight.shape:
-                    raise refusal
+                    raise error
                 layer.load_state_dict({"weight": weight, "bias": bias})
         return digest
 
 
-def _folded(tensors: dict[str, torch.Tensor], path: str) -> tuple[torch.Tensor, torch.Tensor]:
+def _fold_batch_norm(tensors: dict[str, torch.Tensor], path: str) -> tuple[torch.Tensor, torch.Tensor]:
     """Fold torchvision's BatchNorm into the convolution at `path`, and return its weight and bias. Raises KeyError."""
     if path.startswith("stages."):
         _, stage, rest = path.split(".", 2)

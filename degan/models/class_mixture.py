@@ -8,11 +8,11 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from degan.models.class_statistics import calibrated, class_shares
-from degan.models.conditional import called, in_turn
+from degan.models.class_statistics import calibrated_copy, class_shares
+from degan.models.conditional import call_with_labels, cyclic_labels
 
 # The fractional part of a latent times this factor selects the member. It is independent of the sample's content.
-FINE = 1024.0
+SELECTOR_SCALE = 1024.0
 
 
 class ClassMixture(nn.Module):
@@ -37,34 +37,34 @@ class ClassMixture(nn.Module):
 
     def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         if self.classes and labels is None:
-            labels = in_turn(len(latents), self.classes, latents.device)
+            labels = cyclic_labels(len(latents), self.classes, latents.device)
         bounds = (self.shares[:1] if labels is None else self.shares[labels]).cumsum(dim=1)
-        uniform = (latents[:, :1] * FINE).remainder(1.0)
+        uniform = (latents[:, :1] * SELECTOR_SCALE).remainder(1.0)
         chosen = (bounds[:, :-1] <= uniform * bounds[:, -1:]).sum(dim=1)
 
         if torch.jit.is_tracing() or torch.compiler.is_compiling():  # type: ignore[attr-defined, no-untyped-call]
             # An exported graph has no shapes that depend on values, so every member generates every sample.
-            drawn = torch.stack([called(member, latents, labels) for member in self.members], dim=1)
-            return drawn[torch.arange(latents.shape[0]), chosen]
+            samples = torch.stack([call_with_labels(member, latents, labels) for member in self.members], dim=1)
+            return samples[torch.arange(latents.shape[0]), chosen]
         rows = [torch.where(chosen == number)[0] for number in range(len(self.members))]
         parts = [
-            called(member, latents[some], None if labels is None else labels[some])
-            for member, some in zip(self.members, rows, strict=True)
-            if len(some)
+            call_with_labels(member, latents[indices], None if labels is None else labels[indices])
+            for member, indices in zip(self.members, rows, strict=True)
+            if len(indices)
         ]
         return torch.cat(parts)[torch.cat(rows).argsort()]
 
 
-def for_drawing(generator: nn.Module, latent: int) -> nn.Module:
+def prepare_for_sampling(generator: nn.Module, latent: int) -> nn.Module:
     """Return a generator or mixture with its class statistics applied; the same object if it has none."""
     if not isinstance(generator, ClassMixture):
-        return calibrated(generator, latent)
+        return calibrated_copy(generator, latent)
     mixture = copy.deepcopy(generator)
-    mixture.members = nn.ModuleList(calibrated(member, latent) for member in generator.members)
+    mixture.members = nn.ModuleList(calibrated_copy(member, latent) for member in generator.members)
     return mixture.eval()
 
 
-def drawn_classes(generator: nn.Module, classes: int) -> list[int]:
+def trained_classes(generator: nn.Module, classes: int) -> list[int]:
     """Return the classes that a generator or mixture was trained on; all classes if it does not record them."""
     shares = generator.shares.sum(dim=1) if isinstance(generator, ClassMixture) else class_shares(generator, classes)
     return [label for label, share in enumerate(shares.tolist()) if share > 0]

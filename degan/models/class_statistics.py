@@ -8,7 +8,7 @@ averaged over the sites do not put it back, and the samples of a class get the c
 
 Between two exchanges each site also pulls the shared weights towards the hues and sizes of its own classes, and the
 averaged weights match no site's. So a generator that sees real images keeps a second statistic, the mean image of each
-class at low resolution (`track_means`), and `calibrated` shifts the samples of a class to it. This statistic is a
+class at low resolution (`track_means`), and `calibrated_copy` shifts the samples of a class to it. This statistic is a
 weighted sum of the sites' fixed means (`degan.training.class_means`), so observing it repeatedly reveals nothing more.
 
 Both statistics are linear in the batches, so every mode that averages running statistics combines them correctly. The
@@ -28,20 +28,20 @@ import torch.nn.functional as F
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from degan.models.conditional import in_passes, in_turn
+from degan.models.conditional import cyclic_labels, run_in_batches
 
 MIX, SUMS, COUNTS = "class_mix", "class_image_sums", "class_image_counts"
-# The buffers that `calibrated` adds.
-CALIBRATED = "class_means", "class_scales", "class_image_shifts"
+# The buffers that `calibrated_copy` adds.
+CALIBRATION_BUFFERS = "class_means", "class_scales", "class_image_shifts"
 MEAN_SIDE = 16
 MOMENTUM = 1e-3
 # Below this count of a class, half precision on the wire underflows its mean image.
 MIN_COUNT = 1e-5
 # Samples in the pass that calibrates one class. Changing this would change the samples of existing runs.
-CALIBRATED_ON = 256
+CALIBRATION_SAMPLES = 256
 
 
-def track(generator: nn.Module, classes: int) -> None:
+def track_class_mix(generator: nn.Module, classes: int) -> None:
     """Make a conditional generator record the mix of classes in its training batches."""
     generator.register_buffer(MIX, torch.zeros(classes, classes))
     generator.register_forward_pre_hook(_record, with_kwargs=True)
@@ -68,19 +68,19 @@ def record_means(generator: nn.Module, means: torch.Tensor, is_known: torch.Tens
     counts.lerp_(shares, MOMENTUM)
 
 
-def _labels(generator: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> torch.Tensor:
+def _labels_in_call(generator: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> torch.Tensor:
     """Return the labels in a call to a conditional generator."""
-    given = dict(zip(("latents", "labels"), args, strict=False)) | kwargs
-    labels: torch.Tensor | None = given.get("labels")
+    inputs = dict(zip(("latents", "labels"), args, strict=False)) | kwargs
+    labels: torch.Tensor | None = inputs.get("labels")
     if labels is None:
-        return in_turn(len(given["latents"]), len(generator.get_buffer(MIX)), given["latents"].device)
+        return cyclic_labels(len(inputs["latents"]), len(generator.get_buffer(MIX)), inputs["latents"].device)
     return labels
 
 
 def _record(generator: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if generator.training:
         mix = generator.get_buffer(MIX)
-        shares = F.one_hot(_labels(generator, args, kwargs), len(mix)).float().mean(dim=0)
+        shares = F.one_hot(_labels_in_call(generator, args, kwargs), len(mix)).float().mean(dim=0)
         # The factor keeps the values near 1, for codecs with a narrow range.
         mix.lerp_(len(mix) * shares[:, None] * shares, MOMENTUM)
 
@@ -93,7 +93,7 @@ def class_shares(generator: nn.Module, classes: int) -> torch.Tensor:
 
 
 @torch.no_grad()
-def calibrated(generator: nn.Module, latent: int) -> nn.Module:
+def calibrated_copy(generator: nn.Module, latent: int) -> nn.Module:
     """Return a calibrated copy for sampling, in evaluation mode; the generator itself if it tracks no classes.
 
     Args:
@@ -116,7 +116,7 @@ def calibrated(generator: nn.Module, latent: int) -> nn.Module:
 def _calibrate_norms(network: nn.Module, norms: list[_BatchNorm], latent: int) -> None:
     mix = network.get_buffer(MIX).clamp(min=0).cpu()
     mix = torch.where(mix.any(dim=1, keepdim=True), mix, class_shares(network, len(mix)))
-    batches = [_batch_of(row) for row in mix]
+    batches = [_labels_for_mix(row) for row in mix]
     # The classes of one site often have the same batch.
     statistics = {batch: _batch_statistics(network, norms, latent, batch) for batch in dict.fromkeys(batches)}
     for number, norm in enumerate(norms):
@@ -133,32 +133,32 @@ def _calibrate_norms(network: nn.Module, norms: list[_BatchNorm], latent: int) -
 
 def _calibrate_means(network: nn.Module, latent: int) -> None:
     sums, counts = network.get_buffer(SUMS), network.get_buffer(COUNTS)
-    latents = _latents(latent).to(sums.device)
+    latents = _calibration_latents(latent).to(sums.device)
     shifts = torch.zeros_like(sums)
     for label in torch.where(counts > MIN_COUNT)[0].tolist():
-        samples = in_passes(network, latents, torch.full((len(latents),), label, device=sums.device), 64)
-        drawn = F.adaptive_avg_pool2d(samples.mean(dim=0), (sums.shape[2], sums.shape[3]))
-        shifts[label] = sums[label] / counts[label] - drawn
+        samples = run_in_batches(network, latents, torch.full((len(latents),), label, device=sums.device), 64)
+        sample_mean = F.adaptive_avg_pool2d(samples.mean(dim=0), (sums.shape[2], sums.shape[3]))
+        shifts[label] = sums[label] / counts[label] - sample_mean
     network.register_buffer("class_image_shifts", shifts)
     network.register_forward_hook(_shift, with_kwargs=True)
 
 
 def _shift(network: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], samples: torch.Tensor) -> torch.Tensor:
-    shifts = network.get_buffer("class_image_shifts")[_labels(network, args, kwargs)]
+    shifts = network.get_buffer("class_image_shifts")[_labels_in_call(network, args, kwargs)]
     shifted = samples + F.interpolate(shifts, samples.shape[2:], mode="bilinear")
     # A custom generator may have a range other than [-1, 1]; the shift moves no value further outside it.
     return shifted.clamp(samples.clamp(max=-1), samples.clamp(min=1))
 
 
-def _latents(latent: int) -> torch.Tensor:
+def _calibration_latents(latent: int) -> torch.Tensor:
     """Return the calibration latents. Each is followed by its negative, which cancels most of the sampling error."""
-    half = torch.randn(CALIBRATED_ON // 2, latent, generator=torch.Generator().manual_seed(0))
+    half = torch.randn(CALIBRATION_SAMPLES // 2, latent, generator=torch.Generator().manual_seed(0))
     return torch.stack([half, -half], dim=1).flatten(0, 1)
 
 
-def _batch_of(mix: torch.Tensor) -> tuple[int, ...]:
+def _labels_for_mix(mix: torch.Tensor) -> tuple[int, ...]:
     """Return the labels of a batch with these proportions of the classes."""
-    quantiles = (torch.arange(CALIBRATED_ON) + 0.5) / CALIBRATED_ON
+    quantiles = (torch.arange(CALIBRATION_SAMPLES) + 0.5) / CALIBRATION_SAMPLES
     return tuple(torch.searchsorted(mix.cumsum(0) / mix.sum(), quantiles).clamp(max=len(mix) - 1).tolist())
 
 
@@ -170,14 +170,14 @@ def _batch_statistics(
     for norm in norms:
         norm.reset_running_stats()
         norm.momentum, norm.training = None, True
-    network(_latents(latent).to(device), torch.tensor(labels, device=device))
+    network(_calibration_latents(latent).to(device), torch.tensor(labels, device=device))
     for norm in norms:
         norm.training = False
     return [torch.stack([norm.get_buffer("running_mean"), norm.get_buffer("running_var")]) for norm in norms]
 
 
 def _hand_labels(network: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    _set_labels(network, _labels(network, args, kwargs))
+    _set_labels(network, _labels_in_call(network, args, kwargs))
 
 
 def _drop_labels(network: nn.Module, args: tuple[Any, ...], samples: Any) -> None:

@@ -40,7 +40,7 @@ from degan.errors import SettingsError
 from degan.models import custom, size
 from degan.models.backbone import PretrainedNetwork
 from degan.models.private_classifier import PrivateNetwork
-from degan.models.weights import start_uniform
+from degan.models.weights import init_uniform
 from degan.settings.schema.models import (
     AnyClassifier,
     Cnn,
@@ -63,7 +63,7 @@ FOUR_STAGES = {10: (1, 1, 1, 1), 18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
 # Pooling would reduce smaller images to zero pixels.
 MIN_SIDE = {"gn_lenet": 8, "cnn": 4}
 # The middle of the scale from half a star to five, where the mean starts.
-MIDDLE = 2.75
+INITIAL_MEAN_RATING = 2.75
 
 
 class GnLenetNetwork(nn.Module):
@@ -108,18 +108,18 @@ class Block(nn.Module):
     def __init__(self, before: int, after: int, stride: int, norm: str, has_normed_shortcut: bool = False) -> None:
         super().__init__()
         self.first = nn.Conv2d(before, after, 3, stride=stride, padding=1, bias=False)
-        self.first_norm = _norm(norm, after)
+        self.first_norm = _make_norm(norm, after)
         self.second = nn.Conv2d(after, after, 3, padding=1, bias=False)
-        self.second_norm = _norm(norm, after)
+        self.second_norm = _make_norm(norm, after)
         self.shortcut: nn.Module = nn.Identity()
         if before != after:
             self.shortcut = nn.Conv2d(before, after, 1, stride=stride, bias=False)
         if before != after and has_normed_shortcut:
-            self.shortcut = nn.Sequential(self.shortcut, _norm(norm, after))
+            self.shortcut = nn.Sequential(self.shortcut, _make_norm(norm, after))
 
     def forward(self, maps: torch.Tensor) -> torch.Tensor:
-        changed = F.relu(self.first_norm(self.first(maps)))
-        return F.relu(self.second_norm(self.second(changed)) + self.shortcut(maps))
+        residual = F.relu(self.first_norm(self.first(maps)))
+        return F.relu(self.second_norm(self.second(residual)) + self.shortcut(maps))
 
 
 class ResnetNetwork(nn.Module):
@@ -132,13 +132,13 @@ class ResnetNetwork(nn.Module):
         width = settings.width
         stages = FOUR_STAGES.get(settings.depth) or ((settings.depth - 2) // 6,) * 3
         self.stem = nn.Conv2d(channels, width, 3, padding=1, bias=False)
-        self.stem_norm = _norm(settings.norm, width)
+        self.stem_norm = _make_norm(settings.norm, width)
         layers = []
         before = width
         for stage, blocks in enumerate(stages):
-            for place in range(blocks):
+            for index in range(blocks):
                 after = width * 2**stage
-                stride = 2 if stage and not place else 1
+                stride = 2 if stage and not index else 1
                 layers.append(Block(before, after, stride, settings.norm, len(stages) == 4))
                 before = after
         self.body = nn.Sequential(*layers)
@@ -180,7 +180,7 @@ class FactorisationNetwork(nn.Module):
 
     def __init__(self, factors: int, users: int, films: int) -> None:
         super().__init__()
-        self.mean = nn.Parameter(torch.tensor(MIDDLE))
+        self.mean = nn.Parameter(torch.tensor(INITIAL_MEAN_RATING))
         self.user_biases = nn.Parameter(torch.zeros(users, 1))
         self.user_factors = nn.Parameter(torch.empty(users, factors).uniform_(-0.05, 0.05))
         self.film_biases = nn.Parameter(torch.zeros(films, 1))
@@ -193,11 +193,11 @@ class FactorisationNetwork(nn.Module):
         return self.mean + biases.squeeze(1) + products.sum(dim=1)
 
 
-def _norm(name: str, maps: int) -> nn.Module:
+def _make_norm(name: str, maps: int) -> nn.Module:
     return nn.BatchNorm2d(maps) if name == "batch" else nn.GroupNorm(math.gcd(RESNET_GROUPS, maps), maps)
 
 
-def fused(network: nn.Module) -> nn.Module:
+def fuse_batch_norm(network: nn.Module) -> nn.Module:
     """Return a faster, channels-last copy of a network in evaluation mode, with the same outputs.
 
     Each BatchNorm layer is folded into the preceding convolution, if both are in a `Sequential` or a module lists them
@@ -249,10 +249,10 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
         )
     if len(shape) == 1 and name not in ("mlp", "logistic"):
         raise SettingsError(f"classifier.name: {name} needs images; for points, use mlp")
-    least = MIN_SIDE.get(name, 1)
-    if len(shape) == 3 and min(shape[1:]) < least:
+    min_side = MIN_SIDE.get(name, 1)
+    if len(shape) == 3 and min(shape[1:]) < min_side:
         samples = f"the samples are {shape[1]} x {shape[2]}"
-        raise SettingsError(f"classifier.name: {name} needs images of at least {least} x {least}, but {samples}")
+        raise SettingsError(f"classifier.name: {name} needs images of at least {min_side} x {min_side}, but {samples}")
     if isinstance(settings, Resnet) and settings.depth in FOUR_STAGES and max(shape[1:]) < 9:
         # 8 pixels shrink to one, and BatchNorm then has no variance in a batch of one.
         raise SettingsError(f"classifier.image_size: depth {settings.depth} halves an image three times; use 9 or more")
@@ -263,18 +263,18 @@ def build(settings: AnyClassifier, sample_shape: tuple[int, ...], classes: int, 
             )
         if isinstance(settings, PrivateClassifier):
             return PrivateNetwork(classes, None if is_empty else settings.features)
-        fresh = PretrainedNetwork(classes, settings.fine_tune)
-        return fresh if is_empty else fresh.read(settings.features)
+        pretrained = PretrainedNetwork(classes, settings.fine_tune)
+        return pretrained if is_empty else pretrained.read(settings.features)
     if len(shape) == 3:
-        size.check(lambda: [_network(settings, shape, classes)], shape, f"classifier.name: {name}")
-    network = _network(settings, shape, classes)
+        size.check(lambda: [_build_network(settings, shape, classes)], shape, f"classifier.name: {name}")
+    network = _build_network(settings, shape, classes)
     for layer in network.modules():
         if isinstance(layer, nn.Linear | nn.Conv2d):
-            start_uniform(layer)
+            init_uniform(layer)
     return network
 
 
-def _network(settings: AnyClassifier, shape: tuple[int, ...], classes: int) -> nn.Module:
+def _build_network(settings: AnyClassifier, shape: tuple[int, ...], classes: int) -> nn.Module:
     """Create the network that the settings specify, with torch's default initialisation."""
     match settings:
         case GnLenet():

@@ -7,7 +7,7 @@ import torch
 CHROMA_GAIN = 4.0
 
 
-def with_strong_chroma(images: torch.Tensor) -> torch.Tensor:
+def amplify_chroma(images: torch.Tensor) -> torch.Tensor:
     """Amplify each pixel's distance from grey in images (batch, channels, height, width). This is a linear map.
 
     A loss or a discriminator that sees the result weighs hue errors about as much as brightness errors.

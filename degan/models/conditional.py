@@ -32,7 +32,7 @@ from degan.models.weights import WEIGHTED
 ENCODINGS = "numbers", "one_hot", "maps", "column"
 
 
-def encoded(encoding: str, labels: torch.Tensor, classes: int, inputs: torch.Tensor) -> torch.Tensor:
+def encode_labels(encoding: str, labels: torch.Tensor, classes: int, inputs: torch.Tensor) -> torch.Tensor:
     """Encode labels, int64 (batch,), in one of `ENCODINGS`."""
     if encoding == "numbers":
         return labels
@@ -44,27 +44,31 @@ def encoded(encoding: str, labels: torch.Tensor, classes: int, inputs: torch.Ten
     return one_hot[:, :, None, None].expand(-1, -1, *(inputs.shape[2:] or (1, 1)))
 
 
-def in_turn(count: int, classes: int, device: torch.device) -> torch.Tensor:
+def cyclic_labels(count: int, classes: int, device: torch.device) -> torch.Tensor:
     """Return round-robin labels for unlabelled samples: int64 (count,)."""
     return torch.arange(count, device=device) % classes
 
 
-def in_turns_of(batch: int, count: int, classes: Sequence[int]) -> torch.Tensor:
+def cyclic_labels_per_batch(batch: int, count: int, classes: Sequence[int]) -> torch.Tensor:
     """Return round-robin labels from these classes, restarting with each batch: int64 (count,)."""
     return torch.tensor(classes)[torch.arange(count) % batch % len(classes)]
 
 
-def called(network: Callable[..., torch.Tensor], inputs: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
+def call_with_labels(
+    network: Callable[..., torch.Tensor], inputs: torch.Tensor, labels: torch.Tensor | None
+) -> torch.Tensor:
     """Call the network, with the labels if there are any."""
     return network(inputs) if labels is None else network(inputs, labels)
 
 
-def in_passes(
+def run_in_batches(
     network: Callable[..., torch.Tensor], latents: torch.Tensor, labels: torch.Tensor | None, size: int
 ) -> torch.Tensor:
     """Run a generator on at most `size` latents per forward pass; a conditional generator needs the labels."""
     label_batches = itertools.repeat(None) if labels is None else labels.split(size)
-    return torch.cat([called(network, some, of) for some, of in zip(latents.split(size), label_batches, strict=False)])
+    return torch.cat(
+        [call_with_labels(network, chunk, y) for chunk, y in zip(latents.split(size), label_batches, strict=False)]
+    )
 
 
 class ClassLatents(nn.Module):
@@ -109,13 +113,13 @@ class ConditionalGenerator(nn.Module):
 
     def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         if labels is None:
-            labels = in_turn(len(latents), self.classes, latents.device)
+            labels = cyclic_labels(len(latents), self.classes, latents.device)
         latents = latents.flatten(1)
         if self.class_latents is not None:
             latents = self.class_latents(latents, labels)
         if self.encoding is None:
-            return called(self.network, latents + self.places(labels), None)
-        return called(self.network, latents, encoded(self.encoding, labels, self.classes, latents))
+            return call_with_labels(self.network, latents + self.places(labels), None)
+        return call_with_labels(self.network, latents, encode_labels(self.encoding, labels, self.classes, latents))
 
 
 class LabelledDiscriminator(nn.Module):
@@ -127,8 +131,8 @@ class LabelledDiscriminator(nn.Module):
 
     def forward(self, samples: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         if labels is None:
-            labels = in_turn(len(samples), self.classes, samples.device)
-        return called(self.network, samples, encoded(self.encoding, labels, self.classes, samples))
+            labels = cyclic_labels(len(samples), self.classes, samples.device)
+        return call_with_labels(self.network, samples, encode_labels(self.encoding, labels, self.classes, samples))
 
 
 class ConditionalDiscriminator(nn.Module):
@@ -153,7 +157,7 @@ class ConditionalDiscriminator(nn.Module):
 
     def forward(self, samples: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         if labels is None:
-            labels = in_turn(len(samples), self.classes, samples.device)
+            labels = cyclic_labels(len(samples), self.classes, samples.device)
         logits, features, self._features = self.network(samples), self._features, None
         assert features is not None, "the last layer is a part of the pass"
         with_class: torch.Tensor = logits + (self.directions(labels) * features.flatten(1)).sum(dim=1)

@@ -15,15 +15,15 @@ from degan.errors import UsageError
 from degan.models import endings, input_forms, layer_modes, lightning
 from degan.models.conditional import ConditionalGenerator, LabelledDiscriminator
 from degan.models.evaluating import device_of, evaluating
-from degan.models.input_forms import TRIED, InputForm
+from degan.models.input_forms import TRIAL_BATCH_SIZE, InputForm
 from degan.settings.schema.models import OwnModel
 from degan.utils.device_draws import drawn_on_cpu
 
-LABELS = re.compile(r"y|c|cls|.*(label|class|cond|target).*")
+LABEL_PARAMETER = re.compile(r"y|c|cls|.*(label|class|cond|target).*")
 # The attribute of a generator that has the name of its last activation.
 ENDING = "_degan_ending"
 # How far the data may fall below a generator's lowest output without a warning.
-MARGIN = 0.25
+RANGE_TOLERANCE = 0.25
 
 
 def build(settings: OwnModel, sample_shape: tuple[int, ...], classes: int = 0) -> tuple[nn.Module, nn.Module]:
@@ -34,53 +34,63 @@ def build(settings: OwnModel, sample_shape: tuple[int, ...], classes: int = 0) -
     Raises:
         UsageError: a network fails, or returns the wrong shape.
     """
-    generator, discriminator = (_network(name, "model.name") for name in ("generator", "discriminator"))
+    generator, discriminator = (_build_network(name, "model.name") for name in ("generator", "discriminator"))
     lightning.check("generator", generator)
     lightning.check("discriminator", discriminator)
-    generator = _generator(generator, settings.latent, sample_shape, classes)
-    discriminator = _discriminator(discriminator, sample_shape, classes)
+    generator = _adapt_generator(generator, settings.latent, sample_shape, classes)
+    discriminator = _adapt_discriminator(discriminator, sample_shape, classes)
     if not hasattr(generator, "latent"):
         vars(generator)["latent"] = input_forms.latent_of(generator, settings.latent)
     return generator, discriminator
 
 
-def _generator(network: nn.Module, latent: int, sample_shape: tuple[int, ...], classes: int) -> nn.Module:
+def _adapt_generator(network: nn.Module, latent: int, sample_shape: tuple[int, ...], classes: int) -> nn.Module:
     def tried(generator: nn.Module, size: int) -> nn.Module:
         hint = "the shape of the data; model.image_size resizes images"
-        _try("generator", generator, torch.randn(TRIED, size), (TRIED, *sample_shape), hint)
+        _trial_forward(
+            "generator", generator, torch.randn(TRIAL_BATCH_SIZE, size), (TRIAL_BATCH_SIZE, *sample_shape), hint
+        )
         return generator
 
     try:
-        return _without_labels("generator", tried(network, latent), classes)
+        return _warn_if_labels_unused("generator", tried(network, latent), classes)
     except UsageError as error:
         shapes = input_forms.latent_shapes(network, latent, classes)
-        shape, encoding = _form("generator", network, shapes, classes, error)
+        shape, encoding = _find_input_form("generator", network, shapes, classes, error)
 
     size = shape[0]
     if size != latent and latent != OwnModel().latent:
         raise UsageError(f"your generator takes {size} latents, and model.latent is {latent}; set it to {size}")
     if size != latent:
         user_code.warn(f"your generator takes {size} latents, so it gets {size} instead of model.latent: {latent}")
-    input_forms.take_latents(network, shape)
+    input_forms.adapt_latent_shape(network, shape)
     if encoding is None:
-        return _without_labels("generator", tried(network, size), classes)
-    return _for_all_classes("generator", tried(ConditionalGenerator(network, size, classes, encoding), size), (size,))
+        return _warn_if_labels_unused("generator", tried(network, size), classes)
+    return _check_last_class("generator", tried(ConditionalGenerator(network, size, classes, encoding), size), (size,))
 
 
-def _discriminator(network: nn.Module, sample_shape: tuple[int, ...], classes: int) -> nn.Module:
+def _adapt_discriminator(network: nn.Module, sample_shape: tuple[int, ...], classes: int) -> nn.Module:
     def tried(discriminator: nn.Module) -> nn.Module:
-        _try("discriminator", discriminator, torch.zeros(TRIED, *sample_shape), (TRIED,), "one logit for each sample")
+        _trial_forward(
+            "discriminator",
+            discriminator,
+            torch.zeros(TRIAL_BATCH_SIZE, *sample_shape),
+            (TRIAL_BATCH_SIZE,),
+            "one logit for each sample",
+        )
         return discriminator
 
     try:
-        return _without_labels("discriminator", tried(network), classes)
+        return _warn_if_labels_unused("discriminator", tried(network), classes)
     except UsageError as error:
-        _, encoding = _form("discriminator", network, [sample_shape], classes, error)
+        _, encoding = _find_input_form("discriminator", network, [sample_shape], classes, error)
     assert encoding is not None, "the samples have one shape, with which the plain call has failed"
-    return _for_all_classes("discriminator", tried(LabelledDiscriminator(network, classes, encoding)), sample_shape)
+    return _check_last_class("discriminator", tried(LabelledDiscriminator(network, classes, encoding)), sample_shape)
 
 
-def _form(name: str, network: nn.Module, shapes: list[tuple[int, ...]], classes: int, error: UsageError) -> InputForm:
+def _find_input_form(
+    name: str, network: nn.Module, shapes: list[tuple[int, ...]], classes: int, error: UsageError
+) -> InputForm:
     """Find a network's input format after the plain call has failed. Raises `error` if no format works."""
     second = input_forms.second_parameter(network)
     needs_labels = second is not None and second.default is second.empty
@@ -101,10 +111,10 @@ def _is_script(name: str, network: nn.Module) -> bool:
     return name == "generator" and isinstance(network, torch.jit.ScriptModule)
 
 
-def _without_labels(name: str, network: nn.Module, classes: int) -> nn.Module:
+def _warn_if_labels_unused(name: str, network: nn.Module, classes: int) -> nn.Module:
     """Warn about a network that runs without labels in a conditional run, although it has a parameter for them."""
     second = input_forms.second_parameter(network)
-    if classes and second is not None and LABELS.fullmatch(second.name):
+    if classes and second is not None and LABEL_PARAMETER.fullmatch(second.name):
         user_code.warn(
             f"your {name} gets no `{second.name}`, because that parameter has a default, and degan adds its own class "
             "embedding instead; remove the default to get the labels"
@@ -112,26 +122,29 @@ def _without_labels(name: str, network: nn.Module, classes: int) -> nn.Module:
     return network
 
 
-def _for_all_classes(name: str, network: nn.Module, shape: tuple[int, ...]) -> nn.Module:
+def _check_last_class(name: str, network: nn.Module, shape: tuple[int, ...]) -> nn.Module:
     """Try a conditional network on the highest label. Raises UsageError if it was built for fewer classes."""
     classes = int(vars(network)["classes"])
     with evaluating(network), torch.no_grad():
         device = device_of(network)
-        inputs = torch.zeros(TRIED, *shape, device=device), torch.full((TRIED,), classes - 1, device=device)
+        inputs = (
+            torch.zeros(TRIAL_BATCH_SIZE, *shape, device=device),
+            torch.full((TRIAL_BATCH_SIZE,), classes - 1, device=device),
+        )
         user_code.call(f"{name} for the last of the data's {classes} classes", network, *inputs)
     return network
 
 
 def build_classifier(sample_shape: tuple[int, ...], classes: int) -> nn.Module:
     """Build the user's classifier for samples of any shape. Raises like `build`."""
-    network = _network("classifier", "classifier.name")
+    network = _build_network("classifier", "classifier.name")
     hint = "one logit for each class" + (
-        "; for other outputs, call it model" if user_code.optional("loss") is not None else ""
+        "; for other outputs, call it model" if user_code.optional_part("loss") is not None else ""
     )
-    samples = torch.zeros(TRIED, *sample_shape, device=device_of(network))
+    samples = torch.zeros(TRIAL_BATCH_SIZE, *sample_shape, device=device_of(network))
     if _takes_only_integers(network, samples):
         network.register_forward_pre_hook(_as_integers)
-    _try("classifier", network, samples, (TRIED, classes), hint)
+    _trial_forward("classifier", network, samples, (TRIAL_BATCH_SIZE, classes), hint)
     return network
 
 
@@ -168,7 +181,7 @@ def trial_samples(
 
 def build_model(name: str) -> nn.Module:
     """Build a custom task's network, unmodified; only its loss knows how to call it. Raises UsageError."""
-    network = _network(name, "classifier.name")
+    network = _build_network(name, "classifier.name")
     if not any(parameter.requires_grad for parameter in network.parameters()):
         raise UsageError(f"your {name} has no parameter to train")
     if lazy := [path for path, parameter in network.named_parameters() if is_lazy(parameter)]:
@@ -182,14 +195,14 @@ def check_range(networks: Mapping[str, nn.Module], samples: torch.Tensor) -> Non
     """Warn about a custom generator whose last activation cannot reach the values of these training samples."""
     layers = networks["generator"].modules() if "generator" in networks else ()
     ending = next((vars(layer)[ENDING] for layer in layers if ENDING in vars(layer)), "")
-    if ending and (lowest := float(samples.min())) < endings.LOWEST[ending] - MARGIN:
+    if ending and (lowest := float(samples.min())) < endings.LOWEST[ending] - RANGE_TOLERANCE:
         user_code.warn(
             f"your generator ends with {ending}, which gives no value below {endings.LOWEST[ending]:g}, and the data "
             f"has values down to {lowest:.2g}; end it with tanh for data from -1 to 1, or scale the data"
         )
 
 
-def _network(name: str, key: str) -> nn.Module:
+def _build_network(name: str, key: str) -> nn.Module:
     network = user_code.made(name, key)
     if not isinstance(network, nn.Module):
         raise UsageError(f"your {name} gives a {type(network).__name__}; expected a torch.nn.Module")
@@ -218,21 +231,23 @@ def _check_devices(name: str, network: nn.Module) -> None:
         )
 
 
-def _try(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[int, ...], hint: str) -> None:
+def _trial_forward(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[int, ...], hint: str) -> None:
     """Call a network once on its device, in evaluation mode, which also gives a lazy layer its shape and weights."""
     samples = samples.to(device_of(network))
     lazy = drawn_on_cpu() if any(map(is_lazy, network.parameters())) else contextlib.nullcontext()
-    with evaluating(network) as seen, torch.no_grad(), lazy:
-        if seen is None:
+    with evaluating(network) as evaluated, torch.no_grad(), lazy:
+        if evaluated is None:
             raise UsageError(f"your {name} has a method `train` that returns None; end it with `return self`")
-        output, ending = user_code.call(f"{name} for {_shape(samples)}", endings.traced, network, samples)
+        output, ending = user_code.call(
+            f"{name} for {_shape_text(samples)}", endings.trace_activation, network, samples
+        )
     if not isinstance(output, torch.Tensor):
         raise UsageError(f"your {name} gives a {type(output).__name__}; expected a tensor {_text(expected)}")
-    if len(expected) == 1 and output.dim() > 1 and output.numel() == len(output) == TRIED:
+    if len(expected) == 1 and output.dim() > 1 and output.numel() == len(output) == TRIAL_BATCH_SIZE:
         network.register_forward_hook(_flattened)
     elif tuple(output.shape) != expected:
         raise UsageError(
-            f"your {name} gives {_shape(output)} for {_shape(samples)}; expected {_text(expected)} ({hint})"
+            f"your {name} gives {_shape_text(output)} for {_shape_text(samples)}; expected {_text(expected)} ({hint})"
         )
     if not any(parameter.requires_grad for parameter in network.parameters()):
         raise UsageError(f"your {name} has no parameter to train")
@@ -240,10 +255,10 @@ def _try(name: str, network: nn.Module, samples: torch.Tensor, expected: tuple[i
         vars(network)[ENDING] = ending.name
         return
     if name == "classifier":
-        lightning.check(name, network, (samples, samples.new_zeros(TRIED, dtype=torch.int64)))
-        if user_code.optional("loss") is not None or lightning.functions(network)[0] is not None:
+        lightning.check(name, network, (samples, samples.new_zeros(TRIAL_BATCH_SIZE, dtype=torch.int64)))
+        if user_code.optional_part("loss") is not None or lightning.functions(network)[0] is not None:
             return  # The user's loss expects the outputs as they are.
-    if warning := endings.correct(name, network, samples, output, ending):
+    if warning := endings.ensure_logits(name, network, samples, output, ending):
         user_code.warn(warning)
 
 
@@ -251,7 +266,7 @@ def _flattened(network: nn.Module, inputs: tuple[torch.Tensor, ...], logits: tor
     return logits.flatten()
 
 
-def _shape(tensor: torch.Tensor) -> str:
+def _shape_text(tensor: torch.Tensor) -> str:
     return _text(tuple(tensor.shape))
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from degan.models.weights import start_normal
+from degan.models.weights import init_normal
 from degan.settings.schema.models import Degan
 
 
@@ -76,5 +76,5 @@ def build(settings: Degan, sample_shape: tuple[int, ...]) -> tuple[Generator, Di
     """Create the generator and discriminator for images of `sample_shape` (channels, 28, 28)."""
     pair = Generator(settings, sample_shape[0]), Discriminator(sample_shape[0])
     for network in pair:
-        start_normal(network)
+        init_normal(network)
     return pair

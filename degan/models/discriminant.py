@@ -18,9 +18,9 @@ from collections.abc import Iterable
 import numpy as np
 
 # How far the logit of a class without samples is below the mean of the others.
-ABSENT = 100.0
+ABSENT_CLASS_MARGIN = 100.0
 # A within-class variance below this fraction of the features' mean square is rounding error.
-ROUNDING = 1e-12
+MIN_RELATIVE_VARIANCE = 1e-12
 
 
 def size_of(classes: int, features: int) -> int:
@@ -40,11 +40,11 @@ def sums_of(batches: Iterable[tuple[np.ndarray, np.ndarray]], classes: int, feat
     return np.concatenate([counts, totals.ravel(), moment[np.triu_indices(features)]])
 
 
-def head_of(sums: np.ndarray, classes: int, features: int, shrinkage: float) -> tuple[np.ndarray, np.ndarray]:
+def solve_head(sums: np.ndarray, classes: int, features: int, shrinkage: float) -> tuple[np.ndarray, np.ndarray]:
     """Return float64 weight (classes, features) and bias (classes,). A class without samples is never predicted."""
     counts, totals, triangle = np.split(sums, [classes, classes * (1 + features)])
-    is_held = counts > 0
-    counts, totals = counts[is_held], totals.reshape(classes, features)[is_held]
+    is_present = counts > 0
+    counts, totals = counts[is_present], totals.reshape(classes, features)[is_present]
     moment = np.zeros((features, features))
     moment[np.triu_indices(features)] = triangle
     moment += np.triu(moment, 1).T
@@ -53,17 +53,17 @@ def head_of(sums: np.ndarray, classes: int, features: int, shrinkage: float) -> 
     centre = priors @ means
     covariance = (moment - means.T @ totals) / counts.sum()
     variance, square = np.trace(covariance) / features, np.trace(moment) / counts.sum() / features
-    if variance > ROUNDING * square:
+    if variance > MIN_RELATIVE_VARIANCE * square:
         covariance = (1 - shrinkage) * covariance + shrinkage * variance * np.eye(features)
     else:
         # With one sample per class, fall back to the nearest class mean.
         covariance = (priors @ np.square(means - centre).mean(axis=1) or 1.0) * np.eye(features)
 
     # Centred, so that the logits have no large common offset for float32 to round.
-    held_weight = np.linalg.solve(covariance, (means - centre).T).T
-    held_bias = np.log(priors) - (held_weight * (means + centre)).sum(axis=1) / 2
+    present_weight = np.linalg.solve(covariance, (means - centre).T).T
+    present_bias = np.log(priors) - (present_weight * (means + centre)).sum(axis=1) / 2
     # The weights' mean is zero, so the largest logit of any sample is at least the biases' mean.
     weight = np.zeros((classes, features))
-    bias = np.full(classes, priors @ held_bias - ABSENT)
-    weight[is_held], bias[is_held] = held_weight, held_bias
+    bias = np.full(classes, priors @ present_bias - ABSENT_CLASS_MARGIN)
+    weight[is_present], bias[is_present] = present_weight, present_bias
     return weight, bias

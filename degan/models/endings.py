@@ -29,7 +29,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 # Functions that preserve an activation's range: they reshape, select, convert or average.
-PASSING = frozenset(
+RANGE_PRESERVING = frozenset(
     {"view", "view_as", "reshape", "flatten", "unflatten", "squeeze", "unsqueeze", "permute", "transpose", "t"}
     | {"getitem", "select", "contiguous", "clone", "to", "float", "type_as", "dropout"}
     | {"double", "half", "type", "cpu", "cuda", "mean", "avg_pool2d", "adaptive_avg_pool2d"}
@@ -44,7 +44,7 @@ SYNONYMS = {"expit": "sigmoid", "special_expit": "sigmoid", "logsigmoid": "log_s
 # The operations of 1 / (1 + exp(-x)), last first.
 DIVISIONS, SUMS = ("rdiv", "rtruediv", "reciprocal"), ("add", "radd")
 # With a constant, these leave a bounded value bounded.
-ADJUSTING = frozenset({*SUMS, "sub", "rsub", "neg", "clamp", "clip", "clamp_min", "clamp_max"})
+BOUND_PRESERVING = frozenset({*SUMS, "sub", "rsub", "neg", "clamp", "clip", "clamp_min", "clamp_max"})
 QUOTIENTS = "div", "truediv"
 # For a loss's autograd node: the loss's name, the input that it expects, and the nodes that give a wrong input.
 MISMATCHES = {
@@ -53,12 +53,12 @@ MISMATCHES = {
     "NllLoss": ("nll_loss", "log_softmax", ("Softmax", "Sigmoid", "Addmm")),
     "NllLoss2D": ("nll_loss", "log_softmax", ("Softmax", "Sigmoid", "Convolution")),
 }
-PASSING_NODES = frozenset(
+RANGE_PRESERVING_NODES = frozenset(
     {"View", "UnsafeView", "ReshapeAlias", "Squeeze", "Unsqueeze", "Permute", "Transpose", "T", "Select", "Slice"}
     | {"Clone", "ToCopy", "Alias", "Clamp"}
 )
 # The layers whose input is a logit.
-BYPASSED = (nn.Sigmoid, nn.Hardsigmoid, nn.LogSigmoid, nn.Softmax, nn.LogSoftmax)
+PROBABILITY_LAYERS = (nn.Sigmoid, nn.Hardsigmoid, nn.LogSigmoid, nn.Softmax, nn.LogSoftmax)
 
 
 class Ending(NamedTuple):
@@ -66,7 +66,7 @@ class Ending(NamedTuple):
 
     Attributes:
         name: a key of `LOWEST`; "" for none.
-        layer: the path of the layer of `BYPASSED` that computes it and nothing else; None if there is none.
+        layer: the path of the layer of `PROBABILITY_LAYERS` that computes it and nothing else; None if there is none.
         bounded_by: if `name` is empty, what still bounds the outputs, as in `sigmoid(x).clamp(0.01, 0.99)`.
     """
 
@@ -107,27 +107,29 @@ class _Trace(TorchFunctionMode):
                 tensor = call.source
 
 
-def traced(network: nn.Module, samples: torch.Tensor) -> tuple[Any, Ending]:
+def trace_activation(network: nn.Module, samples: torch.Tensor) -> tuple[Any, Ending]:
     """Call a network, and return its output and its last activation. Raises whatever the network raises."""
     if isinstance(network, torch.jit.ScriptModule):
         return network(samples), _ending_of_script(network)
 
-    outputs: dict[nn.Module, list[torch.Tensor]] = {one: [] for one in network.modules() if isinstance(one, BYPASSED)}
+    outputs: dict[nn.Module, list[torch.Tensor]] = {
+        one: [] for one in network.modules() if isinstance(one, PROBABILITY_LAYERS)
+    }
     with contextlib.ExitStack() as hooks, _Trace() as trace:
         for one in outputs:
             hooks.enter_context(one.register_forward_hook(lambda layer, _, output: outputs[layer].append(output)))
         result = network(samples)
 
-    calls = [call for call in trace.back_from(result) if call.name not in PASSING]
+    calls = [call for call in trace.back_from(result) if call.name not in RANGE_PRESERVING]
     name = _activation([call.name for call in calls])
     for path, one in network.named_modules():
         # A layer that is used twice is also a hidden activation.
         if name and len(outputs.get(one, ())) == 1 and outputs[one][0] is calls[0].result:
             return result, Ending(name, path)
-    return result, Ending(name) if name else Ending(bounded_by=_bound(calls))
+    return result, Ending(name) if name else Ending(bounded_by=_bounding_activation(calls))
 
 
-def _bound(calls: list[_Call]) -> str:
+def _bounding_activation(calls: list[_Call]) -> str:
     """Return the activation before any final operations with constants, unless they widen its range; else ""."""
     names = [call.name for call in itertools.dropwhile(_only_adjusts, calls)]
     match names:
@@ -143,32 +145,32 @@ def _only_adjusts(call: _Call) -> bool:
         return False
     if call.name in ("mul", "rmul", *QUOTIENTS) and call.others and call.others[0] is not None:
         return bool(abs(call.others[0]) >= 1 if call.name in QUOTIENTS else abs(call.others[0]) <= 1)
-    return call.name in ADJUSTING
+    return call.name in BOUND_PRESERVING
 
 
-def mismatch_in(loss: torch.Tensor) -> str:
+def loss_input_warning(loss: torch.Tensor) -> str:
     """Return a warning if a torch loss in this tensor's autograd graph gets the wrong kind of input; else ""."""
     seen = set()
-    waiting = [loss.grad_fn]
-    while waiting:
-        if (node := waiting.pop()) is None or node in seen:
+    stack = [loss.grad_fn]
+    while stack:
+        if (node := stack.pop()) is None or node in seen:
             continue
         seen.add(node)
-        waiting += [before for before, _ in node.next_functions]
-        if _kind(node) not in MISMATCHES:
+        stack += [before for before, _ in node.next_functions]
+        if _node_kind(node) not in MISMATCHES:
             continue
-        name, expected, wrong = MISMATCHES[_kind(node)]
+        name, expected, wrong = MISMATCHES[_node_kind(node)]
         source = node.next_functions[0][0]
-        while source is not None and _kind(source) in PASSING_NODES:
+        while source is not None and _node_kind(source) in RANGE_PRESERVING_NODES:
             source = source.next_functions[0][0]
-        if source is not None and _kind(source) in wrong:
-            found = _kind(source).lower().replace("addmm", "linear layer")
-            fix = f"remove the {found}" if expected == "logits" else "use cross_entropy on the logits"
-            return f"your loss gives the output of a {found} to {name}, which expects {expected}; {fix}"
+        if source is not None and _node_kind(source) in wrong:
+            activation = _node_kind(source).lower().replace("addmm", "linear layer")
+            fix = f"remove the {activation}" if expected == "logits" else "use cross_entropy on the logits"
+            return f"your loss gives the output of a {activation} to {name}, which expects {expected}; {fix}"
     return ""
 
 
-def _kind(node: torch.autograd.graph.Node) -> str:
+def _node_kind(node: torch.autograd.graph.Node) -> str:
     return node.name().partition("Backward")[0]
 
 
@@ -180,7 +182,7 @@ def _ending_of_script(network: torch.jit.ScriptModule) -> Ending:
     while node.kind().startswith("aten::") and node.inputsSize():
         names.append(node.kind().removeprefix("aten::").strip("_"))
         node = node.inputsAt(0).node()
-    return Ending(_activation([name for name in names if name not in PASSING]))
+    return Ending(_activation([name for name in names if name not in RANGE_PRESERVING]))
 
 
 def _activation(names: list[str]) -> str:
@@ -197,11 +199,11 @@ def _activation(names: list[str]) -> str:
     return ""
 
 
-def correct(role: str, network: nn.Module, samples: torch.Tensor, outputs: torch.Tensor, ending: Ending) -> str:
+def ensure_logits(role: str, network: nn.Module, samples: torch.Tensor, outputs: torch.Tensor, ending: Ending) -> str:
     """Make a `discriminator` or a `classifier` return logits if possible, and return a warning, or "".
 
     Args:
-        outputs, ending: the result of `traced` for these samples, in evaluation mode.
+        outputs, ending: the result of `trace_activation` for these samples, in evaluation mode.
     """
     # TorchScript does not support hooks.
     is_script = isinstance(network, torch.jit.ScriptModule)
@@ -233,9 +235,9 @@ def _ending_in_training(network: nn.Module, samples: torch.Tensor) -> Ending | N
     """Find the last activation in training mode, on a copy since the pass changes buffers; None if that fails."""
     try:
         with torch.random.fork_rng(devices=[]), torch.no_grad():
-            twin = copy.deepcopy(network)
-            twin.train()
-            return traced(twin, samples)[1]
+            clone = copy.deepcopy(network)
+            clone.train()
+            return trace_activation(clone, samples)[1]
     except Exception:
         return None
 
@@ -255,7 +257,7 @@ def _log(network: nn.Module, inputs: tuple[torch.Tensor, ...], probabilities: to
 
 @contextlib.contextmanager
 def without_corrections(network: nn.Module) -> Iterator[None]:
-    """Temporarily remove the hooks that `correct` added."""
+    """Temporarily remove the hooks that `ensure_logits` added."""
     hooks = [(layer._forward_hooks, dict(layer._forward_hooks)) for layer in network.modules() if layer._forward_hooks]
     remove_corrections(network)
     try:
@@ -267,7 +269,7 @@ def without_corrections(network: nn.Module) -> Iterator[None]:
 
 
 def remove_corrections(network: nn.Module) -> nn.Module:
-    """Remove the hooks that `correct` added, and return the network."""
+    """Remove the hooks that `ensure_logits` added, and return the network."""
     for layer in network.modules():
         for key in [key for key, hook in layer._forward_hooks.items() if hook in (_bypass, _logit, _log)]:
             del layer._forward_hooks[key]

@@ -25,14 +25,14 @@ def device_of(network: nn.Module) -> torch.device:
 
 
 def to_cpu(network: nn.Module) -> nn.Module:
-    """Move the network to the CPU, and record its previous device for `where_built`."""
+    """Move the network to the CPU, and record its previous device for `on_original_device`."""
     if (device := device_of(network)).type != "cpu":
         vars(network)[_BUILT_ON] = device
     return network.cpu()
 
 
 @contextlib.contextmanager
-def where_built(network: nn.Module) -> Iterator[torch.device]:
+def on_original_device(network: nn.Module) -> Iterator[torch.device]:
     """Temporarily move the network to its original device, where it may have tensors that `to` does not move."""
     before = device_of(network)
     try:
@@ -44,15 +44,15 @@ def where_built(network: nn.Module) -> Iterator[torch.device]:
 @contextlib.contextmanager
 def evaluating(network: nn.Module) -> Iterator[nn.Module]:
     """Put the network in evaluation mode, and restore its modes afterwards."""
-    with restored(network):
+    with preserve_modes(network):
         yield network.eval()
 
 
 @contextlib.contextmanager
-def restored(network: nn.Module) -> Iterator[None]:
+def preserve_modes(network: nn.Module) -> Iterator[None]:
     """Restore the modes, dtypes and devices of modules and tensors afterwards; new values persist."""
     modes = {module: module.training for module in network.modules()}
-    tensors = {name: (one.data, one.requires_grad) for name, one in _tensors(network)}
+    tensors = {name: (tensor.data, tensor.requires_grad) for name, tensor in _tensors(network)}
     try:
         yield
     finally:
@@ -60,27 +60,27 @@ def restored(network: nn.Module) -> Iterator[None]:
         network.train(modes[network])
         for module, is_training in modes.items():
             module.training = is_training
-        for name, one in _tensors(network):
+        for name, tensor in _tensors(network):
             if name in tensors:
                 before, needs_gradient = tensors[name]
-                if (one.dtype, one.device) != (before.dtype, before.device):
+                if (tensor.dtype, tensor.device) != (before.dtype, before.device):
                     # Such as `network.half()`. A mere cast does not count as new values.
-                    one.grad = None
-                    one.data = before if torch.equal(before.to(one), one) else one.detach().to(before)
-                if one.requires_grad != needs_gradient:
-                    one.requires_grad_(needs_gradient)
+                    tensor.grad = None
+                    tensor.data = before if torch.equal(before.to(tensor), tensor) else tensor.detach().to(before)
+                if tensor.requires_grad != needs_gradient:
+                    tensor.requires_grad_(needs_gradient)
 
 
 @contextlib.contextmanager
-def unchanged(network: nn.Module) -> Iterator[None]:
-    """Like `restored`, but also restore the values of parameters and buffers."""
+def preserve_state(network: nn.Module) -> Iterator[None]:
+    """Like `preserve_modes`, but also restore the values of parameters and buffers."""
     frozen_bytes = sum(one.nbytes for one in network.parameters() if not one.requires_grad)
     copied = [one for one in network.parameters() if one.requires_grad or frozen_bytes <= _MAX_FROZEN_BYTES]
     values = [(one, one.data, one.detach().clone()) for one in (*copied, *network.buffers())]
     # A module may replace a buffer or a parameter instead of writing into it.
     owners = [(owned, dict(owned.items())) for one in network.modules() for owned in (one._buffers, one._parameters)]
     try:
-        with restored(network):
+        with preserve_modes(network):
             yield
     finally:
         for owned, before in owners:

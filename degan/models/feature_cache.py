@@ -25,7 +25,7 @@ FOLDER, KEY = "features", "features"
 # How long a worker waits for another worker that is computing the same batch, before it computes the batch itself.
 LOCK_TIMEOUT_S = 120.0
 # The number of images whose features stay in memory: about 300 MB for a ResNet-18.
-MAX_REMEMBERED = 2**16
+MAX_CACHED_IMAGES = 2**16
 
 
 class FeatureCache:
@@ -45,8 +45,8 @@ class FeatureCache:
             return torch.stack([self._rows[key] for key in keys]).to(images.device)
 
         self._digest = self._digest or _digest_of(backbone)
-        features = _from_folder(images, backbone, self._digest)
-        if len(self._rows) < MAX_REMEMBERED:
+        features = _load_or_compute(images, backbone, self._digest)
+        if len(self._rows) < MAX_CACHED_IMAGES:
             self._rows |= zip(keys, features.cpu().clone(), strict=True)
         return features
 
@@ -58,7 +58,9 @@ def _digest_of(backbone: nn.Module) -> str:
     return digest.hexdigest()
 
 
-def _from_folder(images: torch.Tensor, backbone: Callable[[torch.Tensor], torch.Tensor], digest: str) -> torch.Tensor:
+def _load_or_compute(
+    images: torch.Tensor, backbone: Callable[[torch.Tensor], torch.Tensor], digest: str
+) -> torch.Tensor:
     key = xxhash.xxh3_128(f"{digest} {images.device.type} {images.dtype} {tuple(images.shape)}".encode())
     key.update(images.cpu().contiguous().numpy().data)
 

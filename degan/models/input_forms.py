@@ -16,13 +16,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from degan.models.conditional import ENCODINGS, encoded
+from degan.models.conditional import ENCODINGS, encode_labels
 from degan.models.evaluating import device_of, evaluating
 
-TRIED = 2
+TRIAL_BATCH_SIZE = 2
 LATENT = "_degan_latent"
 # The layer that takes the latents is searched among this many layers with weights.
-FIRST_LAYERS = 8
+MAX_SEARCHED_LAYERS = 8
 
 
 class InputForm(NamedTuple):
@@ -50,12 +50,14 @@ def find(network: nn.Module, shapes: Sequence[tuple[int, ...]], classes: int) ->
 
 
 def _runs(network: nn.Module, form: InputForm, classes: int) -> bool:
-    inputs = [torch.zeros(TRIED, *form.shape, device=device_of(network))]
+    inputs = [torch.zeros(TRIAL_BATCH_SIZE, *form.shape, device=device_of(network))]
     if form.encoding is not None:
-        inputs.append(encoded(form.encoding, inputs[0].new_zeros(TRIED, dtype=torch.int64), classes, inputs[0]))
+        inputs.append(
+            encode_labels(form.encoding, inputs[0].new_zeros(TRIAL_BATCH_SIZE, dtype=torch.int64), classes, inputs[0])
+        )
     try:
         with evaluating(network), torch.no_grad():
-            return len(network(*inputs)) == TRIED
+            return len(network(*inputs)) == TRIAL_BATCH_SIZE
     except Exception:
         return False
 
@@ -63,9 +65,9 @@ def _runs(network: nn.Module, form: InputForm, classes: int) -> bool:
 def latent_shapes(generator: nn.Module, latent: int, classes: int) -> list[tuple[int, ...]]:
     """Return the candidate shapes of one latent vector, with size `latent` first."""
     embedded = [layer.embedding_dim for layer in generator.modules() if isinstance(layer, nn.Embedding)]
-    widths = list(itertools.islice(_input_widths(generator), FIRST_LAYERS))
+    widths = list(itertools.islice(_input_widths(generator), MAX_SEARCHED_LAYERS))
     # A layer may take the latents together with the labels.
-    sizes = [latent, *(width - beside for width in widths for beside in (0, classes, *embedded, *widths))]
+    sizes = [latent, *(width - extra for width in widths for extra in (0, classes, *embedded, *widths))]
     return [shape for size in dict.fromkeys(sizes) if size > 0 for shape in ((size,), (size, 1, 1))]
 
 
@@ -76,7 +78,7 @@ def _input_widths(network: nn.Module) -> Iterator[int]:
             yield width
 
 
-def take_latents(generator: nn.Module, shape: tuple[int, ...]) -> None:
+def adapt_latent_shape(generator: nn.Module, shape: tuple[int, ...]) -> None:
     """Make a generator for latents of this shape also accept them as (batch, latent). Its tensors keep their names."""
     vars(generator)[LATENT] = shape[0]
     if len(shape) > 1:

@@ -11,19 +11,19 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.dropout import _DropoutNd
 
-TRAINS = "_degan_trains"
+TRAINING_MODE = "_degan_trains"
 
 
 def remember(network: nn.Module) -> None:
     """Record the current modes as the training modes."""
     for layer in network.modules():
-        vars(layer)[TRAINS] = layer.training
+        vars(layer)[TRAINING_MODE] = layer.training
 
 
-def hand_out(network: nn.Module) -> None:
+def set_default_modes(network: nn.Module) -> None:
     """Mark a network that degan has put into evaluation mode. The layers of a built-in network all train."""
     for layer in network.modules():
-        vars(layer).setdefault(TRAINS, True)
+        vars(layer).setdefault(TRAINING_MODE, True)
 
 
 def restore(network: nn.Module) -> None:
@@ -31,16 +31,16 @@ def restore(network: nn.Module) -> None:
 
     A submodule is not changed if the user has called `train()` on it since, or has frozen all of its parameters.
     """
-    if TRAINS not in vars(network):
+    if TRAINING_MODE not in vars(network):
         for child in network.children():
             restore(child)
         return
     is_trained = [parameter.requires_grad for parameter in network.parameters()]
-    if network.training or not vars(network)[TRAINS] or (is_trained and not any(is_trained)):
+    if network.training or not vars(network)[TRAINING_MODE] or (is_trained and not any(is_trained)):
         return
     network.train()
     for layer in network.modules():
-        layer.training = vars(layer).get(TRAINS, layer.training)
+        layer.training = vars(layer).get(TRAINING_MODE, layer.training)
 
 
 def is_all_in_eval(network: nn.Module) -> bool:

@@ -43,7 +43,7 @@ HOOKS = frozenset(
 # The values of a module's attributes without a `Trainer`.
 CONSTANTS = {"current_epoch": "0", "global_step": "0", "logger": "None"}
 # The attribute that marks a classifier whose Lightning methods cannot be used.
-PLAIN = "_degan_plain"
+UNUSABLE_FLAG = "_degan_plain"
 
 Function = Callable[..., Any]
 
@@ -69,14 +69,14 @@ class ConfiguredOptimiser(NamedTuple):
 
 def functions(network: nn.Module) -> tuple[Function | None, Function | None, Function | None]:
     """Return a module's loss, metrics and optimiser functions; None for each that it does not define."""
-    methods = _methods(network)
-    if TRAINING not in methods or PLAIN in vars(network):
+    methods = _user_methods(network)
+    if TRAINING not in methods or UNUSABLE_FLAG in vars(network):
         return None, None, None
-    measuring = next((name for name in (VALIDATION, TEST) if name in methods), None)
+    eval_step = next((name for name in (VALIDATION, TEST) if name in methods), None)
     return (
-        _loss(methods[TRAINING]),
-        _metrics(measuring, methods[measuring], methods.get(_epoch_end(network, methods))) if measuring else None,
-        _optimiser(methods[OPTIMISERS]) if OPTIMISERS in methods else None,
+        _wrap_loss(methods[TRAINING]),
+        _wrap_metrics(eval_step, methods[eval_step], methods.get(_epoch_end(network, methods))) if eval_step else None,
+        _wrap_optimiser(methods[OPTIMISERS]) if OPTIMISERS in methods else None,
     )
 
 
@@ -87,7 +87,7 @@ def _epoch_end(network: nn.Module, methods: Mapping[str, Function]) -> str:
     return "on_validation_epoch_end" if VALIDATION in methods else "on_test_epoch_end"
 
 
-def _methods(network: nn.Module) -> dict[str, Function]:
+def _user_methods(network: nn.Module) -> dict[str, Function]:
     """Return the methods that the user's classes define."""
     classes = [one for one in reversed(type(network).__mro__) if one.__module__.partition(".")[0] not in LIBRARIES]
     return {name: one for owner in classes for name, one in vars(owner).items() if inspect.isfunction(one)}
@@ -103,44 +103,44 @@ def check(role: str, network: nn.Module, batch: Any = None) -> None:
     Raises:
         UsageError: a `model` cannot be trained by its methods.
     """
-    methods = _methods(network)
+    methods = _user_methods(network)
     if role not in ("model", "classifier") or TRAINING not in methods:
         if unused := [name for name in (TRAINING, VALIDATION, OPTIMISERS) if name in methods]:
             why = "it is a part of a GAN" if TRAINING in methods else f"it has no {TRAINING}"
             user_code.warn(f"degan does not call {' and '.join(unused)} of your {role}, because {why}")
         return
 
-    vars(network).pop(PLAIN, None)
+    vars(network).pop(UNUSABLE_FLAG, None)
     try:
-        _try(network, methods, batch)
+        _try_methods(network, methods, batch)
     except UsageError as error:
         if role == "model":
             raise
-        vars(network)[PLAIN] = True
+        vars(network)[UNUSABLE_FLAG] = True
         cause = str(error).splitlines()[0]
         user_code.warn(f"{cause}. Your classifier trains without its {TRAINING} and {OPTIMISERS}")
     else:
-        _name_unused({name: one for name, one in methods.items() if name != _epoch_end(network, methods)})
+        _warn_unused({name: one for name, one in methods.items() if name != _epoch_end(network, methods)})
 
 
-def _try(network: nn.Module, methods: Mapping[str, Function], batch: Any) -> None:
+def _try_methods(network: nn.Module, methods: Mapping[str, Function], batch: Any) -> None:
     loss, _, optimiser = functions(network)
     with torch.random.fork_rng(devices=[]), evaluating(network), torch.no_grad():
-        if loss is not None and user_code.optional("loss") is None:
+        if loss is not None and user_code.optional_part("loss") is None:
             if not getattr(network, "automatic_optimization", True):
                 fix = "return the loss and leave the step to degan; for a GAN give generator and discriminator"
                 why = f"optimises manually (automatic_optimization); {fix}"
-                raise user_code.refusal(TRAINING, methods[TRAINING], why)
+                raise user_code.result_error(TRAINING, methods[TRAINING], why)
             if batch is not None:
                 with contextlib.suppress(SkippedBatchError):
                     loss(network, batch)
-        if optimiser is not None and user_code.optional("optimiser") is None:
+        if optimiser is not None and user_code.optional_part("optimiser") is None:
             optimiser(network)
 
 
-def _name_unused(methods: Mapping[str, Function]) -> None:
+def _warn_unused(methods: Mapping[str, Function]) -> None:
     for part, name in (("loss", TRAINING), ("metrics", VALIDATION), ("optimiser", OPTIMISERS)):
-        if name in methods and user_code.optional(part) is not None:
+        if name in methods and user_code.optional_part(part) is not None:
             user_code.warn(f"your {part} overrides your module's {name}")
     hooks = [name for name in methods if name.startswith("on_") or name in HOOKS]
     hooks += [TEST] if TEST in methods and VALIDATION in methods else []
@@ -160,21 +160,21 @@ def _reads_index(step: Function) -> bool:
     return any(name in index for loaded in loads for name in (loaded if isinstance(loaded, tuple) else (loaded,)))
 
 
-def _stepping(name: str, method: Function) -> Callable[[nn.Module, Any], tuple[Any, dict[str, Any]]]:
+def _wrap_step(name: str, method: Function) -> Callable[[nn.Module, Any], tuple[Any, dict[str, Any]]]:
     """Wrap a step method as a function of model and batch, which returns the step's result and its logged values."""
     parameters = list(inspect.signature(method).parameters.values())[2:]
     takes_index = bool(parameters) and parameters[0].kind is not inspect.Parameter.VAR_KEYWORD
     indices = itertools.count()
 
     def step(model: nn.Module, batch: Any) -> tuple[Any, dict[str, Any]]:
-        with _logged(model) as logged:
+        with _capture_logs(model) as logged:
             return user_code.call(name, method, model, batch, *([next(indices)] if takes_index else [])), logged
 
     return step
 
 
 @contextlib.contextmanager
-def _logged(model: nn.Module) -> Iterator[dict[str, Any]]:
+def _capture_logs(model: nn.Module) -> Iterator[dict[str, Any]]:
     """Within this context, collect the values of `self.log` and `self.log_dict`."""
     logged: dict[str, Any] = {}
 
@@ -185,29 +185,29 @@ def _logged(model: nn.Module) -> Iterator[dict[str, Any]]:
         for name, value in dictionary.items():
             log(name, value, **options)
 
-    ours = {name: one for name, one in (("log", log), ("log_dict", log_dict)) if _is_replaceable(model, name)}
-    vars(model).update(ours)
+    patches = {name: one for name, one in (("log", log), ("log_dict", log_dict)) if _is_replaceable(model, name)}
+    vars(model).update(patches)
     try:
         yield logged
     finally:
-        for name in ours:
+        for name in patches:
             del vars(model)[name]
 
 
 def _is_replaceable(model: nn.Module, name: str) -> bool:
     """Whether an attribute is missing or Lightning's own."""
-    found = getattr(model, name, None)
-    return found is None or inspect.ismethod(found) and "lightning" in found.__module__.partition(".")[0]
+    attribute = getattr(model, name, None)
+    return attribute is None or inspect.ismethod(attribute) and "lightning" in attribute.__module__.partition(".")[0]
 
 
-def _in_place_of(method: Function, function: Function) -> Function:
+def _attribute_errors_to(method: Function, function: Function) -> Function:
     """Make errors about a function show the line of the user's method."""
     vars(function).update(__signature__=inspect.signature(function), __wrapped__=method)
     return function
 
 
-def _loss(method: Function) -> Function:
-    step = _stepping(TRAINING, method)
+def _wrap_loss(method: Function) -> Function:
+    step = _wrap_step(TRAINING, method)
 
     def loss(model: nn.Module, batch: Any) -> Any:
         result, logged = step(model, batch)
@@ -220,18 +220,18 @@ def _loss(method: Function) -> Function:
             user_code.warn(f"degan records only the loss of your {TRAINING}; log {', '.join(others)} in {VALIDATION}")
         return result
 
-    return _in_place_of(method, loss)
+    return _attribute_errors_to(method, loss)
 
 
-def _metrics(name: str, method: Function, epoch_end: Function | None) -> Function:
+def _wrap_metrics(name: str, method: Function, epoch_end: Function | None) -> Function:
     """Wrap a validation step as `metrics`. Each call is a one-batch validation epoch, so values cover the batch."""
-    step = _stepping(name, method)
+    step = _wrap_step(name, method)
 
     def metrics(model: nn.Module, batch: Any) -> Any:
         result, logged = step(model, batch)
         returned = result if isinstance(result, Mapping) else {"val_loss": result}
         if epoch_end is not None:
-            with _logged(model) as at_end:
+            with _capture_logs(model) as at_end:
                 try:
                     user_code.call(epoch_end.__name__, epoch_end, model)
                 except UsageError as error:
@@ -242,32 +242,34 @@ def _metrics(name: str, method: Function, epoch_end: Function | None) -> Functio
         if values:
             return values
         user_code.warn(f"your {name} logs no value, so the loss is the metric; call self.log in it")
-        result = _stepping(TRAINING, _methods(model)[TRAINING])(model, batch)[0]
+        result = _wrap_step(TRAINING, _user_methods(model)[TRAINING])(model, batch)[0]
         return {"loss": result["loss"] if isinstance(result, Mapping) else result}
 
-    return _in_place_of(method, metrics)
+    return _attribute_errors_to(method, metrics)
 
 
 def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) or isinstance(value, torch.Tensor) and not value.dim()
 
 
-def _optimiser(method: Function) -> Function:
+def _wrap_optimiser(method: Function) -> Function:
     def optimiser(model: nn.Module) -> ConfiguredOptimiser:
         configured = list(_leaves(user_code.call(OPTIMISERS, method, model), {}))
         optimisers = [one for one, _ in configured if isinstance(one, torch.optim.Optimizer)]
         if len(optimisers) != 1:
             fix = "return one, with a parameter group for each part; for a GAN give generator and discriminator"
-            raise user_code.refusal(OPTIMISERS, method, f"returns {len(optimisers)} optimisers; {fix}")
+            raise user_code.result_error(OPTIMISERS, method, f"returns {len(optimisers)} optimisers; {fix}")
 
         schedulers = []
         for one, options in ((one, options) for one, options in configured if hasattr(one, "optimizer")):
             interval, frequency = options.get("interval", "epoch"), options.get("frequency", 1)
             if one.optimizer is not optimisers[0]:
-                raise user_code.refusal(OPTIMISERS, method, "has a scheduler for an optimiser that it does not return")
+                raise user_code.result_error(
+                    OPTIMISERS, method, "has a scheduler for an optimiser that it does not return"
+                )
             if interval not in ("step", "epoch") or not isinstance(frequency, int) or frequency < 1:
                 why = f'has interval {interval!r} and frequency {frequency!r}; use "step" or "epoch", and 1 or more'
-                raise user_code.refusal(OPTIMISERS, method, why)
+                raise user_code.result_error(OPTIMISERS, method, why)
             if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau):
                 schedulers.append(TimedScheduler(one, interval == "epoch", frequency))
                 continue
@@ -280,7 +282,7 @@ def _optimiser(method: Function) -> Function:
                 group["lr"] = group.get("initial_lr", group["lr"])
         return ConfiguredOptimiser(optimisers[0], schedulers)
 
-    return _in_place_of(method, optimiser)
+    return _attribute_errors_to(method, optimiser)
 
 
 def _leaves(value: Any, options: Mapping[str, Any]) -> Iterator[tuple[Any, Mapping[str, Any]]]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from degan.models.weights import NORMS, start_uniform
+from degan.models.weights import NORMS, init_uniform
 from degan.settings.schema.models import Lsgan
 
 
@@ -68,15 +68,15 @@ def build(settings: Lsgan, sample_shape: tuple[int, ...]) -> tuple[Generator, Di
     """Create the generator and discriminator for images of `sample_shape` (channels, size, size)."""
     pair = Generator(settings, sample_shape[0]), Discriminator(settings, sample_shape[0])
     for network in pair:
-        _start(network)
+        _init_weights(network)
     return pair
 
 
-def _start(network: nn.Module) -> None:
+def _init_weights(network: nn.Module) -> None:
     """Initialise as released: convolutions N(0, 0.02), BatchNorm N(1, 0.02); dense layers and biases as in torch."""
     for layer in network.modules():
         if isinstance(layer, (nn.Linear, nn.Conv2d)):
-            start_uniform(layer)
+            init_uniform(layer)
         if isinstance(layer, nn.Conv2d):
             nn.init.normal_(layer.weight, 0.0, 0.02)
         elif isinstance(layer, NORMS):

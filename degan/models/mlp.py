@@ -21,13 +21,19 @@ import math
 import torch
 from torch import nn
 
-from degan.models.weights import start_uniform
+from degan.models.weights import init_uniform
 from degan.settings.schema.models import Mlp
 
 
 def _layers(inputs: int, hidden: int, outputs: int, points: bool) -> list[nn.Module]:
-    between = nn.Tanh if points else lambda: nn.LeakyReLU(0.2)
-    return [nn.Linear(inputs, hidden), between(), nn.Linear(hidden, hidden), between(), nn.Linear(hidden, outputs)]
+    activation = nn.Tanh if points else lambda: nn.LeakyReLU(0.2)
+    return [
+        nn.Linear(inputs, hidden),
+        activation(),
+        nn.Linear(hidden, hidden),
+        activation(),
+        nn.Linear(hidden, outputs),
+    ]
 
 
 class Generator(nn.Module):
@@ -64,5 +70,5 @@ def build(settings: Mlp, sample_shape: tuple[int, ...]) -> tuple[Generator, Disc
     for network in pair:
         for layer in network.modules():
             if isinstance(layer, nn.Linear):
-                start_uniform(layer)
+                init_uniform(layer)
     return pair

@@ -39,7 +39,7 @@ LOCK_TIMEOUT_S = 1800.0
 MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
-def needed_by(settings: Experiment) -> list[str]:
+def required_weights(settings: Experiment) -> list[str]:
     """Return the names of the weights that an experiment needs."""
     network = settings.model or settings.classifier
     names = (
@@ -64,7 +64,7 @@ def _download(name: str, folder: Path) -> bytes:
     # The hub's client keeps a cache of its own, in which a damaged copy would stay.
     for is_forced in (False, True):
         content = _from_hub(name, folder, is_forced)
-        if _checked(name, content) is not None:
+        if _parse_verified(name, content) is not None:
             return content
     raise WeightsError(
         f"the download of {name} is damaged or has an unexpected digest, and was not stored; check your proxy and "
@@ -90,14 +90,14 @@ def _from_hub(name: str, folder: Path, is_forced: bool) -> bytes:
 def load(name: str) -> tuple[dict[str, torch.Tensor], str]:
     """Return the tensors by name, and their file's SHA-256. Raises like `fetch`, or WeightsError if it is damaged."""
     path = fetch(name)
-    checked = _checked(name, path.read_bytes())
+    checked = _parse_verified(name, path.read_bytes())
     if checked is None:
         raise WeightsError(f"{path} is damaged, or not {name}; delete it, and run python -m degan.fetch {name}")
     tensors, digest = checked
     return {key: tensor.float() for key, tensor in tensors.items()}, digest
 
 
-def _checked(name: str, content: bytes) -> tuple[dict[str, torch.Tensor], str] | None:
+def _parse_verified(name: str, content: bytes) -> tuple[dict[str, torch.Tensor], str] | None:
     """Return the tensors and the digest of a file; None if its digest is wrong or it is not a safetensors file."""
     digest = hashlib.sha256(content).hexdigest()
     if digest != DIGESTS.get(name, digest):
@@ -113,7 +113,7 @@ def _on_device_of(images: torch.Tensor, values: Sequence[float]) -> torch.Tensor
     return images.new_tensor(values) if images.is_cpu else torch.stack([images.new_full((), one) for one in values])
 
 
-def normalised(images: torch.Tensor) -> torch.Tensor:
+def normalise(images: torch.Tensor) -> torch.Tensor:
     """Normalise images (batch, 1 or 3, height, width) in [-1, 1] for a pretrained network, giving three channels."""
     mean, std = (_on_device_of(images, values).view(1, 3, 1, 1) for values in (MEAN, STD))
     return (images + (1 - 2 * mean)) / (2 * std)

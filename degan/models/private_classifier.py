@@ -14,7 +14,7 @@ from degan.models.backbone import WIDTHS, Backbone
 STAGES = 3
 FEATURES = sum(WIDTHS[:STAGES])
 # During training, the bias is treated as the weight of an extra, constant feature with this value.
-CONSTANT = 0.1
+BIAS_FEATURE = 0.1
 
 
 class PrivateNetwork(nn.Module):

@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from degan.errors import SettingsError
-from degan.models.conditional import in_turn
+from degan.models.conditional import cyclic_labels
 from degan.models.input_forms import LATENT
 
 SIDE = 32
@@ -16,7 +16,7 @@ SIDE = 32
 COLOURS = {1: np.ones((1, 1)), 3: np.array([[1, 1, 1], [1, -2, 1], [1, 0, -1]]) / np.sqrt([[3], [6], [2]])}
 CUTOFFS = {1: (14,), 3: (14, 8, 8)}
 GAINS = {1: (1,), 3: (1, 2, 2)}
-MAPS = 12
+REFINER_CHANNELS = 12
 
 
 class Basis:
@@ -31,8 +31,8 @@ class Basis:
     def __init__(self, channels: int, symmetry: str = "none"):
         u, v = np.indices((SIDE, SIDE))
         frequency = np.hypot(u, v)
-        kept = frequency < np.array(CUTOFFS[channels])[:, None, None]
-        colours, rows, columns = np.nonzero(kept)
+        is_kept = frequency < np.array(CUTOFFS[channels])[:, None, None]
+        colours, rows, columns = np.nonzero(is_kept)
         self.size = len(colours)
         self.bands = frequency[rows, columns].astype(int) + SIDE * colours
 
@@ -44,10 +44,10 @@ class Basis:
         self.decoder = waves.reshape(self.size, -1) / weights[:, None]
 
         # A flip changes the signs of odd frequencies, and a transposition swaps the two axes.
-        place = np.cumsum(kept).reshape(kept.shape) - 1
+        index = np.cumsum(is_kept).reshape(is_kept.shape) - 1
         signs = [(1, 1), (1, -1), (-1, 1), (-1, -1)][: {"none": 1, "mirror": 2, "dihedral": 4}[symmetry]]
-        orders = [place, place.transpose(0, 2, 1)][: 1 + (symmetry == "dihedral")]
-        self.moves = [(order[kept], down**rows * across**columns) for order in orders for down, across in signs]
+        orders = [index, index.transpose(0, 2, 1)][: 1 + (symmetry == "dihedral")]
+        self.moves = [(order[is_kept], down**rows * across**columns) for order in orders for down, across in signs]
 
     def mean(self, codes: np.ndarray) -> np.ndarray:
         """Average coefficient vectors (n, size) over the symmetries."""
@@ -64,10 +64,10 @@ class Refiner(nn.Module):
 
     def __init__(self, channels: int, classes: int):
         super().__init__()
-        self.first = nn.Conv2d(channels + 1, MAPS, 3, padding=1)
-        self.bias = nn.Parameter(torch.zeros(classes, MAPS))
-        self.middle = nn.Conv2d(MAPS, MAPS, 1)
-        self.last = nn.Conv2d(MAPS, channels, 1)
+        self.first = nn.Conv2d(channels + 1, REFINER_CHANNELS, 3, padding=1)
+        self.bias = nn.Parameter(torch.zeros(classes, REFINER_CHANNELS))
+        self.middle = nn.Conv2d(REFINER_CHANNELS, REFINER_CHANNELS, 1)
+        self.last = nn.Conv2d(REFINER_CHANNELS, channels, 1)
         for tensor in self.last.parameters():
             nn.init.zeros_(tensor)
 
@@ -101,14 +101,14 @@ class Generator(nn.Module):
 
     def shapes(self, latents: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         """Draw coarse images from the class Gaussians, for latents (batch, size)."""
-        of_class = F.one_hot(labels, self.classes).to(latents.dtype)
-        codes = (torch.einsum("kij,nj->nki", self.roots, latents) + self.means) * of_class[:, :, None]
+        one_hot = F.one_hot(labels, self.classes).to(latents.dtype)
+        codes = (torch.einsum("kij,nj->nki", self.roots, latents) + self.means) * one_hot[:, :, None]
         pixels: torch.Tensor = codes.sum(dim=1) @ self.decoder
         return pixels.reshape(-1, self.channels, SIDE, SIDE).clamp(-1, 1)
 
     def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         if labels is None:
-            labels = in_turn(len(latents), self.classes, latents.device)
+            labels = cyclic_labels(len(latents), self.classes, latents.device)
         grain = latents[:, self.size :].unflatten(1, (1, SIDE, SIDE))
         images: torch.Tensor = self.refiner(self.shapes(latents[:, : self.size], labels), grain, labels)
         return images

@@ -17,16 +17,16 @@ import torch.nn.functional as F
 from torch import nn
 from torch.nn.utils.parametrizations import spectral_norm
 
-from degan.models.colour import with_strong_chroma
-from degan.models.conditional import ClassLatents, in_turn
+from degan.models.colour import amplify_chroma
+from degan.models.conditional import ClassLatents, cyclic_labels
 from degan.models.projection import MAPS, Projection
-from degan.models.weights import start_normal
+from degan.models.weights import init_normal
 from degan.settings.schema.models import Projected
 
 # The generator's channels at 4, 8, ... 256 pixels, as multiples of `width`.
 WIDTHS = 8, 4, 2, 1, 1, 0.5, 0.5
 # The number of upsampling steps between a gate's source and the feature maps that it gates.
-SKIPPED = 3
+GATE_DISTANCE = 3
 # The side of the maps at which a head gives its logits.
 PATCHES = 4
 # The pixel head: its input resolution, its channels after each halving, and its largest random shift.
@@ -72,7 +72,7 @@ class Generator(nn.Module):
         super().__init__()
         self.latent = settings.latent
         self.classes = 0
-        widths = [max(8, int(settings.width * share)) for share in WIDTHS[: settings.image_size.bit_length() - 2]]
+        widths = [max(8, int(settings.width * factor)) for factor in WIDTHS[: settings.image_size.bit_length() - 2]]
         self.dense = nn.Linear(settings.latent, 16 * widths[0], bias=False)
         self.convolutions = nn.ModuleList(
             nn.Conv2d(before, after, 3, padding=1, bias=False)
@@ -83,7 +83,7 @@ class Generator(nn.Module):
             nn.Sequential(
                 nn.AvgPool2d(2**level), nn.Flatten(), nn.Linear(16 * coarse, fine), nn.SiLU(), nn.Linear(fine, fine)
             )
-            for level, (coarse, fine) in enumerate(zip(widths, widths[SKIPPED:], strict=False))
+            for level, (coarse, fine) in enumerate(zip(widths, widths[GATE_DISTANCE:], strict=False))
         )
         self.last = nn.Conv2d(widths[-1], channels, 3, padding=1)
         self.class_latents: ClassLatents | None = None
@@ -108,7 +108,7 @@ class Generator(nn.Module):
 
     def forward(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         if self.classes and labels is None:
-            labels = in_turn(len(latents), self.classes, latents.device)
+            labels = cyclic_labels(len(latents), self.classes, latents.device)
         if self.class_latents is None or self.class_maps is None or labels is None:
             first = self.dense(latents)
         else:
@@ -117,7 +117,7 @@ class Generator(nn.Module):
         levels = [self.norms[0](first.unflatten(1, (4, 4, -1)).permute(0, 3, 1, 2), labels)]
         for level, convolution in enumerate(self.convolutions, start=1):
             maps = self.norms[level](self._enlarged(convolution, levels[-1]), labels)
-            source = level - SKIPPED
+            source = level - GATE_DISTANCE
             if 0 <= source < len(self.gates):
                 maps = maps * (2 * self.gates[source](levels[source]).sigmoid())[:, :, None, None]
             levels.append(maps)
@@ -143,8 +143,8 @@ class Head(nn.Module):
         super().__init__()
         strides = [2] * ((side // PATCHES).bit_length() - 1) or [1]
         self.layers = nn.ModuleList(
-            spectral_norm(nn.Conv2d(width if place else MAPS, width, 2 + stride, stride, 1))
-            for place, stride in enumerate(strides)
+            spectral_norm(nn.Conv2d(width if index else MAPS, width, 2 + stride, stride, 1))
+            for index, stride in enumerate(strides)
         )
         self.last = spectral_norm(nn.Conv2d(width, 1, 3))
         # A learned embedding of each class, as in `degan.models.conditional`.
@@ -157,7 +157,7 @@ class Head(nn.Module):
         if self.directions is None:
             return logits
         if labels is None:
-            labels = in_turn(len(maps), len(self.directions), maps.device)
+            labels = cyclic_labels(len(maps), len(self.directions), maps.device)
         return logits + (F.embedding(labels, self.directions) * maps.mean(dim=(2, 3))).sum(dim=1, keepdim=True)
 
 
@@ -179,7 +179,7 @@ class PixelHead(nn.Module):
         self.directions: nn.Parameter | None = None
 
     def forward(self, images: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
-        maps = with_strong_chroma(_shifted_and_mirrored(images) if self.training else images)
+        maps = amplify_chroma(_random_shift_and_flip(images) if self.training else images)
         maps = maps.contiguous(memory_format=torch.channels_last)
         for layer in self.layers:
             maps = F.leaky_relu(layer(maps), 0.2)
@@ -188,11 +188,11 @@ class PixelHead(nn.Module):
         if self.directions is None:
             return logits
         if labels is None:
-            labels = in_turn(len(maps), len(self.directions), maps.device)
+            labels = cyclic_labels(len(maps), len(self.directions), maps.device)
         return logits + ROW_GAIN * (F.embedding(labels, self.directions) * features).sum(dim=1, keepdim=True)
 
 
-def _shifted_and_mirrored(images: torch.Tensor) -> torch.Tensor:
+def _random_shift_and_flip(images: torch.Tensor) -> torch.Tensor:
     """Apply one random shift and flip to the batch, from torch's global generator; this slows overfitting."""
     top, left = torch.randint(2 * PIXEL_SHIFT + 1, (2,)).tolist()
     shifted = F.pad(images, (PIXEL_SHIFT,) * 4, "reflect")[:, :, top : top + PIXEL_SIDE, left : left + PIXEL_SIDE]
@@ -225,7 +225,7 @@ class Discriminator(nn.Module):
         Args:
             are_cached: whether to cache the features, for real images that recur.
         """
-        frozen = self.projection.of_reals(images) if are_cached else self.projection(images)
+        frozen = self.projection.cached_features(images) if are_cached else self.projection(images)
         if self.pixel is None:
             return frozen
         small = images if images.shape[1:] == self._pixel_shape else F.adaptive_avg_pool2d(images, PIXEL_SIDE)
@@ -239,8 +239,8 @@ class Discriminator(nn.Module):
         frozen, images = features.split([features.shape[1] - pixels, pixels], dim=1)
         logits = self._patch_logits(frozen, labels)
         # A loss is the mean over the columns, so their number is the pixel head's weight.
-        of_pixels = self.pixel(images.unflatten(1, self._pixel_shape), labels)
-        return torch.cat([logits, of_pixels.expand(-1, self._pixel_weight * logits.shape[1])], dim=1)
+        pixel_logits = self.pixel(images.unflatten(1, self._pixel_shape), labels)
+        return torch.cat([logits, pixel_logits.expand(-1, self._pixel_weight * logits.shape[1])], dim=1)
 
     def _patch_logits(self, frozen: torch.Tensor, labels: torch.Tensor | None) -> torch.Tensor:
         scales = self.projection.maps(frozen)
@@ -250,5 +250,5 @@ class Discriminator(nn.Module):
 def build(settings: Projected, sample_shape: tuple[int, ...]) -> tuple[Generator, Discriminator]:
     """Create the generator and discriminator for images of `sample_shape` (channels, size, size)."""
     generator = Generator(settings, sample_shape[0])
-    start_normal(generator)
+    init_normal(generator)
     return generator, Discriminator(settings, sample_shape[0])

@@ -28,7 +28,7 @@ MAPS = 64
 # The residual blocks of the stages, with their strides.
 BLOCKS = {"layer1.0": 1, "layer1.1": 1}, {"layer2.0": 2, "layer2.1": 1}
 # The size limit of the cache of real images' features.
-KEPT_BYTES = 2**30
+MAX_CACHE_BYTES = 2**30
 
 
 class Projection:
@@ -80,14 +80,14 @@ class Projection:
         if self.digest and self._mixing[0].device != images.device:
             self._mixing = [mixing.to(images.device) for mixing in self._mixing]
             self._layers = {name: [one.to(images.device) for one in layer] for name, layer in self._layers.items()}
-        images = pretrained.normalised(images).contiguous(memory_format=torch.channels_last)
-        maps = F.max_pool2d(self._convolved("conv1", images, 2).relu_(), 3, 2, 1)
+        images = pretrained.normalise(images).contiguous(memory_format=torch.channels_last)
+        maps = F.max_pool2d(self._conv("conv1", images, 2).relu_(), 3, 2, 1)
         scales = [maps]
         for stage in BLOCKS:
             for block, stride in stage.items():
-                inner = self._convolved(f"{block}.conv1", maps, stride).relu_()
-                skip = maps if stride == 1 else self._convolved(f"{block}.downsample.0", maps, stride)
-                maps = (self._convolved(f"{block}.conv2", inner, 1) + skip).relu_()
+                inner = self._conv(f"{block}.conv1", maps, stride).relu_()
+                skip = maps if stride == 1 else self._conv(f"{block}.downsample.0", maps, stride)
+                maps = (self._conv(f"{block}.conv2", inner, 1) + skip).relu_()
             scales.append(maps)
 
         mixed = [F.conv2d(scale, mixing) for scale, mixing in zip(scales, self._mixing, strict=True)]
@@ -95,7 +95,7 @@ class Projection:
             mixed[fine] = mixed[fine] + F.interpolate(mixed[fine + 1], self.sides[fine])
         return torch.cat([one.permute(0, 2, 3, 1).flatten(1) for one in mixed], dim=1)
 
-    def _convolved(self, layer: str, maps: torch.Tensor, stride: int) -> torch.Tensor:
+    def _conv(self, layer: str, maps: torch.Tensor, stride: int) -> torch.Tensor:
         weight, bias = self._layers[layer]
         return F.conv2d(maps, weight, bias, stride, weight.shape[-1] // 2)
 
@@ -108,7 +108,7 @@ class Projection:
         ]
 
     @torch.no_grad()
-    def of_reals(self, images: torch.Tensor) -> torch.Tensor:
+    def cached_features(self, images: torch.Tensor) -> torch.Tensor:
         """Like `__call__`, but cached, for images that recur."""
         if not images.is_cpu:
             # An accelerator recomputes them faster than the host could fetch and hash the images.
@@ -119,6 +119,6 @@ class Projection:
         # Compute the whole batch: at another size a convolution may round differently, and a resumed run would differ.
         features = self(images)
         for key, row in zip(keys, features, strict=True):
-            if key not in self._kept and len(self._kept) * row.nbytes < KEPT_BYTES:
+            if key not in self._kept and len(self._kept) * row.nbytes < MAX_CACHE_BYTES:
                 self._kept[key] = row.clone()
         return features

@@ -16,15 +16,15 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from degan.models.weights import start_xavier
+from degan.models.weights import init_xavier
 from degan.settings.schema.models import ResnetGan
 
-START = 4
+START_SIDE = 4
 
 
 def _widths(settings: ResnetGan) -> list[int]:
     """Return the channel counts at 4 x 4, 8 x 8, ... up to the full size."""
-    doublings = (settings.image_size // START).bit_length() - 1
+    doublings = (settings.image_size // START_SIDE).bit_length() - 1
     if settings.image_size == 32:
         return [settings.width] * (doublings + 1)
     return [settings.width * min(16, 2**level) for level in range(doublings, -1, -1)]
@@ -41,9 +41,9 @@ class Up(nn.Module):
         self.shortcut = nn.Conv2d(before, after, 1)
 
     def forward(self, maps: torch.Tensor) -> torch.Tensor:
-        changed = F.interpolate(F.relu(self.first_norm(maps)), scale_factor=2)
-        changed = self.second(F.relu(self.second_norm(self.first(changed))))
-        larger: torch.Tensor = changed + F.interpolate(self.shortcut(maps), scale_factor=2)
+        residual = F.interpolate(F.relu(self.first_norm(maps)), scale_factor=2)
+        residual = self.second(F.relu(self.second_norm(self.first(residual))))
+        larger: torch.Tensor = residual + F.interpolate(self.shortcut(maps), scale_factor=2)
         return larger
 
 
@@ -58,8 +58,8 @@ class Down(nn.Module):
         self.shortcut = nn.Conv2d(before, after, 1) if is_halved or before != after else nn.Identity()
 
     def forward(self, maps: torch.Tensor) -> torch.Tensor:
-        changed = self.second(F.relu(self.first(maps if self.is_first else F.relu(maps))))
-        summed = changed + self.shortcut(maps)
+        residual = self.second(F.relu(self.first(maps if self.is_first else F.relu(maps))))
+        summed = residual + self.shortcut(maps)
         return F.avg_pool2d(summed, 2) if self.is_halved else summed
 
 
@@ -70,13 +70,13 @@ class Generator(nn.Module):
         super().__init__()
         self.latent = settings.latent
         widths = _widths(settings)
-        self.dense = nn.Linear(settings.latent, widths[0] * START**2)
+        self.dense = nn.Linear(settings.latent, widths[0] * START_SIDE**2)
         self.body = nn.Sequential(*(Up(before, after) for before, after in zip(widths, widths[1:], strict=False)))
         self.last_norm = nn.BatchNorm2d(widths[-1])
         self.last = nn.Conv2d(widths[-1], channels, 3, padding=1)
 
     def forward(self, latents: torch.Tensor) -> torch.Tensor:
-        maps = self.body(self.dense(latents).unflatten(1, (-1, START, START)))
+        maps = self.body(self.dense(latents).unflatten(1, (-1, START_SIDE, START_SIDE)))
         return torch.tanh(self.last(F.relu(self.last_norm(maps))))
 
 
@@ -90,8 +90,8 @@ class Discriminator(nn.Module):
         halved = 2 if settings.image_size == 32 else len(widths) - 1
         blocks = []
         before = channels
-        for place, after in enumerate(widths):
-            blocks.append(Down(before, after, place < halved, not place))
+        for index, after in enumerate(widths):
+            blocks.append(Down(before, after, index < halved, not index))
             before = after
         self.body = nn.Sequential(*blocks)
         self.dense = nn.Linear(before, 1)
@@ -105,5 +105,5 @@ def build(settings: ResnetGan, sample_shape: tuple[int, ...]) -> tuple[Generator
     """Create the generator and discriminator for images of `sample_shape` (channels, size, size)."""
     pair = Generator(settings, sample_shape[0]), Discriminator(settings, sample_shape[0])
     for network in pair:
-        start_xavier(network)
+        init_xavier(network)
     return pair

@@ -9,7 +9,7 @@ from torch import nn
 from degan.errors import UsageError
 
 # A variance below this fraction of the mean square is rounding error of the float64 sums: the feature is constant.
-ROUNDING = 1e-14
+MIN_RELATIVE_VARIANCE = 1e-14
 
 
 class Standardise(nn.Module):
@@ -83,6 +83,6 @@ class Standardise(nn.Module):
         count, total, squares = sums
         mean, square = total / np.maximum(count, 1), squares / np.maximum(count, 1)
         variance = square - mean**2
-        deviation = np.sqrt(np.where(variance > ROUNDING * square, variance, 1.0))
+        deviation = np.sqrt(np.where(variance > MIN_RELATIVE_VARIANCE * square, variance, 1.0))
         for parameter, values in ((self.count, count), (self.mean, mean), (self.deviation, deviation)):
             parameter.copy_(torch.from_numpy(values).float())

@@ -10,7 +10,7 @@ NORMS = (nn.BatchNorm1d, nn.BatchNorm2d)
 WEIGHTED = (nn.Linear, nn.Conv2d, nn.ConvTranspose2d)
 
 
-def start_normal(module: nn.Module, std: float = 0.02) -> None:
+def init_normal(module: nn.Module, std: float = 0.02) -> None:
     """Draw every weight of `module` from N(0, std), every BatchNorm scale from N(1, std); biases are zero.
 
     Source: Radford et al. 2016 (arXiv:1511.06434), section 4, for the weights; their released code for
@@ -25,7 +25,7 @@ def start_normal(module: nn.Module, std: float = 0.02) -> None:
             nn.init.zeros_(layer.bias)
 
 
-def start_uniform(layer: nn.Linear | nn.Conv2d) -> None:
+def init_uniform(layer: nn.Linear | nn.Conv2d) -> None:
     """Draw weights and biases of one layer from U(-a, a) with a = 1 / sqrt(fan-in).
 
     Source: torch's default for these layers, which released code uses if it does not initialise them. The formula
@@ -37,7 +37,7 @@ def start_uniform(layer: nn.Linear | nn.Conv2d) -> None:
         nn.init.uniform_(layer.bias, -bound, bound)
 
 
-def start_xavier(module: nn.Module) -> None:
+def init_xavier(module: nn.Module) -> None:
     """Draw every weight of `module` from U(-a, a) with a = sqrt(6 / (inputs + outputs)); biases are zero.
 
     Source: Glorot and Bengio, "Understanding the difficulty of training deep feedforward neural networks" (AISTATS

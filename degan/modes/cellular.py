@@ -36,7 +36,7 @@ from degan.research.cellular.coevolution.population import (
     Replacement,
     Rule,
     fitness,
-    mutated_rate,
+    mutate_rate,
     replace,
     tournament,
 )
@@ -73,43 +73,45 @@ class Cellular(OnGraph, zero_copy=True):
     def step(self) -> None:
         self.random = self.gan.numbers("generation", self.t)
         own = self.gan.own
-        guests = self.meet()
-        everybody = {role: [*own[role], *guests[role]] for role in ROLES}
-        fit = {role: np.zeros(len(everybody[role])) for role in ROLES}
+        neighbours = self.meet()
+        candidates = {role: [*own[role], *neighbours[role]] for role in ROLES}
+        fit = {role: np.zeros(len(candidates[role])) for role in ROLES}
         if self.selection != "none" or self.replacement != "comma":
             samples, latents = self.gan.fitness_inputs(self.data(self.fitness_samples), self.t)
-            fit = self.fitness_of(everybody, ROLES, samples, latents)
+            fit = self.fitness_of(candidates, ROLES, samples, latents)
 
         parents = own
         if self.selection == "tournament":
             parents = {
-                role: [everybody[role][tournament(fit[role], self.tournament, self.random)] for _ in own[role]]
+                role: [candidates[role][tournament(fit[role], self.tournament, self.random)] for _ in own[role]]
                 for role in ROLES
             }
         children: Population = {role: [] for role in ROLES}
         losses: dict[str, float] = defaultdict(float)
-        for place in range(self.population):
-            rivals = {role: [*own[role][:place], *own[role][place + 1 :], *guests[role]] for role in ROLES}
-            pair = {role: parents[role][place] for role in ROLES}
+        for index in range(self.population):
+            rivals = {role: [*own[role][:index], *own[role][index + 1 :], *neighbours[role]] for role in ROLES}
+            pair = {role: parents[role][index] for role in ROLES}
             for role, child in self.clones_of(pair, rivals, losses).items():
                 children[role].append(child)
         self.note(**{name: total / self.population for name, total in losses.items()})
 
         for role in ROLES:
-            of_own = fit[role][: self.population]
-            of_children = np.zeros(self.population)
+            parent_fitness = fit[role][: self.population]
+            child_fitness = np.zeros(self.population)
             if self.replacement != "comma":
                 # Evaluate the children against the same opponents as the parents.
-                of_children = self.fitness_of({**everybody, role: children[role]}, [role], samples, latents)[role]
-            after = replace(self.replacement, own[role], of_own.tolist(), children[role], of_children.tolist())
-            self.gan.own = {**self.gan.own, role: after}
+                child_fitness = self.fitness_of({**candidates, role: children[role]}, [role], samples, latents)[role]
+            survivors = replace(
+                self.replacement, own[role], parent_fitness.tolist(), children[role], child_fitness.tolist()
+            )
+            self.gan.own = {**self.gan.own, role: survivors}
 
     def meet(self) -> Population:
         """Offer this cell's individuals; returns its neighbours' individuals."""
-        near = self.offer(**self.gan.packed())
+        offers = self.offer(**self.gan.packed())
         if self.absent == "drop":
             self.gan.guests = {}
-        for cell, offered in near.items():
+        for cell, offered in offers.items():
             if cell != self.worker:
                 self.gan.guests[cell] = self.gan.unpacked(cell, offered)
         guests = self.gan.guests
@@ -140,17 +142,17 @@ class Cellular(OnGraph, zero_copy=True):
         for batch, real in enumerate(self.data(self.batches)):
             loss = self.loss_of_batch()
             for role in ROLES:
-                first = self.gan.first_rates[role]
-                rates[role] = mutated_rate(
-                    rates[role], first, self.mutation_probability, self.mutation_alpha, self.random
+                initial_rate = self.gan.initial_rates[role]
+                rates[role] = mutate_rate(
+                    rates[role], initial_rate, self.mutation_probability, self.mutation_alpha, self.random
                 )
                 self.gan.set_rate(role, rates[role])
             due = ROLES if batch % (self.skip + 1) == 0 else [GENERATOR]
             opponents = {role: self.opponent_of(role, rivals) for role in due}
             for role, step_loss in self.gan.advance(real, opponents, loss, self.random).items():
                 losses[LOSSES[role]] += step_loss / steps[role]
-        born = Origin(self.worker, self.t)
-        return {role: self.gan.taken(role, rates[role], born, parents[role].origin) for role in ROLES}
+        origin = Origin(self.worker, self.t)
+        return {role: self.gan.taken(role, rates[role], origin, parents[role].origin) for role in ROLES}
 
     def opponent_of(self, role: str, rivals: Population) -> np.ndarray | None:
         """The opponent of a step; None for the other clone."""

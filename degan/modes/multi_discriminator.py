@@ -54,11 +54,11 @@ class MultiDiscriminator(OnRounds, zero_copy=True):
     def answer(self, asked: Vectors) -> Vectors:
         if self.own_classes:
             return {"feedback": self._judge_own_classes(asked["fakes"])}
-        place = self.cohort.index(self.worker)
+        position = self.cohort.index(self.worker)
         fakes = np.split(asked["fakes"], self.k)
         for real in self.data(self.discriminator_steps):
-            self.gan.train_discriminator(real, fakes[(place + 1) % self.k])
-        return {"feedback": self.gan.feedback(fakes[place % self.k])}
+            self.gan.train_discriminator(real, fakes[(position + 1) % self.k])
+        return {"feedback": self.gan.feedback(fakes[position % self.k])}
 
     def _pool_labels(self) -> np.ndarray:
         """The classes of this round's fakes. The rotation continues across rounds, so classes stay balanced."""
@@ -84,11 +84,12 @@ class MultiDiscriminator(OnRounds, zero_copy=True):
         if self.own_classes:
             self.gan.train_generator(dict(enumerate(np.split(answers.mean("feedback"), self.k))))
             return {"generator": self.network("generator")}
-        workers_of: dict[int, list[int]] = {}
+        workers_by_batch: dict[int, list[int]] = {}
         for worker in answers:
-            workers_of.setdefault(self.cohort.index(worker) % self.k, []).append(worker)
+            workers_by_batch.setdefault(self.cohort.index(worker) % self.k, []).append(worker)
         feedbacks = {
-            batch: answers.sum("feedback", workers) / np.float32(len(answers)) for batch, workers in workers_of.items()
+            batch: answers.sum("feedback", workers) / np.float32(len(answers))
+            for batch, workers in workers_by_batch.items()
         }
         self.gan.train_generator(feedbacks)
         return {"generator": self.network("generator")}
@@ -96,6 +97,6 @@ class MultiDiscriminator(OnRounds, zero_copy=True):
     @property
     def k(self) -> int:
         """The number of batches in a round; the same for the whole run, however many workers are live."""
-        wanted = max(1, math.floor(math.log(self.workers))) if self.batches == "log" else self.batches
+        configured = max(1, math.floor(math.log(self.workers))) if self.batches == "log" else self.batches
         # A pool has every class.
-        return max(wanted, math.ceil(self.gan.classes / self.gan.batch_size)) if self.own_classes else wanted
+        return max(configured, math.ceil(self.gan.classes / self.gan.batch_size)) if self.own_classes else configured

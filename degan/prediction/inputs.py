@@ -19,22 +19,22 @@ from degan import user_code
 from degan.data import array_files
 from degan.data.array_files import StoredArray
 from degan.data.custom import forms, raw, valid_part
-from degan.data.custom.raw_contents import contents_of
-from degan.data.custom.raw_parts import items_of
+from degan.data.custom.raw_contents import item_digests
+from degan.data.custom.raw_parts import get_items
 from degan.data.data_set import PARTS
 from degan.data.dataset_summary import LeftOut
-from degan.data.declared import class_among
+from degan.data.declared import find_class_index
 from degan.data.folder import tree
 from degan.data.folder.check import why_unreadable
 from degan.data.folder.tree import ImageFile
 from degan.data.names import few, shown
 from degan.data.npz_arrays import kind_of_key
 from degan.errors import DataError, UsageError
-from degan.prediction.samples import BY_DATASET, Preprocessor
+from degan.prediction.samples import DATASET_HINT, Preprocessor
 from degan.settings.schema.data import NONE
 from degan.storage.artifacts.description import Description
 
-_AS_SAMPLES = "with --as-samples degan reads the files itself, as samples that your dataset would give"
+_AS_SAMPLES_HINT = "with --as-samples degan reads the files itself, as samples that your dataset would give"
 
 
 class Arguments(dict[str, torch.Tensor]):
@@ -70,14 +70,14 @@ class Inputs:
         done: the fraction of the inputs that has been read, from 0 to 1.
     """
 
-    def __init__(self, described: Description, parameters: Callable[[], Parameters]) -> None:
+    def __init__(self, description: Description, parameters: Callable[[], Parameters]) -> None:
         self.failed: dict[str, str] = {}
         self.remarks = LeftOut()
         self.left_out = LeftOut()
         self.notes = list[str]()
         self.done = 0.0
-        self._described, self._parameters = described, parameters
-        self._preprocessor = Preprocessor(described, self.remarks, self.left_out)
+        self._description, self._parameters = description, parameters
+        self._preprocessor = Preprocessor(description, self.remarks, self.left_out)
 
     @property
     def has_scaled(self) -> bool:
@@ -90,53 +90,53 @@ class Inputs:
         return self._preprocessor.kinds_by_site
 
     @contextlib.contextmanager
-    def _trying(self, name: str) -> Iterator[None]:
+    def _catch_failure(self, name: str) -> Iterator[None]:
         try:
             yield
         except MemoryError:
             self.failed[name] = "it does not fit into memory"
         except Exception as error:  # The readers raise many exception types.
-            is_ours = isinstance(error, UsageError)
-            reason = str(error).partition("\n")[0] if is_ours else f"it cannot be read ({why_unreadable(error)})"
+            is_usage_error = isinstance(error, UsageError)
+            reason = str(error).partition("\n")[0] if is_usage_error else f"it cannot be read ({why_unreadable(error)})"
             self.failed[name] = reason.removeprefix("data.root has ")
 
-    def _in_turn(self, things: Sequence[Any]) -> Iterator[Any]:
-        for number, thing in enumerate(things):
-            self.done = number / len(things)
-            yield thing
+    def _with_progress(self, items: Sequence[Any]) -> Iterator[Any]:
+        for number, item in enumerate(items):
+            self.done = number / len(items)
+            yield item
 
     # --- files ----------------------------------------------------------------------------------
 
-    def of_paths(self, paths: Sequence[Path], out: Path | None) -> NamedSamples:
+    def read_paths(self, paths: Sequence[Path], out: Path | None) -> NamedSamples:
         """Yield the samples of files and folders, except `out`. Raises DataError if no usable file is found."""
-        listed = [one for path in paths for one in self._listed(path, has_prefix=len(paths) > 1)]
-        written = None if out is None else out.resolve()
-        listed = [one for one in listed if one.image is not None or one.path.resolve() != written]
-        if not listed and not self.failed:
+        files = [one for path in paths for one in self._list_files(path, has_prefix=len(paths) > 1)]
+        out_path = None if out is None else out.resolve()
+        files = [one for one in files if one.image is not None or one.path.resolve() != out_path]
+        if not files and not self.failed:
             others = "".join(f" ({reason}: {example})" for reason, (_, example) in list(self.left_out.items())[:1])
-            is_custom = self._described.preprocessing.origin == "dataset"
+            is_custom = self._description.preprocessing.origin == "dataset"
             raise DataError(
                 f"{few(list(map(str, paths)))} has no images and no arrays{others}; name image, DICOM, NIfTI or .npz "
-                f"files, or a folder of them{f', or {BY_DATASET}' * is_custom}"
+                f"files, or a folder of them{f', or {DATASET_HINT}' * is_custom}"
             )
-        for one in self._in_turn(listed):
-            with self._trying(one.name):
+        for one in self._with_progress(files):
+            with self._catch_failure(one.name):
                 if one.image is None:
-                    yield from self._of_arrays(one.name, array_files.arrays_in(one.path), 1 / len(listed))
+                    yield from self._read_arrays(one.name, array_files.list_arrays(one.path), 1 / len(files))
                 else:
-                    for frame, sample in self._preprocessor.of_file(one.path, one.image, one.name):
-                        yield _joined(one.name, frame), sample
+                    for frame, sample in self._preprocessor.read_file(one.path, one.image, one.name):
+                        yield _sample_name(one.name, frame), sample
 
-    def _listed(self, path: Path, has_prefix: bool) -> list[_InputFile]:
+    def _list_files(self, path: Path, has_prefix: bool) -> list[_InputFile]:
         if not path.is_dir():
             name = str(path) if has_prefix else path.name
             if _has_arrays(name):
                 return [_InputFile(name, path, None)]
-            with self._trying(name):
+            with self._catch_failure(name):
                 if not path.is_file() or (image := tree.file_at(path)) is None:
-                    is_custom = self._described.preprocessing.origin == "dataset"
+                    is_custom = self._description.preprocessing.origin == "dataset"
                     raise DataError(
-                        "it is not an image, DICOM, NIfTI or .npz file" + f"; for a table, {BY_DATASET}" * is_custom
+                        "it is not an image, DICOM, NIfTI or .npz file" + f"; for a table, {DATASET_HINT}" * is_custom
                     )
                 return [_InputFile(name, path, image)]
             return []
@@ -159,11 +159,11 @@ class Inputs:
 
     def _note_other_classes(self, root: tree.Folder) -> None:
         """Add a note about class folders whose names the model does not know."""
-        classes = self._described.class_names
-        data = self._described.experiment().data
+        classes = self._description.class_names
+        data = self._description.experiment().data
         unknown = []
-        for folder in root.walk() if self._described.kind == "classifier" else ():
-            others = [one.name for one in folder.filled if class_among(classes, shown(one.name), data) is None]
+        for folder in root.walk() if self._description.kind == "classifier" else ():
+            others = [one.name for one in folder.filled if find_class_index(classes, shown(one.name), data) is None]
             unknown += others if len(others) < len(folder.filled) else []
         if unknown:
             self.notes.append(
@@ -172,27 +172,31 @@ class Inputs:
 
     # --- arrays ---------------------------------------------------------------------------------
 
-    def of_memory(self, arrays: Mapping[str, np.ndarray]) -> NamedSamples:
+    def read_memory(self, arrays: Mapping[str, np.ndarray]) -> NamedSamples:
         """Yield the samples of in-memory arrays by key, as if they came from a file."""
-        with self._trying("array"):
-            yield from self._of_arrays("array", {key: _InMemory(key, one) for key, one in arrays.items()}, 1.0)
+        with self._catch_failure("array"):
+            yield from self._read_arrays("array", {key: _InMemory(key, one) for key, one in arrays.items()}, 1.0)
 
-    def _of_arrays(self, name: str, arrays: Mapping[str, StoredArray | _InMemory], share: float) -> NamedSamples:
-        if not self._described.sample_shape:
-            yield from self._as_arguments(name, arrays, share)
+    def _read_arrays(
+        self, name: str, arrays: Mapping[str, StoredArray | _InMemory], progress_weight: float
+    ) -> NamedSamples:
+        if not self._description.sample_shape:
+            yield from self._as_arguments(name, arrays, progress_weight)
             return
-        chosen = _sample_arrays(arrays, least_axes=3 if len(self._described.sample_shape) == 3 else 2)
+        chosen = _sample_arrays(arrays, least_axes=3 if len(self._description.sample_shape) == 3 else 2)
         for array in chosen:
             self._preprocessor.check_array(array)
         for array in chosen:
             for number, row in enumerate(array.rows()):
-                self.done += share / len(chosen) / array.shape[0]
-                place = f"{array.key}/{number}" if len(chosen) > 1 else str(number)
-                with self._trying(of_row := _joined(name, place)):
-                    for frame, sample in self._preprocessor.of_row(row, of_row):
-                        yield f"{of_row}/{frame}" if frame else of_row, sample
+                self.done += progress_weight / len(chosen) / array.shape[0]
+                suffix = f"{array.key}/{number}" if len(chosen) > 1 else str(number)
+                with self._catch_failure(row_name := _sample_name(name, suffix)):
+                    for frame, sample in self._preprocessor.read_row(row, row_name):
+                        yield f"{row_name}/{frame}" if frame else row_name, sample
 
-    def _as_arguments(self, name: str, arrays: Mapping[str, StoredArray | _InMemory], share: float) -> NamedSamples:
+    def _as_arguments(
+        self, name: str, arrays: Mapping[str, StoredArray | _InMemory], progress_weight: float
+    ) -> NamedSamples:
         required, optional = self._parameters()
         chosen = {key: arrays[key] for key in (*required, *optional) if key in arrays}
         if not chosen and len(required) == 1 and len(found := _sample_arrays(arrays, least_axes=1)) == 1:
@@ -207,12 +211,12 @@ class Inputs:
         self.notes += [note] * (note not in self.notes)
         ((count,),) = lengths
         for number, rows in enumerate(zip(*(array.rows() for array in chosen.values()), strict=True)):
-            self.done += share / count
-            yield _joined(name, str(number)), Arguments(zip(chosen, map(torch.tensor, rows), strict=True))
+            self.done += progress_weight / count
+            yield _sample_name(name, str(number)), Arguments(zip(chosen, map(torch.tensor, rows), strict=True))
 
     # --- the user's dataset ---------------------------------------------------------------------
 
-    def of_dataset(self, make: user_code.DatasetFactory, paths: Sequence[Path], has_prefix: bool) -> NamedSamples:
+    def read_dataset(self, make: user_code.DatasetFactory, paths: Sequence[Path], has_prefix: bool) -> NamedSamples:
         """Yield the samples of all splits that `dataset(root)` returns for each path. Raises UsageError if it fails."""
         for path in paths:
             name = str(path) if has_prefix else path.resolve().name
@@ -220,37 +224,41 @@ class Inputs:
                 parts = self._parts(make, str(path))
             except UsageError as error:
                 first, _, rest = str(error).partition("\n")
-                raise UsageError(f"{shown(path)}: {first}; {_AS_SAMPLES}" + f"\n{rest}" * bool(rest)) from None
-            places = [(part, number) for part, dataset in parts.items() for number in range(len(dataset))]
-            for part, number in self._in_turn(places):
-                with self._trying(of_item := _joined(name, f"{part}/{number}" if len(parts) > 1 else str(number))):
-                    yield of_item, self._item(parts[part], number, of_item)
+                raise UsageError(f"{shown(path)}: {first}; {_AS_SAMPLES_HINT}" + f"\n{rest}" * bool(rest)) from None
+            positions = [(part, number) for part, dataset in parts.items() for number in range(len(dataset))]
+            for part, number in self._with_progress(positions):
+                with self._catch_failure(
+                    item_name := _sample_name(name, f"{part}/{number}" if len(parts) > 1 else str(number))
+                ):
+                    yield item_name, self._read_item(parts[part], number, item_name)
 
     def _parts(self, make: user_code.DatasetFactory, root: str) -> dict[str, Any]:
         """Return the non-empty splits. Labels are not read, because new data may have none."""
-        unpack = functools.partial(forms.datasets_of, column=NONE) if self._described.sample_shape else raw.datasets_of
-        made = make(root, PARTS)
-        if len(made) == 1 and isinstance(made[0], Mapping) and set(made[0]) <= set(forms.TESTS):
-            made = [{"train": [], **made[0]}]
-        datasets = [dataset for one in made for dataset in unpack(one)]
+        unpack = (
+            functools.partial(forms.datasets_of, column=NONE) if self._description.sample_shape else raw.datasets_of
+        )
+        results = make(root, PARTS)
+        if len(results) == 1 and isinstance(results[0], Mapping) and set(results[0]) <= set(forms.TEST_KEYS):
+            results = [{"train": [], **results[0]}]
+        datasets = [dataset for one in results for dataset in unpack(one)]
         parts = dict(zip(PARTS, datasets, strict=False))
         if len(datasets) == 2:
-            parts["valid"] = valid_part.find(made, datasets, lambda part: make.part(part, root), unpack)
-        filled = {str(part): one for part, one in parts.items() if one is not None and len(one)}
-        if not filled:
+            parts["valid"] = valid_part.find(results, datasets, lambda part: make.part(part, root), unpack)
+        non_empty = {str(part): one for part, one in parts.items() if one is not None and len(one)}
+        if not non_empty:
             raise DataError("your dataset finds no samples there")
         # New data has no splits, so a function may return the same data for every split.
         distinct: dict[str, Any] = {}
-        for part, dataset in filled.items():
+        for part, dataset in non_empty.items():
             if not any(_are_equal(dataset, other) for other in distinct.values()):
                 distinct[part] = dataset
         return distinct
 
-    def _item(self, dataset: Any, number: int, name: str) -> Any:
-        if not self._described.sample_shape:
-            return user_code.call("dataset", items_of, dataset, [number])[0]
+    def _read_item(self, dataset: Any, number: int, name: str) -> Any:
+        if not self._description.sample_shape:
+            return user_code.call("dataset", get_items, dataset, [number])[0]
         item = user_code.call("dataset", dataset.__getitem__, number)
-        return self._preprocessor.of_item(forms.split_item(item, NONE)[0], name)
+        return self._preprocessor.read_item(forms.split_item(item, NONE)[0], name)
 
 
 class _InMemory:
@@ -273,10 +281,10 @@ def _sample_arrays(arrays: Mapping[str, Any], least_axes: int) -> list[Any]:
     chosen = named or (list(arrays.values()) if len(arrays) == 1 else others)
     if not named and len(chosen) != 1:
         raise DataError(f"it has the arrays {few(list(arrays)) or 'none'}; store the samples under the key images or x")
-    filled = [array for array in chosen if array.shape[:1] not in ((), (0,))]
-    if not filled:
+    non_empty = [array for array in chosen if array.shape[:1] not in ((), (0,))]
+    if not non_empty:
         raise DataError("its array has no rows")
-    return filled
+    return non_empty
 
 
 def _are_equal(first: Any, second: Any) -> bool:
@@ -286,7 +294,7 @@ def _are_equal(first: Any, second: Any) -> bool:
     with contextlib.suppress(UsageError):
         for number in range(len(first)):
             one, other = (
-                contents_of(user_code.call("dataset", items_of, dataset, [number]), 1) for dataset in (first, second)
+                item_digests(user_code.call("dataset", get_items, dataset, [number]), 1) for dataset in (first, second)
             )
             if one is None or one != other:
                 return False
@@ -298,5 +306,5 @@ def _has_arrays(name: str) -> bool:
     return name.lower().endswith(array_files.SUFFIXES)
 
 
-def _joined(name: str, place: str) -> str:
-    return f"{name}#{place}" if place else name
+def _sample_name(name: str, suffix: str) -> str:
+    return f"{name}#{suffix}" if suffix else name

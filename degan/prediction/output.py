@@ -24,7 +24,7 @@ import numpy as np
 from numpy.lib import format as npy
 
 from degan.data.names import shown
-from degan.prediction.predictor import PROBABILITIES, Answers
+from degan.prediction.predictor import PROBABILITIES, BatchOutputs
 
 KINDS = (".csv", ".npz")
 COLUMNS = ("file", "prediction")
@@ -32,23 +32,23 @@ _MONTH = r"(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)(?:uary|ruary|ch|i
 # A spreadsheet shows these as they are written.
 _INTEGER = re.compile("0|-?[1-9][0-9]{0,10}")
 # Text that a spreadsheet reads as a formula, number, time, date, boolean or error, or that starts with an apostrophe.
-_NO_TEXT = re.compile(
+_NEEDS_ESCAPE = re.compile(
     r"\s*(?:[=+\-@'\uff1d\uff0b\uff0d\uff20].*|#(?:N/A|\w+[!?]|DIV/0!)|true|false"
     rf"|[($€£.,]*\d[\d\s.,:/%$€£)-]*(?:e[-+]?\d+|[ap]m)?|(?=.*\d)[\d\s./-]*{_MONTH}[\d\s.,/-]*)\s*",
     re.IGNORECASE | re.DOTALL,
 )
 
 # The names of some samples, and their predictions.
-Batches = Iterable[tuple[Sequence[str], Answers]]
+Batches = Iterable[tuple[Sequence[str], BatchOutputs]]
 
 
-def as_text(name: str) -> str:
+def escape_cell(name: str) -> str:
     """Format a name as a cell, with a leading apostrophe if a spreadsheet would otherwise reinterpret it."""
     name = name if name.isprintable() else shown(name)
-    return f"'{name}" if _NO_TEXT.fullmatch(name) and not _INTEGER.fullmatch(name) else name
+    return f"'{name}" if _NEEDS_ESCAPE.fullmatch(name) and not _INTEGER.fullmatch(name) else name
 
 
-def _quoted(cell: str) -> str:
+def _quote(cell: str) -> str:
     """Quote a CSV cell if necessary, including for spreadsheets that split at semicolons."""
     return '"' + cell.replace('"', '""') + '"' if re.search(r'[",;]|^\s|\s$', cell) else cell
 
@@ -64,14 +64,14 @@ def is_other_table(file: Path) -> bool:
 
 def write_table(file: Path, batches: Batches, classes: Sequence[str]) -> None:
     """Write a classifier's predictions as CSV. Raises OSError."""
-    cells = [_quoted(as_text(name)) for name in classes]
-    titles = [f"'{cell}" if cell in COLUMNS else cell for cell in cells]
+    cells = [_quote(escape_cell(name)) for name in classes]
+    headers = [f"'{cell}" if cell in COLUMNS else cell for cell in cells]
     with open(file, "w", encoding="utf-8", newline="") as table:
-        table.write(",".join([*COLUMNS, *titles]) + "\n")
-        for names, answers in batches:
-            for name, row in zip(names, answers[PROBABILITIES], strict=True):
+        table.write(",".join([*COLUMNS, *headers]) + "\n")
+        for names, outputs in batches:
+            for name, row in zip(names, outputs[PROBABILITIES], strict=True):
                 numbers = (f"{value:.8g}" for value in row.tolist())
-                table.write(",".join([_quoted(as_text(name)), cells[row.argmax()], *numbers]) + "\n")
+                table.write(",".join([_quote(escape_cell(name)), cells[row.argmax()], *numbers]) + "\n")
 
 
 def write_arrays(file: Path, batches: Batches, classes: Sequence[str]) -> None:
@@ -80,10 +80,10 @@ def write_arrays(file: Path, batches: Batches, classes: Sequence[str]) -> None:
     labels: list[int] = []
     with contextlib.ExitStack() as stack:
         spools: dict[str, _Spool] = {}
-        for some, answers in batches:
-            names += some
-            labels += answers[PROBABILITIES].argmax(axis=1).tolist() if classes else []
-            for key, array in answers.items():
+        for batch_names, outputs in batches:
+            names += batch_names
+            labels += outputs[PROBABILITIES].argmax(axis=1).tolist() if classes else []
+            for key, array in outputs.items():
                 if key not in spools:
                     spools[key] = _Spool(stack.enter_context(tempfile.TemporaryFile(dir=file.parent)))
                 spools[key].add(array)
@@ -116,15 +116,15 @@ class _Spool:
 
     def write(self, archive: zipfile.ZipFile, key: str) -> None:
         self._stream.seek(0)
-        of_rows = [(shape[1:], dtype) for shape, dtype in self._forms for _ in range(shape[0])]
-        if len(set(of_rows)) == 1:
-            shape, dtype = of_rows[0]
+        row_layouts = [(shape[1:], dtype) for shape, dtype in self._forms for _ in range(shape[0])]
+        if len(set(row_layouts)) == 1:
+            shape, dtype = row_layouts[0]
             with archive.open(f"{key}.npy", "w", force_zip64=True) as member:
                 header = {"descr": npy.dtype_to_descr(dtype), "fortran_order": False, "shape": (self.rows, *shape)}
                 npy.write_array_header_1_0(member, header)
                 shutil.copyfileobj(self._stream, member)
             return
-        for number, (shape, dtype) in enumerate(of_rows):
+        for number, (shape, dtype) in enumerate(row_layouts):
             row = np.frombuffer(self._stream.read(int(np.prod(shape)) * dtype.itemsize), dtype).reshape(shape)
             with archive.open(f"{key}/{number}.npy", "w", force_zip64=True) as member:
                 npy.write_array(member, row, allow_pickle=False)

@@ -19,12 +19,12 @@ from rich.console import Console
 from rich.progress import Progress
 
 from degan import user_code
-from degan.data.custom.forms import array_of
+from degan.data.custom.forms import to_array
 from degan.data.names import few, shown
 from degan.errors import DataError, UsageError
 from degan.prediction import output
 from degan.prediction.inputs import Arguments, Inputs, NamedSamples
-from degan.prediction.predictor import PROBABILITIES, Answers, Predictor
+from degan.prediction.predictor import PROBABILITIES, BatchOutputs, Predictor
 from degan.storage.artifacts.as_called import OUTPUTS
 from degan.storage.artifacts.description import TrainingOrigin
 from degan.storage.runs.folder import worker_folders
@@ -112,22 +112,22 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
     classes = (described.class_names or tuple(map(str, range(described.classes)))) if is_classifier else ()
     result = Predictions(described.training, classes)
     inputs = Inputs(described, predictor.parameters)
-    kept: list[Answers] = []
+    collected: list[BatchOutputs] = []
 
-    def batches() -> Iterator[tuple[list[str], Answers]]:
+    def batches() -> Iterator[tuple[list[str], BatchOutputs]]:
         with _progress() as show:
-            for names, answers in _answers(predictor, _samples(request, predictor, inputs), inputs):
+            for names, outputs in _predict_batches(predictor, _read_samples(request, predictor, inputs), inputs):
                 result.count += len(names)
                 show(inputs.done, result.count)
                 if keeps_answers:
                     result.files += names
-                    kept.extend([answers] if is_classifier or out is None else [])
-                yield names, answers
+                    collected.extend([outputs] if is_classifier or out is None else [])
+                yield names, outputs
         if not result.count:
-            raise _nothing(inputs)
+            raise _no_samples_error(inputs)
 
     # Seed the user's code for reproducibility, and restore the caller's random generators afterwards.
-    with user_code.same_numbers():
+    with user_code.fixed_seed():
         if out is None:
             for _ in batches():
                 pass
@@ -136,10 +136,10 @@ def predict(request: Request, keeps_answers: bool) -> Predictions:
             out.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(out, lambda file: write(file, batches(), classes))
 
-    if kept:
-        _keep(result, kept)
+    if collected:
+        _store_outputs(result, collected)
     result.failed = inputs.failed
-    result.notes = _notes(inputs)
+    result.notes = _collect_notes(inputs)
     if unseen := described.training.unseen:
         how = " alone," * described.training.is_alone
         result.notes.append(f"this model has trained{how} without any {few(unseen)}, so it cannot recognise these")
@@ -172,54 +172,56 @@ def _check(request: Request) -> None:
         raise UsageError(f"--out {out} is a table of something other than predictions; choose another name")
 
 
-def _samples(request: Request, predictor: Predictor, inputs: Inputs) -> NamedSamples:
+def _read_samples(request: Request, predictor: Predictor, inputs: Inputs) -> NamedSamples:
     if isinstance(request.inputs, Mapping):
-        return inputs.of_memory({key: array_of(one) for key, one in request.inputs.items()})
-    make = user_code.optional("dataset") if predictor.described.preprocessing.origin == "dataset" else None
+        return inputs.read_memory({key: to_array(one) for key, one in request.inputs.items()})
+    make = user_code.optional_part("dataset") if predictor.described.preprocessing.origin == "dataset" else None
     if make is not None and make.root is not None and not request.as_samples:
-        return inputs.of_dataset(make, request.inputs, has_prefix=len(request.inputs) > 1)
+        return inputs.read_dataset(make, request.inputs, has_prefix=len(request.inputs) > 1)
     if predictor.described.preprocessing.origin == "dataset" and predictor.described.sample_shape:
         inputs.notes.append("your dataset has not read these files; they are treated as samples that it would give")
-    return inputs.of_paths(request.inputs, request.out)
+    return inputs.read_paths(request.inputs, request.out)
 
 
-def _answers(predictor: Predictor, samples: NamedSamples, inputs: Inputs) -> Iterator[tuple[list[str], Answers]]:
+def _predict_batches(
+    predictor: Predictor, samples: NamedSamples, inputs: Inputs
+) -> Iterator[tuple[list[str], BatchOutputs]]:
     """Yield the outputs by batch. A sample with non-finite probabilities fails, since it would get the first class."""
 
     def form(named: tuple[str, Any]) -> list[tuple[str, torch.Size, torch.dtype]]:
         arguments = named[1] if isinstance(named[1], Arguments) else {}
         return [(name, one.shape, one.dtype) for name, one in arguments.items()]
 
-    for _, alike in itertools.groupby(samples, form):
-        while some := list(itertools.islice(alike, predictor.batch_size)):
-            names = [name for name, _ in some]
-            answers = predictor.answers([sample for _, sample in some])
+    for _, group in itertools.groupby(samples, form):
+        while batch := list(itertools.islice(group, predictor.batch_size)):
+            names = [name for name, _ in batch]
+            outputs = predictor.answers([sample for _, sample in batch])
             if predictor.described.kind == "classifier":
-                is_finite = np.asarray(np.isfinite(answers[PROBABILITIES]).all(axis=1))
-                lost = itertools.compress(names, ~is_finite)
-                inputs.failed |= dict.fromkeys(lost, "the model's outputs are not finite; has its training diverged?")
+                is_finite = np.asarray(np.isfinite(outputs[PROBABILITIES]).all(axis=1))
+                failed = itertools.compress(names, ~is_finite)
+                inputs.failed |= dict.fromkeys(failed, "the model's outputs are not finite; has its training diverged?")
                 names = list(itertools.compress(names, is_finite))
-                answers = {PROBABILITIES: answers[PROBABILITIES][is_finite]}
+                outputs = {PROBABILITIES: outputs[PROBABILITIES][is_finite]}
             else:
-                rows = zip(names, answers[OUTPUTS], strict=True)
-                odd = [name for name, row in rows if not np.isfinite(row).all()]
-                inputs.remarks.add("with outputs that are not finite; is a value missing?", *odd)
+                rows = zip(names, outputs[OUTPUTS], strict=True)
+                not_finite = [name for name, row in rows if not np.isfinite(row).all()]
+                inputs.remarks.add("with outputs that are not finite; is a value missing?", *not_finite)
             if names:
-                yield names, answers
+                yield names, outputs
 
 
-def _keep(result: Predictions, kept: list[Answers]) -> None:
+def _store_outputs(result: Predictions, collected: list[BatchOutputs]) -> None:
     if result.classes:
-        result.probabilities = np.concatenate([answers[PROBABILITIES] for answers in kept])
+        result.probabilities = np.concatenate([outputs[PROBABILITIES] for outputs in collected])
         result.predictions = [result.classes[label] for label in result.probabilities.argmax(axis=1)]
         return
-    for key in (key for key in kept[0] if all(key in answers for answers in kept)):
-        arrays = [answers[key] for answers in kept]
-        is_even = len({array.shape[1:] for array in arrays}) == 1
-        result.outputs[key] = np.concatenate(arrays) if is_even else [row for array in arrays for row in array]
+    for key in (key for key in collected[0] if all(key in outputs for outputs in collected)):
+        arrays = [outputs[key] for outputs in collected]
+        is_uniform = len({array.shape[1:] for array in arrays}) == 1
+        result.outputs[key] = np.concatenate(arrays) if is_uniform else [row for array in arrays for row in array]
 
 
-def _nothing(inputs: Inputs) -> DataError:
+def _no_samples_error(inputs: Inputs) -> DataError:
     if not inputs.failed:
         reason, (_, example) = next(iter(inputs.left_out.items()))
         return DataError(f"no sample to predict ({reason}: {example}); name other files")
@@ -228,14 +230,14 @@ def _nothing(inputs: Inputs) -> DataError:
     return DataError(f"{shown(name)}: {reason}" + f" (and none of the {more:,} others can be used)" * bool(more))
 
 
-def _notes(inputs: Inputs) -> list[str]:
+def _collect_notes(inputs: Inputs) -> list[str]:
     def counted(count: int, example: str) -> str:
         return example + f" and {count - 1:,} more" * (count > 1)
 
     return [
         *inputs.notes,
-        *(f"{counted(*found)}: {remark}" for remark, found in inputs.remarks.items()),
-        *(f"left out, {reason}: {counted(*found)}" for reason, found in inputs.left_out.items()),
+        *(f"{counted(*entry)}: {remark}" for remark, entry in inputs.remarks.items()),
+        *(f"left out, {reason}: {counted(*entry)}" for reason, entry in inputs.left_out.items()),
     ]
 
 

@@ -18,7 +18,7 @@ from degan.data import npz
 from degan.data.array_files import StoredArray
 from degan.data.base import resize, to_floats
 from degan.data.custom import sample
-from degan.data.custom.sample import FREE, format_shape
+from degan.data.custom.sample import UNSCALED, format_shape
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import medical
 from degan.data.folder.check import ImageMetadata, read_metadata
@@ -27,13 +27,13 @@ from degan.data.folder.reading import FIRST, LATEST, Reading
 from degan.data.folder.source import decode_file
 from degan.data.folder.tree import PILLOW, ImageFile
 from degan.data.npz_arrays import as_volumes
-from degan.data.pixels import COLOUR, CT, FLOATS, INTEGERS, OWN_RANGE, WIDE
+from degan.data.pixels import COLOUR, CT, FILE_RANGE, FLOATS, INTEGERS, WIDE_KINDS
 from degan.data.preprocessing import EIGHT_BITS
 from degan.errors import DataError
 from degan.storage.artifacts.description import Description
 
-BY_DATASET = "give your function dataset a parameter root, and name its file with --code"
-_WINDOW = "give the values that are black and white, as --window LOW HIGH"
+DATASET_HINT = "give your function dataset a parameter root, and name its file with --code"
+_WINDOW_HINT = "give the values that are black and white, as --window LOW HIGH"
 # Narrower slices are channels that were mistaken for a side.
 _MIN_WIDTH = 8
 
@@ -49,34 +49,34 @@ class Preprocessor:
         left_out: collects what training would skip too.
     """
 
-    def __init__(self, described: Description, remarks: LeftOut, left_out: LeftOut) -> None:
-        self._shape, self._steps, self._kind = described.sample_shape, described.preprocessing, described.kind
-        self._data = described.experiment().data
+    def __init__(self, description: Description, remarks: LeftOut, left_out: LeftOut) -> None:
+        self._shape, self._steps, self._kind = description.sample_shape, description.preprocessing, description.kind
+        self._data = description.experiment().data
         self._remarks, self._left_out = remarks, left_out
         self.has_scaled = False
         self.kinds_by_site: set[str] = set()
 
-    def of_file(self, path: Path, file: ImageFile, name: str) -> Samples:
+    def read_file(self, path: Path, file: ImageFile, name: str) -> Samples:
         """Yield the image of a file, or each of its frames or slices."""
         if len(self._shape) != 3:
-            raise DataError(f"the model takes no images; give its inputs as arrays in an .npz file, or {BY_DATASET}")
+            raise DataError(f"the model takes no images; give its inputs as arrays in an .npz file, or {DATASET_HINT}")
         if self._steps.origin == "dataset":
             if file.reader != PILLOW:
-                raise DataError(f"the model's data was read by your code; {BY_DATASET}")
+                raise DataError(f"the model's data was read by your code; {DATASET_HINT}")
             with Image.open(path) as image:
-                yield "", self.of_item(image, name)
+                yield "", self.read_item(image, name)
             return
 
         reading = Reading(self._steps.reading or LATEST, self._steps.plane)
-        facts = read_metadata(path, file, reading)
-        frames = self._frames(facts, reading, name)
+        metadata = read_metadata(path, file, reading)
+        frames = self._frames(metadata, reading, name)
         if not frames:
             return
-        self._check(facts, name)
-        side = self._side(min(facts.size))
+        self._check(metadata, name)
+        side = self._crop_side(min(metadata.size))
         pixels = decode_file(path, file.reader, frames, (self._shape[0], side, side), self._steps.scales, reading)
         for frame, one in zip(frames, pixels, strict=True):
-            yield str(frame) if facts.frames > 1 else "", self._finished(one)
+            yield str(frame) if metadata.frames > 1 else "", self._to_sample(one)
 
     def check_array(self, array: StoredArray) -> None:
         """Refuse an array whose rows are not samples."""
@@ -98,12 +98,12 @@ class Preprocessor:
         if width < min(_MIN_WIDTH, height):
             raise DataError(f"{summary}; {forms}")
 
-    def of_row(self, row: np.ndarray, name: str) -> Samples:
+    def read_row(self, row: np.ndarray, name: str) -> Samples:
         """Yield the sample in a row of an array that has passed `check_array`, or each slice of a volume."""
         if row.dtype.kind == "f" and not np.isfinite(row).all():
             raise DataError("it has values that are not finite (NaN or infinity)")
         if self._steps.origin == "dataset":
-            yield "", self.of_item(row, name)
+            yield "", self.read_item(row, name)
             return
         if len(self._shape) != 3:
             if self._kind == "recommender" and not ((row >= 0) & (row < self._shape) & (row % 1 == 0)).all():
@@ -119,65 +119,69 @@ class Preprocessor:
         self._note_channels(slices.shape[-1] > 1, name)
         if len(slices) > 1:
             self._remarks.add(f"read as volumes of {len(slices):,} slices, with a prediction for each", name)
-        for number, one in enumerate(npz.converted(slices, self._shape[0], self._side(min(slices.shape[1:3])))):
-            yield str(number) if len(slices) > 1 else "", self._finished(one)
+        for number, one in enumerate(
+            npz.convert_images(slices, self._shape[0], self._crop_side(min(slices.shape[1:3])))
+        ):
+            yield str(number) if len(slices) > 1 else "", self._to_sample(one)
 
-    def of_item(self, given: Any, name: str) -> torch.Tensor:
+    def read_item(self, given: Any, name: str) -> torch.Tensor:
         """Preprocess a sample in the format that a custom dataset returns."""
-        one = sample.read(given).fitted(self._data.size, self._data.channels)
-        kind = EIGHT_BITS if one.kind in sample.EIGHT_BITS else one.kind
+        parsed = sample.read(given).crop_and_convert(self._data.size, self._data.channels)
+        kind = EIGHT_BITS if parsed.kind in sample.EIGHT_BITS else parsed.kind
         known = self._steps.kinds
-        if known is not None and kind not in known and kind not in WIDE:
-            had = "floats that it has scaled itself" if FREE in known else "other values"
-            has = "8-bit values" if kind == EIGHT_BITS else "floats of no known range"
-            raise DataError(f"it has {has}, and your dataset gave {had}; give samples as it does, or {BY_DATASET}")
-        if sample.common(one.shape, self._shape) != self._shape:
+        if known is not None and kind not in known and kind not in WIDE_KINDS:
+            expected = "floats that it has scaled itself" if UNSCALED in known else "other values"
+            found = "8-bit values" if kind == EIGHT_BITS else "floats of no known range"
             raise DataError(
-                f"it is {format_shape(one.shape)}, and your dataset gave {format_shape(self._shape)}; "
-                f"convert it as your dataset does, or {BY_DATASET}"
+                f"it has {found}, and your dataset gave {expected}; give samples as it does, or {DATASET_HINT}"
             )
-        values = np.asarray(one.numbers)
+        if sample.common(parsed.shape, self._shape) != self._shape:
+            raise DataError(
+                f"it is {format_shape(parsed.shape)}, and your dataset gave {format_shape(self._shape)}; "
+                f"convert it as your dataset does, or {DATASET_HINT}"
+            )
+        values = np.asarray(parsed.numbers)
         if not np.isfinite(values).all():
             raise DataError("it has values that are not finite (NaN or infinity)")
-        if kind in WIDE:
+        if kind in WIDE_KINDS:
             self._check_range(kind, float(values.min()), float(values.max()), name)
         self.has_scaled |= kind in self._steps.scales
-        return one.tensor(self._shape, self._steps.scales)
+        return parsed.tensor(self._shape, self._steps.scales)
 
-    def _frames(self, facts: ImageMetadata, reading: Reading, name: str) -> list[int]:
-        if not facts.frames:
+    def _frames(self, metadata: ImageMetadata, reading: Reading, name: str) -> list[int]:
+        if not metadata.frames:
             self._left_out.add(NO_IMAGE, name)
-        elif reading.plane and not reading.is_first and set(facts.planes) - {reading.plane}:
-            raise DataError(f"it is {' and '.join(facts.planes)}, and the model is for {reading.plane} slices")
-        self._left_out.add(BLANK, *[name] * len(facts.blank))
-        return [number for number in range(facts.frames) if number not in facts.blank]
+        elif reading.plane and not reading.is_first and set(metadata.planes) - {reading.plane}:
+            raise DataError(f"it is {' and '.join(metadata.planes)}, and the model is for {reading.plane} slices")
+        self._left_out.add(BLANK, *[name] * len(metadata.blank))
+        return [number for number in range(metadata.frames) if number not in metadata.blank]
 
-    def _check(self, facts: ImageMetadata, name: str) -> None:
+    def _check(self, metadata: ImageMetadata, name: str) -> None:
         """Refuse a file whose preprocessing would have to be guessed."""
         steps = self._steps
-        if steps.reading is None and facts.is_revised:
+        if steps.reading is None and metadata.is_revised:
             raise DataError(
                 "the run does not record whether it has rotated and scaled such files; predict in a site's run folder"
             )
-        if facts.window and steps.reading != FIRST and steps.ranges.keys().isdisjoint((CT, OWN_RANGE)):
-            raise DataError(f"it is CT, for which the model records no range; {_WINDOW}")
-        if facts.other_unit and steps.window is None:
-            self._remarks.add(f"scaled as Hounsfield units, but its RescaleType is not HU; {_WINDOW}", name)
-        if facts.kind in WIDE and facts.values is not None:
-            self._check_range(facts.kind, facts.values.low, facts.values.high, name)
-        self.has_scaled |= facts.kind == OWN_RANGE
-        self._note_channels(facts.kind == COLOUR, name)
-        if facts.is_animation:
+        if metadata.window and steps.reading != FIRST and steps.ranges.keys().isdisjoint((CT, FILE_RANGE)):
+            raise DataError(f"it is CT, for which the model records no range; {_WINDOW_HINT}")
+        if metadata.other_unit and steps.window is None:
+            self._remarks.add(f"scaled as Hounsfield units, but its RescaleType is not HU; {_WINDOW_HINT}", name)
+        if metadata.kind in WIDE_KINDS and metadata.values is not None:
+            self._check_range(metadata.kind, metadata.values.low, metadata.values.high, name)
+        self.has_scaled |= metadata.kind == FILE_RANGE
+        self._note_channels(metadata.kind == COLOUR, name)
+        if metadata.is_animation:
             self._remarks.add("with several pages or volumes, of which only the first is used", name)
-        if facts.image_type in medical.REASONS:
-            self._remarks.add(f"of the type {medical.REASONS[facts.image_type]}", name)
+        if metadata.image_type in medical.REASONS:
+            self._remarks.add(f"of the type {medical.REASONS[metadata.image_type]}", name)
 
     def _check_range(self, kind: str, low: float, high: float, name: str) -> None:
         scale = self._steps.scales.get(kind)
         if scale is None:
             known = "".join(f" (for {other} it has {one})" for other, one in list(self._steps.scales.items())[:1])
             raise DataError(
-                f"it has {kind} from {low:g} to {high:g}, for which the model records no range{known}; {_WINDOW}"
+                f"it has {kind} from {low:g} to {high:g}, for which the model records no range{known}; {_WINDOW_HINT}"
             )
         self.has_scaled = True
         self.kinds_by_site |= {kind}.intersection(self._steps.by_site)
@@ -190,9 +194,9 @@ class Preprocessor:
         if not has_colour and self._shape[0] == 3:
             self._remarks.add("grey, and given to a model that takes colour images", name)
 
-    def _side(self, of_image: int) -> int:
+    def _crop_side(self, image_side: int) -> int:
         """Return the side of the reader's square crop. Images of a built-in dataset are resized afterwards."""
-        return of_image if self._steps.origin == "built_in" else self._shape[1]
+        return image_side if self._steps.origin == "built_in" else self._shape[1]
 
-    def _finished(self, pixels: np.ndarray) -> torch.Tensor:
+    def _to_sample(self, pixels: np.ndarray) -> torch.Tensor:
         return to_floats(np.array(resize(np.array(pixels[None]), self._shape[1])[0]))

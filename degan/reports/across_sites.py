@@ -7,20 +7,20 @@ from typing import TypeAlias
 
 from degan.reports import text
 from degan.reports.blocks import Cell, Row, Table
-from degan.reports.study_table import PlainRow, printable
+from degan.reports.study_table import CsvRow, printable
 from degan.storage.runs import metrics, model_tests
 from degan.storage.runs.model_tests import Estimate, ModelTest
 
 # Test results by the name of the site that ran the tests.
 Tests: TypeAlias = Mapping[str, Sequence[ModelTest]]
 
-MODELS = {"joint": "final model", "best": "best model", "given": "given model"}
-INTERVALS = "In brackets: the 95% interval, in which each patient counts once."
+MODEL_LABELS = {"joint": "final model", "best": "best model", "given": "given model"}
+INTERVAL_NOTE = "In brackets: the 95% interval, in which each patient counts once."
 
 
 def matrix(tests: Tests, note: str = "") -> Table | None:
     """A row for each lone model and one for the joint model, and a column for each site; None without lone models."""
-    tested = model_tests.matrix(tests)
+    tested = model_tests.build_matrix(tests)
     if tested is None:
         return None
     models = {
@@ -46,7 +46,7 @@ def matrix(tests: Tests, note: str = "") -> Table | None:
     rows: list[Row] = [[name, *map(cell, estimates[name], row)] for name, row in models.items()]
     notes = [
         f"The {printable(text.word(tested.metric))} of each model on each site's test data; {tested.better} is better, "
-        f"and darker. {INTERVALS} A dash: not tested there, or undefined.",
+        f"and darker. {INTERVAL_NOTE} A dash: not tested there, or undefined.",
         *(
             f"The sites tested different lone models of {printable(owner)}; only tests of its current one are shown."
             for owner in tested.conflicts
@@ -57,9 +57,11 @@ def matrix(tests: Tests, note: str = "") -> Table | None:
     return Table(head, rows, "Across sites", " ".join(filter(None, notes)), "matrix by-class stacked")
 
 
-def outside(tests: Tests, note: str = "") -> Table | None:
+def test_sites_table(tests: Tests, note: str = "") -> Table | None:
     """The results of the sites that did not train, with their intervals; None without any."""
-    site_tests = [(site, test) for site, own in tests.items() for test in own if test.model in MODELS]
+    site_tests = [
+        (site, test) for site, tests_at_site in tests.items() for test in tests_at_site if test.model in MODEL_LABELS
+    ]
     if not site_tests:
         return None
     names = list(dict.fromkeys(name for _, test in site_tests for name in test.metrics))
@@ -71,27 +73,27 @@ def outside(tests: Tests, note: str = "") -> Table | None:
     for site, test in site_tests:
         counts = [test.cases, test.patients, *[test.seen] * has_seen]
         results = [_estimate_cell(name, test.metrics.get(name)) for name in names]
-        rows.append([site, MODELS[test.model], *map(text.count, counts), *results])
-    unnamed = "Without patient IDs, each sample counts as a patient." * any(
+        rows.append([site, MODEL_LABELS[test.model], *map(text.count, counts), *results])
+    no_ids_note = "Without patient IDs, each sample counts as a patient." * any(
         one.cases == one.patients for _, one in site_tests
     )
-    notes = [INTERVALS, unnamed, "Left out: samples of patients whom the model has seen." * has_seen, note]
+    notes = [INTERVAL_NOTE, no_ids_note, "Left out: samples of patients whom the model has seen." * has_seen, note]
     return Table(head, rows, "Tests without training", " ".join(filter(None, notes)), "stacked")
 
 
-def plain_rows(tests: Tests) -> Iterator[PlainRow]:
+def csv_rows(tests: Tests) -> Iterator[CsvRow]:
     """One row for each site, model and metric, for a CSV file."""
-    for site, own in tests.items():
-        for test in own:
-            for name, one in test.metrics.items():
+    for site, tests_at_site in tests.items():
+        for test in tests_at_site:
+            for name, estimate in test.metrics.items():
                 yield {
                     "site": site,
                     "model": test.model,
                     "trained_at": test.owner,
                     "metric": metrics.plain(name),
-                    "value": one.value,
-                    "low": one.low,
-                    "high": one.high,
+                    "value": estimate.value,
+                    "low": estimate.low,
+                    "high": estimate.high,
                     "test_samples": test.cases,
                     "patients": test.patients,
                     "left_out": test.seen,

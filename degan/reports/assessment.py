@@ -20,7 +20,7 @@ from degan.storage.runs.state import RunState
 # Relative tolerance within which two values count as equal. A sampled distance is noisier than an accuracy.
 DISTANCE_TOLERANCE, TOLERANCE = 0.05, 0.01
 # A run is still improving if its best value falls into this last fraction of its steps.
-RECENT = 0.25
+RECENT_FRACTION = 0.25
 
 
 class Assessment(NamedTuple):
@@ -37,13 +37,13 @@ def status_of(run: Run, now: RunState) -> Status:
     step = now.step
     trained_s = facts.seconds(run)
     unit = Labels.of(run.experiment).step
-    is_short = now.steps is not None and now.name != "finished"
+    is_unfinished = now.steps is not None and now.name != "finished"
     if now.left_s is not None:
         time = f"about {duration(now.left_s)} left"
     else:
         time = f"{duration(trained_s) if trained_s > 10 else seconds(trained_s)} training time" if trained_s else ""
     is_early = now.name == "finished" and run.experiment is not None and (now.steps or 0) < run.experiment.run.steps
-    assessment = assessment_of(run)
+    assessment = assess_run(run)
     if assessment == IMPROVING and now.name != "running":
         assessment = assessment._replace(text=f"{assessment.text} at the end")
     return Status(
@@ -51,7 +51,7 @@ def status_of(run: Run, now: RunState) -> Status:
         why=now.why,
         share=1.0 if now.name == "finished" else min(1.0, step / now.steps) if now.steps else None,
         steps=f"{count(step)} of {count(now.steps or 0)} {unit}s"
-        if is_short
+        if is_unfinished
         else many(step, unit) + " (ended early)" * is_early,
         time=time,
         assessment=assessment.text,
@@ -59,19 +59,19 @@ def status_of(run: Run, now: RunState) -> Status:
     )
 
 
-def assessment_of(run: Run) -> Assessment:
+def assess_run(run: Run) -> Assessment:
     """The most severe symptom of a run, or else the trend of its primary metric."""
-    for symptom in symptoms.of_run(run, run.experiment):
+    for symptom in symptoms.detect(run, run.experiment):
         return Assessment(symptom.what[:1].lower() + symptom.what[1:], "bad")
     if run.study is not None:
         # The organiser polls the sites at different steps, so there is no curve of the worst site.
         return Assessment("", "plain")
-    name = facts.principal(run) or ""
+    name = facts.primary_metric(run) or ""
     points = facts.curve(run, name)
-    return of_curve(name, points, facts.best(run, name) if run.best_steps else None, Labels.of(run.experiment).step)
+    return assess_curve(name, points, facts.best(run, name) if run.best_steps else None, Labels.of(run.experiment).step)
 
 
-def of_curve(
+def assess_curve(
     name: str, points: Sequence[EvaluationPoint], chosen: EvaluationPoint | None = None, unit: str = "step"
 ) -> Assessment:
     """The trend of the metric `name`. `points` are sorted by step; `chosen` is the best on validation data."""
@@ -89,19 +89,19 @@ def of_curve(
     if chosen is not None:
         return IMPROVING
 
-    best = best_of(name, finite)
+    best = best_point(name, finite)
     margin = abs(best.value) * (DISTANCE_TOLERANCE if metrics.is_distance(name) else TOLERANCE)
-    good = [point for point in finite if abs(point.value - best.value) <= margin]
-    if good[-1] is not last:
+    near_best = [point for point in finite if abs(point.value - best.value) <= margin]
+    if near_best[-1] is not last:
         return Assessment(f"best at {unit} {count(best.step)}, worse since", "doubt")
-    if good[0] is finite[0]:
+    if near_best[0] is finite[0]:
         return Assessment("no better than at the start", "doubt")
-    if good[0].step > (1 - RECENT) * last.step:
+    if near_best[0].step > (1 - RECENT_FRACTION) * last.step:
         return IMPROVING
-    return Assessment(f"no better since {unit} {count(good[0].step)}", "plain")
+    return Assessment(f"no better since {unit} {count(near_best[0].step)}", "plain")
 
 
-def best_of(name: str, points: Sequence[EvaluationPoint]) -> EvaluationPoint:
+def best_point(name: str, points: Sequence[EvaluationPoint]) -> EvaluationPoint:
     """The earliest point with the best value of the metric `name`; there must be a point."""
     best = min if metrics.is_lower_better(name) else max
     return best(points, key=lambda point: point.value)

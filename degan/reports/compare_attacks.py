@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from degan.reports import svg
 from degan.reports.blocks import Figure
 from degan.reports.compare_data import Group
-from degan.reports.text import finite, or_dash, percent, pretty, short, word
+from degan.reports.text import finite, metric_label, or_dash, percent, short, word
 from degan.storage.runs import attacks
 
 
@@ -38,8 +38,8 @@ def attacked(groups: Sequence[Group]) -> list[AttackedRun]:
     rows = []
     for group in groups:
         for entry in group.entries:
-            if success := attacks.success(entry.run.attacks):
-                linked = attacks.success(entry.run.attacks, "linkability", "top_1")
+            if success := attacks.strongest_finding(entry.run.attacks):
+                linked = attacks.strongest_finding(entry.run.attacks, "linkability", "top_1")
                 row = AttackedRun(
                     run=entry.label,
                     setting=group.label,
@@ -56,7 +56,7 @@ def attacked(groups: Sequence[Group]) -> list[AttackedRun]:
 
 def attacks_table(rows: Sequence[AttackedRun]) -> tuple[list[str], list[list[str]]]:
     """Return the table's header and rows."""
-    metric = " or ".join({pretty(row.metric): None for row in rows if row.metric}) or "metric"
+    metric = " or ".join({metric_label(row.metric): None for row in rows if row.metric}) or "metric"
     return ["run", "setting", metric, "attack AUC", "95% interval", "senders found"], [
         [
             row.run,
@@ -76,17 +76,17 @@ def attacks_figure(rows: Sequence[AttackedRun], styles: Mapping[str, int]) -> Fi
     Args:
         styles: the line style of each run.
     """
-    known = [row for row in rows if row.value is not None and math.isfinite(row.value)]
-    if not known:
+    measured = [row for row in rows if row.value is not None and math.isfinite(row.value)]
+    if not measured:
         return None
-    metric = word(known[0].metric or "")
+    metric = word(measured[0].metric or "")
     chart = svg.chart(
-        [(styles[row.run], row.run, [(row.value or 0.0, row.auc)]) for row in known],
+        [(styles[row.run], row.run, [(row.value or 0.0, row.auc)]) for row in measured],
         x_label=metric,
         x_text=short,
         y_text=short,
         floor=0.5,
         describe=f"AUC of the attack over {metric}, one point per run",
     )
-    legend = [(styles[row.run], row.run, or_dash(row.auc)) for row in known]
+    legend = [(styles[row.run], row.run, or_dash(row.auc)) for row in measured]
     return Figure(f"AUC of the attack over {metric}", chart, legend, aside="Dashed: a guess.")

@@ -21,7 +21,7 @@ from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run, check_single_run, read_run
 from degan.storage.runs.folds import CrossValidation
 
-REPEATS = ("name", "seed")
+REPEAT_KEYS = ("name", "seed")
 # The datasets whose name does not identify their content.
 USER_DATASETS = ("folder", "own", "femnist", "movielens")
 
@@ -97,8 +97,8 @@ class Group:
 
     @property
     def counted(self) -> list[ComparedRun]:
-        whole = [entry for entry in self.entries if facts.has_reached_end(entry.run)] or self.entries
-        return [entry for entry in whole if not entry.run.absent] or whole
+        completed = [entry for entry in self.entries if facts.has_reached_end(entry.run)] or self.entries
+        return [entry for entry in completed if not entry.run.absent] or completed
 
     def spread(self, of: Callable[[ComparedRun], float | None]) -> tuple[float, float, float] | None:
         """The median, minimum and maximum of a value over the counted runs that have it."""
@@ -118,25 +118,25 @@ def read(folders: Sequence[Path]) -> list[ComparedRun]:
     if len(folders) < 2:
         raise UsageError(f"only one run ({folders[0]}); name two or more run folders to compare")
     runs = [read_run(folder, with_images=False) for folder in folders]
-    names = [facts.principals(run) for run in runs]
+    names = [facts.ranking_metrics(run) for run in runs]
     # The metric that most runs have, so that as many rows as possible can be compared.
     votes = Counter(name for run_metrics in names for name in run_metrics)
     return [
         ComparedRun(
             run,
             label,
-            run.shared_settings | _data(run),
+            run.shared_settings | _digest_setting(run),
             {name: facts.curve(run, name) for name in run_metrics},
-            facts.principal(run, votes),
+            facts.primary_metric(run, votes),
         )
         for run, run_metrics, label in zip(runs, names, labels(folders), strict=True)
     ]
 
 
-def _data(run: Run) -> dict[str, Any]:
+def _digest_setting(run: Run) -> dict[str, Any]:
     """The digest of a shared image folder, as a setting. Its path is private to a host and does not identify it."""
-    plain = run.plain.get("data")
-    if not isinstance(plain, dict) or plain.get("name") != "folder" or len(run.digests) != 1:
+    block = run.plain.get("data")
+    if not isinstance(block, dict) or block.get("name") != "folder" or len(run.digests) != 1:
         return {}
     return {"data (digest)": run.digests[0]}
 
@@ -144,10 +144,10 @@ def _data(run: Run) -> dict[str, Any]:
 def labels(folders: Sequence[Path]) -> list[str]:
     """The last part of each path, or as many parts as make the labels distinct."""
     parts = [path.resolve().parts for path in folders]
-    endings = Counter(path_parts[start:] for path_parts in parts for start in range(len(path_parts)))
+    suffixes = Counter(path_parts[start:] for path_parts in parts for start in range(len(path_parts)))
     named = []
     for path_parts in parts:
-        start = next((start for start in reversed(range(len(path_parts))) if endings[path_parts[start:]] == 1), 0)
+        start = next((start for start in reversed(range(len(path_parts))) if suffixes[path_parts[start:]] == 1), 0)
         named.append("/".join(path_parts[start:]))
     return named
 
@@ -163,12 +163,12 @@ def by_data(entries: Sequence[ComparedRun]) -> dict[str, list[ComparedRun]]:
 def groups(entries: Sequence[ComparedRun]) -> list[Group]:
     """The runs grouped by their settings, in order of first appearance."""
     by_settings: dict[str, list[ComparedRun]] = {}
-    for at, entry in enumerate(entries):
-        same = {key: value for key, value in entry.settings.items() if key not in REPEATS}
+    for index, entry in enumerate(entries):
+        key_settings = {key: value for key, value in entry.settings.items() if key not in REPEAT_KEYS}
         # A run with unreadable settings is never grouped with another.
-        key = json.dumps([same, entry.data], sort_keys=True, default=str) if same else f"unread {at}"
+        key = json.dumps([key_settings, entry.data], sort_keys=True, default=str) if key_settings else f"unread {index}"
         by_settings.setdefault(key, []).append(entry)
-    named = _descriptions([repeats[0] for repeats in by_settings.values()])
+    named = _describe_groups([repeats[0] for repeats in by_settings.values()])
     return [Group(name, repeats) for name, repeats in zip(named, by_settings.values(), strict=True)]
 
 
@@ -179,17 +179,19 @@ def cross_validations(entries: Sequence[ComparedRun]) -> list[tuple[list[str], C
     by_root: dict[str, list[ComparedRun]] = {}
     for entry in entries:
         by_root.setdefault(str(entry.run.experiment and entry.run.experiment.data.root), []).append(entry)
-    for alike in by_root.values():
-        for group in cross_validation.grouped([entry.run for entry in alike]):
-            members = [alike[index] for index in group]
-            results.append(([one.label for one in members], cross_validation.combined([one.run for one in members])))
+    for same_root in by_root.values():
+        for group in cross_validation.group_folds([entry.run for entry in same_root]):
+            members = [same_root[index] for index in group]
+            results.append(
+                ([one.label for one in members], cross_validation.combine_folds([one.run for one in members]))
+            )
     return results
 
 
 def differences(entries: Sequence[ComparedRun]) -> dict[str, list[Any]]:
     """The settings in which the runs differ, with each run's value; None if its mode has no such setting."""
     known = [entry for entry in entries if entry.settings]
-    keys = {key: None for entry in known for key in entry.settings if key not in REPEATS}
+    keys = {key: None for entry in known for key in entry.settings if key not in REPEAT_KEYS}
     rows = {key: [entry.settings.get(key) for entry in entries] for key in keys}
     return {
         key: values
@@ -198,33 +200,33 @@ def differences(entries: Sequence[ComparedRun]) -> dict[str, list[Any]]:
     }
 
 
-def _descriptions(entries: Sequence[ComparedRun], most: int = 6) -> list[str]:
+def _describe_groups(entries: Sequence[ComparedRun], max_terms: int = 6) -> list[str]:
     """Describe each configuration in a few words: `federated, sampling balanced, weighting kl`.
 
     A description has the mode and those mode settings that differ between that mode's runs. Other settings are added
     only if two descriptions are equal.
     """
-    words = [[entry.run.mode] if entry.run.mode else [] for entry in entries]
+    terms = [[entry.run.mode] if entry.run.mode else [] for entry in entries]
     for is_mode_pass in (True, False):
-        alike: dict[str, list[int]] = {}
-        for at, entry in enumerate(entries):
-            alike.setdefault(entry.run.mode if is_mode_pass else " ".join(words[at]), []).append(at)
-        for group in alike.values():
+        ambiguous: dict[str, list[int]] = {}
+        for index, entry in enumerate(entries):
+            ambiguous.setdefault(entry.run.mode if is_mode_pass else " ".join(terms[index]), []).append(index)
+        for group in ambiguous.values():
             # A group of one run has no differences.
-            for key in differences([entries[at] for at in group]):
+            for key in differences([entries[index] for index in group]):
                 if key.startswith("mode.") == is_mode_pass:
-                    for at in group:
-                        words[at] += _word(key, entries[at].settings.get(key))
-    texts = [", ".join([*each[:most], *(["…"] if len(each) > most else [])]) for each in words]
+                    for index in group:
+                        terms[index] += _describe_setting(key, entries[index].settings.get(key))
+    texts = [", ".join([*each[:max_terms], *(["…"] if len(each) > max_terms else [])]) for each in terms]
     # An empty description, or one that is still not unique, gets the run's name.
-    times = Counter(texts)
+    counts = Counter(texts)
     return [
-        text if text and times[text] == 1 else ": ".join(filter(None, (text, entry.label)))
+        text if text and counts[text] == 1 else ": ".join(filter(None, (text, entry.label)))
         for text, entry in zip(texts, entries, strict=True)
     ]
 
 
-def _word(key: str, value: Any) -> list[str]:
+def _describe_setting(key: str, value: Any) -> list[str]:
     last = key.rpartition(".")[2].partition(" ")[0]
     if value is None or isinstance(value, list):
         return []

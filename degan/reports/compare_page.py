@@ -16,11 +16,11 @@ from degan.reports.blocks import Block, CaptionedImage, Cell, Figure, Grid, Head
 from degan.reports.compare_attacks import attacked, attacks_figure, attacks_table
 from degan.reports.compare_data import ComparedRun, Group, by_data
 from degan.reports.compare_tables import groups_table, has_repeats, runs_table, settings_table
-from degan.reports.figures import is_wide
-from degan.reports.page import page_of, write_page
+from degan.reports.figures import needs_log_scale
+from degan.reports.page import render_page, write_page
 from degan.reports.sections.samples import has_private_reals
-from degan.reports.study.page import stacked
-from degan.reports.text import count, finite, many, octets, or_dash, pretty, short, word
+from degan.reports.study.page import stacked_table
+from degan.reports.text import byte_size, count, finite, many, metric_label, or_dash, short, word
 from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import REALS
@@ -31,7 +31,7 @@ MAX_CURVES, MAX_IMAGES = svg.COLOURS * svg.DASHES, 11
 # Keeps the page small enough to share.
 MAX_IMAGE_BYTES = 6_000_000
 # Use a log axis above this ratio of largest to smallest byte count; otherwise small runs would bunch at the edge.
-LOG_FROM = 20
+LOG_SCALE_RATIO = 20
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str
         if entry.run.absent
     ]
     for names, result in compare_data.cross_validations(entries):
-        blocks.append(stacked(cross_validation.table(result), f"Cross-validation of {'; '.join(names)}"))
+        blocks.append(stacked_table(cross_validation.table(result), f"Cross-validation of {'; '.join(names)}"))
     if len(sets) > 1:
         blocks.append("These runs use different data, so their metrics are not comparable.")
 
@@ -80,7 +80,7 @@ def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str
         ]
     blocks += [*_runs(entries, styles), *_groups(groups), *_settings(entries)]
     subtitle = f"{many(len(entries), 'run')}, {many(len(groups), 'setting')}"
-    return page_of("Runs compared", subtitle, "degan compare", blocks)
+    return render_page("Runs compared", subtitle, "degan compare", blocks)
 
 
 def _best_first(entries: Sequence[ComparedRun]) -> list[ComparedRun]:
@@ -100,10 +100,10 @@ def _styles(groups: Sequence[Group], drawn: Sequence[ComparedRun]) -> dict[str, 
     labels = {entry.label for entry in drawn}
     repeats = [[entry.label for entry in group.entries if entry.label in labels] for group in groups]
     styles = {}
-    for at, group_labels in enumerate(filter(None, repeats)):
+    for index, group_labels in enumerate(filter(None, repeats)):
         for repeat, label in enumerate(group_labels):
-            dashes = (at // svg.COLOURS + repeat) % svg.DASHES
-            styles[label] = at % svg.COLOURS + svg.COLOURS * dashes
+            dashes = (index // svg.COLOURS + repeat) % svg.DASHES
+            styles[label] = index % svg.COLOURS + svg.COLOURS * dashes
     return styles
 
 
@@ -117,18 +117,20 @@ def _samples(best_first: Sequence[ComparedRun], anchor: str, budget_bytes: int) 
             budget_bytes -= len(image.data)
             step = "" if image.step is None else f"step {count(image.step)}"
             value = f"{word(entry.metric)} {or_dash(entry.last, finite)}" if entry.metric else ""
-            fitting.append(CaptionedImage(image, f"{anchor}-{len(fitting)}", entry.label, text.dotted(step, value)))
+            fitting.append(
+                CaptionedImage(image, f"{anchor}-{len(fitting)}", entry.label, text.join_dotted(step, value))
+            )
     if fitting:
         public = [entry.run.folder for entry, _ in paths if not has_private_reals(entry.run)]
         reals = next(filter(None, (images.read_png(folder / REALS) for folder in public)), b"")
-        shown = CaptionedImage(RunImage("reals", reals), f"{anchor}-reals", "Real samples")
-        yield Grid([shown if 0 < len(reals) <= budget_bytes else None, *fitting], "pictures")
+        reals_image = CaptionedImage(RunImage("reals", reals), f"{anchor}-reals", "Real samples")
+        yield Grid([reals_image if 0 < len(reals) <= budget_bytes else None, *fitting], "pictures")
     if len(fitting) < len(paths):
         yield f"These are the samples of the {len(fitting)} best of {len(paths)} runs; each run's report has its own."
 
 
 def _curves(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
-    names = metrics.shown({name for entry in entries for name in entry.curves})
+    names = metrics.displayed_names({name for entry in entries for name in entry.curves})
     if not names:
         yield "No run has measured a distance or an accuracy yet."
         return
@@ -144,15 +146,15 @@ def _curves(entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterat
 
 def _metric_charts(name: str, entries: Sequence[ComparedRun], styles: Mapping[str, int]) -> Iterator[Block]:
     """Chart one metric over steps, bytes, time and images, and add remarks."""
-    yield Heading(pretty(name), level=3)
+    yield Heading(metric_label(name), level=3)
     values = [point.value for entry in entries for point in entry.curves[name]]
-    known = list(filter(math.isfinite, values))
-    if not known:
+    finite_values = list(filter(math.isfinite, values))
+    if not finite_values:
         yield "No finite value."
         return
     floors = [floor for entry in entries if (floor := facts.floor(entry.run, name)) is not None]
     floor = min(floors, default=None)
-    log = metrics.is_distance(name) and is_wide(known, floor)
+    log = metrics.is_distance(name) and needs_log_scale(finite_values, floor)
 
     figures = []
     for axis in _axes(entries, name):
@@ -164,18 +166,22 @@ def _metric_charts(name: str, entries: Sequence[ComparedRun], styles: Mapping[st
             floor=floor,
             log=log,
             log_x=axis.log,
-            describe=f"{pretty(name)} over {axis.over}, one curve per run",
+            describe=f"{metric_label(name)} over {axis.over}, one curve per run",
         )
         heading = f"{text.title(name)} over {axis.over}{', log scale' if log else ''}"
-        aside = _without_bytes(entries, name, axis.log) if axis.over == "bytes" else ""
+        aside = _no_traffic_note(entries, name, axis.log) if axis.over == "bytes" else ""
         figures.append(Figure(heading, chart, floor="" if floor is None else short(floor), aside=aside))
     yield Legend([(styles[entry.label], entry.label, finite(entry.curves[name][-1].value)) for entry in entries])
     yield Grid(figures, "wide")
 
     remarks = [f"{metrics.kind_of(name).better.capitalize()}, and further to the left, is better."]
-    if len(known) < len(values):
-        remarks.append(f"{many(len(values) - len(known), 'value')} not finite: the curve has a gap.")
-    doubts = [f"{entry.label}: {word(name)} {doubt}" for entry in entries if (doubt := facts.doubt(entry.run, name))]
+    if len(finite_values) < len(values):
+        remarks.append(f"{many(len(values) - len(finite_values), 'value')} not finite: the curve has a gap.")
+    doubts = [
+        f"{entry.label}: {word(name)} {doubt}"
+        for entry in entries
+        if (doubt := facts.small_test_caveat(entry.run, name))
+    ]
     if doubts:
         remarks.append(doubts[0] + (f"; likewise in {many(len(doubts) - 1, 'other run')}." if doubts[1:] else "."))
     if floors and max(floors) > 1.01 * min(floors):
@@ -191,7 +197,7 @@ def _line(points: Sequence[EvaluationPoint], axis: Axis) -> list[svg.Point]:
 def _axes(entries: Sequence[ComparedRun], name: str) -> list[Axis]:
     unit, divisor = text.time_unit(max(point.seconds or 0.0 for entry in entries for point in entry.curves[name]))
     sent = [size for entry in entries if (size := entry.curves[name][-1].sent_bytes)]
-    log = bool(sent) and max(sent) > LOG_FROM * min(sent)
+    log = bool(sent) and max(sent) > LOG_SCALE_RATIO * min(sent)
     rounds = [facts.has_rounds(entry.run) for entry in entries]
     over = "rounds" if all(rounds) else "steps and rounds" if any(rounds) else "steps"
 
@@ -199,14 +205,14 @@ def _axes(entries: Sequence[ComparedRun], name: str) -> list[Axis]:
         return None if point.seconds is None else point.seconds / divisor
 
     return [
-        Axis(over, lambda point: point.step, text.whole_or_short, "round" if all(rounds) else "step"),
-        Axis("bytes", lambda point: point.sent_bytes, octets, "sent by all workers so far", log),
+        Axis(over, lambda point: point.step, text.format_step, "round" if all(rounds) else "step"),
+        Axis("bytes", lambda point: point.sent_bytes, byte_size, "sent by all workers so far", log),
         Axis("time", time_of, short, f"training time ({unit})"),
         Axis("images", lambda point: point.images, count, "images that all workers have trained on so far"),
     ]
 
 
-def _without_bytes(entries: Sequence[ComparedRun], name: str, log_x: bool) -> str:
+def _no_traffic_note(entries: Sequence[ComparedRun], name: str, log_x: bool) -> str:
     """A note that names the runs which sent nothing, and so have no curve in the chart over bytes."""
     silent = [entry.label for entry in entries if not any(point.sent_bytes for point in entry.curves[name])]
     where = "not in this chart" if log_x else "at the left edge"

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from degan.reports import cross_validation
 from degan.reports.compare_attacks import attacked, attacks_table
 from degan.reports.compare_data import ComparedRun, Group, by_data, cross_validations, differences
-from degan.reports.text import DASH, count, finite, many, octets, or_dash, seconds, short, word
+from degan.reports.text import DASH, byte_size, count, finite, many, or_dash, seconds, short, word
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.facts import EvaluationPoint
 
@@ -33,16 +33,18 @@ def _steps(entry: ComparedRun) -> str:
 
 def _coverage(entry: ComparedRun) -> str:
     lowest = facts.lowest_coverage(entry.run)
-    classes = facts.newest(entry.run, metrics.CLASSES)
-    of_them = f" of {short(classes)}" if classes is not None and lowest is not None else ""
-    return or_dash(lowest) + of_them
+    classes = facts.newest_value(entry.run, metrics.CLASSES)
+    suffix = f" of {short(classes)}" if classes is not None and lowest is not None else ""
+    return or_dash(lowest) + suffix
 
 
-def _sum(of: Callable[[ComparedRun], float | None], text: Callable[[float], str]) -> Callable[[ComparedRun], str]:
+def _total_formatter(
+    value_of: Callable[[ComparedRun], float | None], text: Callable[[float], str]
+) -> Callable[[ComparedRun], str]:
     """Format a total. If the folder lacks some workers' records, say how many it covers: `1 MB (1 of 2)`."""
 
     def show(entry: ComparedRun) -> str:
-        value = of(entry)
+        value = value_of(entry)
         run = entry.run
         return or_dash(value, text) + (f" ({run.seen} of {run.size})" if run.absent and value is not None else "")
 
@@ -50,7 +52,7 @@ def _sum(of: Callable[[ComparedRun], float | None], text: Callable[[float], str]
 
 
 def _faults(entry: ComparedRun) -> str:
-    dead = len(facts.behind(entry.run))
+    dead = len(facts.lagging_workers(entry.run))
     restarts = facts.restarts(entry.run)
     dropped = _dropped(entry)
     parts = [f"{dead} died"] if dead else []
@@ -65,20 +67,22 @@ def _dropped(entry: ComparedRun) -> int:
 
 def _remark(entry: ComparedRun) -> str:
     """The remark about the row's metric: a distance from few test samples means little."""
-    doubt = facts.doubt(entry.run, entry.metric or "")
+    doubt = facts.small_test_caveat(entry.run, entry.metric or "")
     return f"{word(entry.metric or '')} {doubt}" if doubt else DASH
 
 
-def _on_real_data(entry: ComparedRun) -> str:
+def _real_data_baseline(entry: ComparedRun) -> str:
     """The utility's real-data baseline, as a range over the workers."""
-    return " to ".join(dict.fromkeys(map(short, facts.span(entry.run, metrics.ON_REAL_DATA.key)))) or DASH
+    return " to ".join(dict.fromkeys(map(short, facts.last_value_range(entry.run, metrics.ON_REAL_DATA.key)))) or DASH
 
 
 def _metric_columns(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
     """The columns for the runs whose metric is of this kind."""
 
-    def column(title: str, of: Callable[[ComparedRun], float | None]) -> tuple[str, Callable[[ComparedRun], str]]:
-        return title, lambda entry: or_dash(of(entry) if metrics.kind_of(entry.metric or "") == kind else None, finite)
+    def column(title: str, value_of: Callable[[ComparedRun], float | None]) -> tuple[str, Callable[[ComparedRun], str]]:
+        return title, lambda entry: or_dash(
+            value_of(entry) if metrics.kind_of(entry.metric or "") == kind else None, finite
+        )
 
     name = kind.word
     return [
@@ -97,13 +101,13 @@ COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
     ("seed", lambda entry: DASH if entry.run.seed in (None, "") else str(entry.run.seed)),
     ("workers", lambda entry: f"{entry.run.seen} of {entry.run.size}" if entry.run.absent else str(entry.run.size)),
     ("steps", _steps),
-    *(column for kind in metrics.PRINCIPAL for column in _metric_columns(kind)),
-    (metrics.ON_REAL_DATA.word, _on_real_data),
+    *(column for kind in metrics.RANKING_KINDS for column in _metric_columns(kind)),
+    (metrics.ON_REAL_DATA.word, _real_data_baseline),
     ("floor", lambda entry: or_dash(entry.floor, finite)),
     ("coverage", _coverage),
-    ("sent by all", _sum(lambda entry: facts.total(entry.run, "sent_bytes"), octets)),
-    ("predicted", _sum(lambda entry: facts.predicted_bytes(entry.run), octets)),
-    ("images/s", _sum(lambda entry: facts.images_per_s(entry.run), short)),
+    ("sent by all", _total_formatter(lambda entry: facts.total(entry.run, "sent_bytes"), byte_size)),
+    ("predicted", _total_formatter(lambda entry: facts.predicted_bytes(entry.run), byte_size)),
+    ("images/s", _total_formatter(lambda entry: facts.images_per_s(entry.run), short)),
     ("time", lambda entry: or_dash(facts.seconds(entry.run), seconds)),
     ("void rounds", lambda entry: or_dash(facts.void_rounds(entry.run), count)),
     ("late", lambda entry: or_dash(facts.total(entry.run, "late"), count)),
@@ -117,8 +121,12 @@ def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
     custom = {
         metrics.kind_of(entry.metric): None for entry in entries if entry.metric and metrics.is_custom(entry.metric)
     }
-    place = [title for title, _ in COLUMNS].index("steps") + 1
-    columns = [*COLUMNS[:place], *(column for kind in custom for column in _metric_columns(kind)), *COLUMNS[place:]]
+    insert_at = [title for title, _ in COLUMNS].index("steps") + 1
+    columns = [
+        *COLUMNS[:insert_at],
+        *(column for kind in custom for column in _metric_columns(kind)),
+        *COLUMNS[insert_at:],
+    ]
     cells: dict[str, list[str]] = {}
     for title, show in columns:
         # A user's metric may have the name of a built-in one.
@@ -132,12 +140,12 @@ def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
 
 def groups_table(groups: Sequence[Group]) -> TextTable:
     """One row for each configuration: the median and the range over its seeds."""
-    words = {word(entry.metric): None for group in groups for entry in group.entries if entry.metric}
-    titles = ["setting", "runs", f"{' or '.join(words) or 'metric'} last", "coverage", "sent by all", "images/s"]
-    texts: dict[str, Callable[[float], str]] = {
+    metric_names = {word(entry.metric): None for group in groups for entry in group.entries if entry.metric}
+    titles = ["setting", "runs", f"{' or '.join(metric_names) or 'metric'} last", "coverage", "sent by all", "images/s"]
+    formatters: dict[str, Callable[[float], str]] = {
         "last": finite,
         "coverage": short,
-        "sent_bytes": octets,
+        "sent_bytes": byte_size,
         "images_per_s": short,
     }
     rows = []
@@ -145,11 +153,17 @@ def groups_table(groups: Sequence[Group]) -> TextTable:
         counted = len(group.counted)
         total = len(group.entries)
         runs = str(total) if counted == total else f"{counted} of {total}"
-        rows.append([group.label, runs, *(_spread(group.spread(SPREADS[what]), text) for what, text in texts.items())])
+        rows.append(
+            [
+                group.label,
+                runs,
+                *(_format_spread(group.spread(SPREADS[what]), text) for what, text in formatters.items()),
+            ]
+        )
     return titles, rows
 
 
-def _spread(spread: tuple[float, float, float] | None, text: Callable[[float], str]) -> str:
+def _format_spread(spread: tuple[float, float, float] | None, text: Callable[[float], str]) -> str:
     if spread is None:
         return DASH
     middle, low, high = map(text, spread)
@@ -171,15 +185,15 @@ def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str,
     exclusive: dict[str, list[tuple[str, str]]] = {}
     for key, values in differences(entries).items():
         modes = {entry.run.mode for entry, value in zip(entries, values, strict=True) if value is not None}
-        known = [_setting(value) for value in values if value is not None]
+        known = [_format_setting(value) for value in values if value is not None]
         if key.startswith("mode.") and len(modes) == 1 and len(set(known)) == 1:
             exclusive.setdefault(modes.pop(), []).append((key.removeprefix("mode."), known[0]))
         else:
-            rows.append([key, *map(_setting, values)])
+            rows.append([key, *map(_format_setting, values)])
     return (["setting", *(entry.label for entry in entries)], rows), exclusive
 
 
-def _setting(value: object) -> str:
+def _format_setting(value: object) -> str:
     if value is None:
         return DASH
     return value if isinstance(value, str) else json.dumps(value, default=str)
@@ -211,29 +225,29 @@ def _plain(cell: str) -> str:
 def as_json(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
     """The whole comparison with its curves; null means an unknown value, or one that is not finite."""
     comparison: dict[str, object] = {
-        "runs": [_run(entry) for entry in entries],
-        "groups": [_group(group) for group in groups],
-        "attacks": [_finite(asdict(row)) for row in attacked(groups)],
+        "runs": [_run_to_dict(entry) for entry in entries],
+        "groups": [_group_to_dict(group) for group in groups],
+        "attacks": [_non_finite_to_none(asdict(row)) for row in attacked(groups)],
         "settings": differences(entries),
     }
     if folds := cross_validations(entries):
-        comparison["cross_validations"] = [{"runs": names, **cross_validation.as_plain(one)} for names, one in folds]
+        comparison["cross_validations"] = [{"runs": names, **cross_validation.to_dict(one)} for names, one in folds]
     return json.dumps(comparison, indent=1, default=str)
 
 
-def _group(group: Group) -> dict[str, object]:
+def _group_to_dict(group: Group) -> dict[str, object]:
     row: dict[str, object] = {
         "setting": group.label,
         "runs": [entry.label for entry in group.entries],
         "counted": [entry.label for entry in group.counted],
     }
-    for what, of in SPREADS.items():
-        median, low, high = group.spread(of) or (None, None, None)
-        row[what] = _finite({"median": median, "low": low, "high": high})
+    for what, value_of in SPREADS.items():
+        median, low, high = group.spread(value_of) or (None, None, None)
+        row[what] = _non_finite_to_none({"median": median, "low": low, "high": high})
     return row
 
 
-def _run(entry: ComparedRun) -> dict[str, object]:
+def _run_to_dict(entry: ComparedRun) -> dict[str, object]:
     run = entry.run
     family = metrics.plain(metrics.parse(entry.metric or "fid").family)
     row = {
@@ -252,7 +266,7 @@ def _run(entry: ComparedRun) -> dict[str, object]:
         f"{family}_best": entry.best,
         f"{family}_floor": entry.floor,
         "coverage": facts.lowest_coverage(run),
-        "classes": facts.newest(run, metrics.CLASSES),
+        "classes": facts.newest_value(run, metrics.CLASSES),
         "sent_bytes": facts.total(run, "sent_bytes"),
         "predicted_sent_bytes": facts.predicted_bytes(run),
         "images": facts.total(run, "images"),
@@ -260,22 +274,23 @@ def _run(entry: ComparedRun) -> dict[str, object]:
         "seconds": facts.seconds(run),
         "void_rounds": facts.void_rounds(run),
         "late": facts.total(run, "late"),
-        "dead": len(facts.behind(run)),
+        "dead": len(facts.lagging_workers(run)),
         "restarts": facts.restarts(run),
         "dropped": _dropped(entry),
         "curves": {
-            metrics.plain(name): [_point(name, point) for point in points] for name, points in entry.curves.items()
+            metrics.plain(name): [_point_to_dict(name, point) for point in points]
+            for name, points in entry.curves.items()
         },
     }
-    return _finite(row)
+    return _non_finite_to_none(row)
 
 
-def _point(name: str, point: EvaluationPoint) -> dict[str, object]:
+def _point_to_dict(name: str, point: EvaluationPoint) -> dict[str, object]:
     row = {"step": point.step, "seconds": point.seconds, "sent_bytes": point.sent_bytes}
     key = "value" if metrics.is_custom(name) else metrics.parse(name).family
-    return _finite({**row, "images": point.images, key: point.value})
+    return _non_finite_to_none({**row, "images": point.images, key: point.value})
 
 
-def _finite(row: Mapping[str, object]) -> dict[str, object]:
+def _non_finite_to_none(row: Mapping[str, object]) -> dict[str, object]:
     """Replace non-finite floats with None, because JSON cannot represent them."""
     return {key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in row.items()}

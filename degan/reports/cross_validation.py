@@ -10,31 +10,31 @@ from degan.reports import text, verdict_text
 from degan.reports.study_table import StudyTable, TableCell, printable
 from degan.storage.runs import folds, metrics, provenance
 from degan.storage.runs.folder import Run
-from degan.storage.runs.folds import AT_BEST, Combined, CrossValidation, FoldRun
+from degan.storage.runs.folds import AT_BEST_SUFFIX, CombinedMetric, CrossValidation, FoldRun
 from degan.storage.runs.lines import Line
-from degan.storage.runs.records import number
+from degan.storage.runs.records import as_finite
 from degan.storage.runs.verdict import Verdict
 
 ALONE, GAIN = " alone", " gain"
-METHOD = (
+METHOD_NOTE = (
     "Each value is the mean over the folds, weighted by their test samples, ± the standard deviation over the folds. "
     "The folds share training data, so there is no confidence interval."
 )
 
 
-def grouped(runs: Sequence[Run]) -> list[list[int]]:
+def group_folds(runs: Sequence[Run]) -> list[list[int]]:
     """Group the indices of runs that differ only in `data.fold`.
 
     A fold that was run again counts once: the later run, unless it has results from fewer sites.
     """
     known = [(index, run.experiment) for index, run in enumerate(runs) if run.experiment and run.experiment.data.folds]
     known.sort(key=lambda item: len(final_results(runs[item[0]]).metrics))
-    groups = folds.grouped([settings for _, settings in known])
-    return sorted(sorted(known[place][0] for place in group) for group in groups)
+    groups = folds.group_runs([settings for _, settings in known])
+    return sorted(sorted(known[position][0] for position in group) for group in groups)
 
 
-def combined(runs: Sequence[Run]) -> CrossValidation:
-    """Combine the runs of one group from `grouped`."""
+def combine_folds(runs: Sequence[Run]) -> CrossValidation:
+    """Combine the runs of one group from `group_folds`."""
     return folds.combine([final_results(run) for run in runs])
 
 
@@ -60,7 +60,7 @@ def final_results(run: Run) -> FoldRun:
             custom = {"better": overall.better, "ranks": True} if overall.metric else {}
             line = {"metric": verdict_text.word(overall), "value": overall.together, "cases": overall.samples, **custom}
             lines[seat].setdefault(verdict_text.word(overall), line | {"step": verdict.step})
-    return FoldRun(run.experiment, {seat: own for seat, own in lines.items() if own}, verdicts)
+    return FoldRun(run.experiment, {seat: seat_lines for seat, seat_lines in lines.items() if seat_lines}, verdicts)
 
 
 def _newest_lines(run: Run, worker: int) -> dict[str, Line]:
@@ -71,7 +71,10 @@ def _newest_lines(run: Run, worker: int) -> dict[str, Line]:
         if (line := by_worker.get(worker)) is not None and name in run.measures:
             lines[metrics.plain(name)] = line
             if best is not None and best != line.get("step") and best in run.measures[name][worker]:
-                lines[metrics.plain(name) + AT_BEST] = line | {"step": best, "value": run.measures[name][worker][best]}
+                lines[metrics.plain(name) + AT_BEST_SUFFIX] = line | {
+                    "step": best,
+                    "value": run.measures[name][worker][best],
+                }
     return lines
 
 
@@ -80,44 +83,54 @@ def _final_metrics(lines: Mapping[str, Line], step: int) -> dict[str, Line]:
     return {
         name: line
         for name, line in lines.items()
-        if metrics.shown([metrics.name_in(line)]) and number(line.get("value")) is not None
-        if line.get("step") == step or name.endswith(AT_BEST)
+        if metrics.displayed_names([metrics.name_from_record(line)]) and as_finite(line.get("value")) is not None
+        if line.get("step") == step or name.endswith(AT_BEST_SUFFIX)
     }
 
 
 def table(result: CrossValidation, unit: str = "step", test_sites: Sequence[str] = ()) -> StudyTable:
     """A row for each site, and a column for each metric."""
     rows: dict[str, dict[str, TableCell]] = {}
-    for one in result.rows:
-        folds_done = f"{len(one.values)} of {result.folds}"
+    for combined_row in result.rows:
+        folds_done = f"{len(combined_row.values)} of {result.folds}"
         row = rows.setdefault(
-            one.site,
+            combined_row.site,
             {
-                "site": TableCell(one.site + " (outside test)" * (one.site in test_sites), {"site": one.site}),
-                "folds": TableCell(folds_done, {"folds": len(one.values)}),
-                "test samples": TableCell(text.count(one.cases), {"test_samples": one.cases}),
+                "site": TableCell(
+                    combined_row.site + " (outside test)" * (combined_row.site in test_sites),
+                    {"site": combined_row.site},
+                ),
+                "folds": TableCell(folds_done, {"folds": len(combined_row.values)}),
+                "test samples": TableCell(text.count(combined_row.cases), {"test_samples": combined_row.cases}),
             },
         )
-        title = _title(one.metric, unit)
-        plain = {title: one.mean} | ({} if one.deviation is None else {f"{title} SD": one.deviation})
-        row[title] = TableCell(formatted(one), dict(plain))
+        title = _title(combined_row.metric, unit)
+        raw_values = {title: combined_row.mean} | (
+            {} if combined_row.deviation is None else {f"{title} SD": combined_row.deviation}
+        )
+        row[title] = TableCell(format_mean_sd(combined_row), dict(raw_values))
 
     head = list({title: None for row in rows.values() for title in row}) or ["site"]
-    is_partial = any(not one.is_complete for one in result.rows)
+    is_partial = any(not combined_row.is_complete for combined_row in result.rows)
     notes = [
-        f"{result.folds}-fold cross-validation. {METHOD}" if rows else "No fold has a result yet.",
+        f"{result.folds}-fold cross-validation. {METHOD_NOTE}" if rows else "No fold has a result yet.",
         "An asterisk marks an incomplete result." * is_partial,
-        "Gains in accuracy are in percentage points." * any(one.metric == f"accuracy{GAIN}" for one in result.rows),
+        "Gains in accuracy are in percentage points."
+        * any(combined_row.metric == f"accuracy{GAIN}" for combined_row in result.rows),
         *(f"Note: {note}." for note in result.notes),
     ]
     return StudyTable(list(rows.values()), head, " ".join(filter(None, notes)))
 
 
-def formatted(one: Combined) -> str:
+def format_mean_sd(one: CombinedMetric) -> str:
     """`81.2% ± 1.4`, with an asterisk if folds are missing or overlap."""
-    mean = value_text(one.metric, one.mean)
-    spread = "" if one.deviation is None else f" ± {value_text(one.metric, one.deviation).strip('+%')}"
-    if one.deviation is not None and metrics.kind_of(_stem(one.metric)).unit != "share" and 1e-3 <= abs(one.mean) < 1e3:
+    mean = format_value(one.metric, one.mean)
+    spread = "" if one.deviation is None else f" ± {format_value(one.metric, one.deviation).strip('+%')}"
+    if (
+        one.deviation is not None
+        and metrics.kind_of(_base_metric(one.metric)).unit != "share"
+        and 1e-3 <= abs(one.mean) < 1e3
+    ):
         # Show the mean with three significant digits, and the deviation with the same number of decimals.
         decimals = 2 - math.floor(math.log10(abs(one.mean)))
         mean = f"{one.mean:{'+' * one.metric.endswith(GAIN)}.{decimals}f}"
@@ -125,23 +138,23 @@ def formatted(one: Combined) -> str:
     return mean + spread + "*" * (not one.is_complete)
 
 
-def value_text(metric: str, value: float) -> str:
+def format_value(metric: str, value: float) -> str:
     """Format a metric's value in a row of `CrossValidation`."""
-    is_share = metrics.kind_of(_stem(metric)).unit == "share"
+    is_share = metrics.kind_of(_base_metric(metric)).unit == "share"
     if metric.endswith(GAIN):
         return verdict_text.points(value) if is_share else f"{value:+.3g}"
     return f"{value:.1%}" if is_share else text.short(value)
 
 
-def as_plain(result: CrossValidation) -> dict[str, Any]:
+def to_dict(result: CrossValidation) -> dict[str, Any]:
     """Convert the result to plain values for JSON."""
     return result._asdict() | {"rows": [one._asdict() for one in result.rows]}
 
 
-def _stem(metric: str) -> str:
-    return metric.removesuffix(AT_BEST).removesuffix(ALONE).removesuffix(GAIN)
+def _base_metric(metric: str) -> str:
+    return metric.removesuffix(AT_BEST_SUFFIX).removesuffix(ALONE).removesuffix(GAIN)
 
 
 def _title(metric: str, unit: str) -> str:
-    stem = _stem(metric)
+    stem = _base_metric(metric)
     return printable(text.word(stem) + metric.removeprefix(stem).replace("step", unit))

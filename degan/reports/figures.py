@@ -11,8 +11,8 @@ from markupsafe import Markup
 from degan.reports import svg
 from degan.reports.blocks import Figure
 from degan.reports.labels import Labels
-from degan.reports.text import many, or_dash, short, time_unit, whole_or_short
-from degan.storage.runs.facts import ends
+from degan.reports.text import format_step, many, or_dash, short, time_unit
+from degan.storage.runs.facts import first_and_last
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import SeriesPoint
 
@@ -20,10 +20,10 @@ from degan.storage.runs.records import SeriesPoint
 Series: TypeAlias = Mapping[int, Sequence[SeriesPoint]]
 
 # With more workers, a chart shows their median and the band from minimum to maximum.
-CURVES_UP_TO = 12
+MAX_CURVES = 12
 # Curves coincide if they never differ by more than this fraction of the axis.
-COINCIDENCE = 0.015
-NUMBERED = Labels()
+OVERLAP_TOLERANCE = 0.015
+DEFAULT_LABELS = Labels()
 
 
 def series_of(run: Run, key: str) -> Series:
@@ -31,7 +31,7 @@ def series_of(run: Run, key: str) -> Series:
     return {index: samples for index, worker in run.workers.items() if (samples := worker.series(key))}
 
 
-def is_wide(values: Sequence[float], floor: float | None) -> bool:
+def needs_log_scale(values: Sequence[float], floor: float | None) -> bool:
     """Whether the values and the baseline span more than a factor of ten, and so need a logarithmic axis."""
     spread = [*values, floor] if floor else values
     return min(spread) > 0 and max(spread) > 10 * min(spread)
@@ -45,7 +45,7 @@ def figure(
     floor: float | None = None,
     may_be_log: bool = False,
     names: Mapping[int, str] | None = None,
-    labels: Labels = NUMBERED,
+    labels: Labels = DEFAULT_LABELS,
     from_zero: bool = False,
     smooth: bool = False,
     height: int = svg.HEIGHT,
@@ -53,7 +53,7 @@ def figure(
     """One chart over steps and one over time; None if there are no points, or only zeros.
 
     Args:
-        series: reduced to a `band` if there are more than `CURVES_UP_TO`, or if they coincide.
+        series: reduced to a `band` if there are more than `MAX_CURVES`, or if they coincide.
         text: formats a value.
         may_be_log: use a logarithmic axis if the values span more than a factor of ten.
         names: the names of the curves; None to take them from `labels`.
@@ -66,21 +66,21 @@ def figure(
     remarks = [f"{many(missing, 'value')} not finite or missing, left out."] if missing else []
 
     spread: list[Spread] = []
-    if names is None and (len(series) > CURVES_UP_TO or coincide(series)):
-        remarks += ["Line: median; band: lowest to highest."] if len(series) > CURVES_UP_TO else []
+    if names is None and (len(series) > MAX_CURVES or curves_coincide(series)):
+        remarks += ["Line: median; band: lowest to highest."] if len(series) > MAX_CURVES else []
         names = {0: f"{len(series)} {labels.worker}s"}
         medians, spread = band(series)
         series = {0: medians}
-    named = names or {index: labels.short(index) for index in series}
+    curve_names = names or {index: labels.short(index) for index in series}
 
-    log = may_be_log and is_wide(values, floor)
+    log = may_be_log and needs_log_scale(values, floor)
     unit, divisor = time_unit(max((at or 0.0 for samples in series.values() for _, at, _ in samples), default=0.0))
 
     def chart(x_label: str, points: Mapping[int, Sequence[svg.Point]], area: svg.Area) -> Markup:
         return svg.chart(
-            [(index, named[index], curve) for index, curve in points.items()],
+            [(index, curve_names[index], curve) for index, curve in points.items()],
             x_label=x_label,
-            x_text=whole_or_short,
+            x_text=format_step,
             y_text=text,
             describe=f"{title} over {x_label}",
             areas=[(0, area)] if area else [],
@@ -104,7 +104,9 @@ def figure(
     return Figure(
         f"{title}, log scale" if log else title,
         by_steps,
-        legend=[(index, named[index], or_dash(ends(samples)[1], text)) for index, samples in series.items()],
+        legend=[
+            (index, curve_names[index], or_dash(first_and_last(samples)[1], text)) for index, samples in series.items()
+        ],
         by_time=by_time or None,
         floor="" if floor is None else text(floor),
         aside=" ".join(remarks),
@@ -120,18 +122,20 @@ class Spread(NamedTuple):
     high: float
 
 
-def coincide(series: Series) -> bool:
+def curves_coincide(series: Series) -> bool:
     """Whether several workers' curves coincide, as those of replicas do."""
-    at: dict[int, list[float]] = {}
+    by_step: dict[int, list[float]] = {}
     for samples in series.values():
         for step, _, value in samples:
             if value is not None:
-                at.setdefault(step, []).append(value)
-    shared = [values for values in at.values() if len(values) == len(series)]
-    if len(series) < 2 or len(shared) < max(2, len(at) / 2):
+                by_step.setdefault(step, []).append(value)
+    shared = [values for values in by_step.values() if len(values) == len(series)]
+    if len(series) < 2 or len(shared) < max(2, len(by_step) / 2):
         return False
-    every = [value for values in at.values() for value in values]
-    return max(max(values) - min(values) for values in shared) <= COINCIDENCE * (max(every) - min(every))
+    all_values = [value for values in by_step.values() for value in values]
+    return max(max(values) - min(values) for values in shared) <= OVERLAP_TOLERANCE * (
+        max(all_values) - min(all_values)
+    )
 
 
 def band(series: Series) -> tuple[list[SeriesPoint], list[Spread]]:

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from degan.reports.blocks import Cell, Row, Table
 from degan.reports.text import DASH, short
 
-# With more than NUMBERED_UP_TO columns, cells have no room for a number, and only NAMES_SHOWN titles are shown.
-NUMBERED_UP_TO, NAMES_SHOWN = 16, 4
+# With more than MAX_NUMBERED_COLUMNS columns, cells have no room for a number, and only MAX_TITLES titles are shown.
+MAX_NUMBERED_COLUMNS, MAX_TITLES = 16, 4
 # Beyond this many rows or columns, adjacent ones are merged.
 MAX_SIZE = 100
 
@@ -44,48 +44,48 @@ class Matrix:
         if not self.values:
             return None
         if len(self.rows) > MAX_SIZE or len(self.columns) > MAX_SIZE:
-            return self._merged().table(title, f"{aside} Neighbours share a field.".strip())
+            return self._downsample().table(title, f"{aside} Neighbours share a field.".strip())
 
         darkest = self.darkest or max(filter(math.isfinite, self.values.values()), default=0.0) or 1.0
         rows: list[Row] = [
             [name, *(self._cell(row, column, darkest) for column in range(len(self.columns)))]
             for row, name in enumerate(self.rows)
         ]
-        if self._is_numbered:
+        if self._shows_values:
             return Table(["", *self.columns], rows, title, aside, "matrix")
 
-        every = math.ceil(len(self.columns) / NAMES_SHOWN)
-        head = [Cell(names[0], span=len(names)) for names in _groups(self.columns, every)]
+        every = math.ceil(len(self.columns) / MAX_TITLES)
+        head = [Cell(names[0], span=len(names)) for names in _chunks(self.columns, every)]
         return Table(["", *head], rows, title, f"{aside} The darkest: {self.text(darkest)}.".strip(), "matrix fine")
 
     @property
-    def _is_numbered(self) -> bool:
-        return len(self.columns) <= NUMBERED_UP_TO
+    def _shows_values(self) -> bool:
+        return len(self.columns) <= MAX_NUMBERED_COLUMNS
 
     def _cell(self, row: int, column: int, darkest: float) -> Cell:
         value = self.values.get((row, column))
         tip = self.tips.get((row, column), "")
         if value is None:
-            return Cell(DASH if self._is_numbered else "", tip=tip)
+            return Cell(DASH if self._shows_values else "", tip=tip)
         share = min(1.0, max(0.0, value / darkest))
         tip = tip or f"{self.rows[row]}, {self.columns[column]}: {self.text(value)}"
-        return Cell(self.text(value) if self._is_numbered else "", share=share, tip=tip)
+        return Cell(self.text(value) if self._shows_values else "", share=share, tip=tip)
 
-    def _merged(self) -> Matrix:
-        down, across = math.ceil(len(self.rows) / MAX_SIZE), math.ceil(len(self.columns) / MAX_SIZE)
-        fields: dict[tuple[int, int], list[float]] = {}
+    def _downsample(self) -> Matrix:
+        row_factor, column_factor = math.ceil(len(self.rows) / MAX_SIZE), math.ceil(len(self.columns) / MAX_SIZE)
+        cells: dict[tuple[int, int], list[float]] = {}
         for (row, column), value in self.values.items():
-            fields.setdefault((row // down, column // across), []).append(value)
+            cells.setdefault((row // row_factor, column // column_factor), []).append(value)
         return Matrix(
-            [_range(names) for names in _groups(self.rows, down)],
-            [_range(names) for names in _groups(self.columns, across)],
-            {place: self.merge(values) for place, values in fields.items()},
+            [_range_label(names) for names in _chunks(self.rows, row_factor)],
+            [_range_label(names) for names in _chunks(self.columns, column_factor)],
+            {position: self.merge(values) for position, values in cells.items()},
             self.text,
             self.darkest,
         )
 
 
-def by_place(rows: Sequence[Sequence[float | None]]) -> dict[tuple[int, int], float]:
+def by_position(rows: Sequence[Sequence[float | None]]) -> dict[tuple[int, int], float]:
     """Convert rows of values to `Matrix.values`."""
     return {
         (row, column): value
@@ -95,9 +95,9 @@ def by_place(rows: Sequence[Sequence[float | None]]) -> dict[tuple[int, int], fl
     }
 
 
-def _groups(names: Sequence[str], size: int) -> list[Sequence[str]]:
+def _chunks(names: Sequence[str], size: int) -> list[Sequence[str]]:
     return [names[start : start + size] for start in range(0, len(names), size)]
 
 
-def _range(names: Sequence[str]) -> str:
+def _range_label(names: Sequence[str]) -> str:
     return names[0] if len(names) == 1 else f"{names[0]} to {names[-1]}"

@@ -11,22 +11,22 @@ from degan.reports import svg
 from degan.reports.assessment import status_of
 from degan.reports.labels import Labels
 from degan.reports.page import render
-from degan.reports.text import dotted, finite, many, octets, or_dash, short, word
-from degan.settings.schema.data import POINTS
+from degan.reports.text import byte_size, finite, join_dotted, many, or_dash, short, word
+from degan.settings.schema.data import POINT_DATASETS
 from degan.storage.runs import facts, images, metrics
 from degan.storage.runs.folder import Run
 from degan.storage.runs.state import RunState
 
 
-def row_of(name: str, run: Run, now: RunState) -> Markup:
+def render_row(name: str, run: Run, now: RunState) -> Markup:
     """Render the cells. `name` identifies the run in the list and in its URL."""
-    metric = facts.principal(run) or ""
+    metric = facts.primary_metric(run) or ""
     points = facts.curve(run, metric)
     last = points[-1].value if points else None
     best = chosen.value if (chosen := facts.best(run, metric)) else None
     if run.study is not None:
         # The organiser polls the sites at different steps.
-        span = facts.span(run, metric)
+        span = facts.last_value_range(run, metric)
         last = best = (span[-1] if metrics.is_lower_better(metric) else span[0]) if span else None
         points = []
     data = run.experiment.data.name if run.experiment else ""
@@ -35,15 +35,15 @@ def row_of(name: str, run: Run, now: RunState) -> Markup:
     html = render(
         "row.html",
         name=name,
-        summary=dotted(run.mode, data, many(run.size, Labels.of(run.experiment).worker)),
+        summary=join_dotted(run.mode, data, many(run.size, Labels.of(run.experiment).worker)),
         image=image and image.stem,
-        is_plot=data in POINTS,
+        is_plot=data in POINT_DATASETS,
         curve=_small_curve(points) if image is None else "",
         status=status_of(run, now),
         metric=word(metric) if metric else "",
         last=(last, or_dash(last, finite)),
         best="" if or_dash(best, finite) == or_dash(last, finite) else f"best {or_dash(best, finite)}",
-        sent=(sent, or_dash(sent, octets)),
+        sent=(sent, or_dash(sent, byte_size)),
         changed=(now.changed_s, time.strftime("%Y-%m-%d %H:%M", time.localtime(now.changed_s))),
     )
     return Markup(html)

@@ -21,21 +21,21 @@ from degan.reports import svg
 from degan.reports.blocks import Block
 from degan.utils.atomic import write_atomically
 
-POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
+CONTENT_SECURITY_POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 
 
 def render(template: str, **content: object) -> str:
     return _environment().get_template(template).render(**content)
 
 
-def html_of(blocks: Sequence[Block]) -> Markup:
+def render_blocks(blocks: Sequence[Block]) -> Markup:
     """Render blocks; "" if there are none."""
     return Markup(render("blocks.html", blocks=blocks).strip())
 
 
-def page_of(title: str, subtitle: str, command: str, blocks: Sequence[Block] = ()) -> str:
+def render_page(title: str, subtitle: str, command: str, blocks: Sequence[Block] = ()) -> str:
     """Render a complete page. `command` is named in its footer."""
-    return render("page.html", title=title, subtitle=subtitle, command=command, body=html_of(blocks))
+    return render("page.html", title=title, subtitle=subtitle, command=command, body=render_blocks(blocks))
 
 
 def write_page(path: Path, html: str) -> None:
@@ -59,7 +59,7 @@ def _environment() -> Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    environment.globals.update(policy=POLICY, style_of=svg.style_of)
+    environment.globals.update(policy=CONTENT_SECURITY_POLICY, style_of=svg.style_of)
     environment.filters["base64"] = lambda data: base64.b64encode(data).decode("ascii")
     environment.filters["kind"] = lambda block: type(block).__name__.lower()
     # On Markup, `re.sub` would escape the tags that it inserts.

@@ -14,7 +14,7 @@ from markupsafe import Markup
 
 from degan.reports.blocks import Block
 from degan.reports.labels import Labels
-from degan.reports.page import html_of, render, write_page
+from degan.reports.page import render, render_blocks, write_page
 from degan.reports.sections import (
     attacks,
     cells,
@@ -33,9 +33,9 @@ from degan.reports.sections import (
 )
 from degan.reports.study import page as study
 from degan.reports.study.results import Results
-from degan.reports.text import dotted, many
+from degan.reports.text import join_dotted, many
 from degan.storage.runs import state
-from degan.storage.runs.folder import Run, changed_s, read_run
+from degan.storage.runs.folder import Run, last_write_s, read_run
 
 
 def _study_section(section: Callable[[Results], list[Block]]) -> Callable[[Run], list[Block]]:
@@ -49,7 +49,7 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     **{name: _study_section(section) for name, section in study.SECTIONS.items()},
     "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
     "confusion": classes.confusion,
-    "samples": samples.film,
+    "samples": samples.sample_slider,
     "classes": classes.accuracies,
     "quality": curves.quality,
     # The rest.
@@ -59,7 +59,7 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     "faults": faults.section,
     "network": network.charts,
     "training": curves.training,
-    "pictures": samples.of_workers,
+    "pictures": samples.worker_samples,
     "nearest": samples.nearest,
     "cells": cells.section,
     "students": students.section,
@@ -73,31 +73,35 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
 
 def study_page(run: Run) -> str:
     """Render the organiser's report. It omits the statistics sections, because this folder has only the last record."""
-    parts = parts_of(run, [*study.SECTIONS, "privacy", "settings"])
-    moment = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(changed_s(run.folder)))
+    parts = render_sections(run, [*study.SECTIONS, "privacy", "settings"])
+    as_of = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(last_write_s(run.folder)))
     return render(
-        "report.html", title=run.name, command="degan report", subtitle=dotted(subtitle(run), moment), parts=parts
+        "report.html", title=run.name, command="degan report", subtitle=join_dotted(subtitle(run), as_of), parts=parts
     )
 
 
 def run_page(run: Run, shows_reals: bool = False) -> str:
     """Render the page. The user's real images are included only on request, because the file is meant to be shared."""
     if shows_reals or not samples.has_private_reals(run):
-        parts = parts_of(run)
+        parts = render_sections(run)
     else:
-        parts = parts_of(samples.without_reals(run)) | {"nearest": html_of(samples.left_out(run))}
+        parts = render_sections(samples.without_reals(run)) | {"nearest": render_blocks(samples.left_out(run))}
     parts = {name: html for name, html in parts.items() if html}
-    now = state.of_run(run)
+    run_state = state.run_state(run)
     # The file is not updated while the run continues.
-    moment = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(now.changed_s)) if now.name == "running" else ""
+    as_of = (
+        time.strftime("as of %Y-%m-%d %H:%M", time.localtime(run_state.changed_s))
+        if run_state.name == "running"
+        else ""
+    )
     return render(
-        "report.html", title=run.name, command="degan report", subtitle=dotted(subtitle(run), moment), parts=parts
+        "report.html", title=run.name, command="degan report", subtitle=join_dotted(subtitle(run), as_of), parts=parts
     )
 
 
-def parts_of(run: Run, names: Iterable[str] = SECTIONS) -> dict[str, Markup]:
+def render_sections(run: Run, names: Iterable[str] = SECTIONS) -> dict[str, Markup]:
     """Render the sections by name; "" for those that this run does not have."""
-    return {name: html_of(SECTIONS[name](run)) for name in names}
+    return {name: render_blocks(SECTIONS[name](run)) for name in names}
 
 
 def subtitle(run: Run) -> str:
@@ -109,7 +113,7 @@ def subtitle(run: Run) -> str:
     if experiment is None:
         return size
     if experiment.is_script:
-        return dotted(run.mode, "script", size)
+        return join_dotted(run.mode, "script", size)
     network = experiment.model or experiment.classifier
     name = str(network.__struct_config__.tag) if network else ""
     if experiment.model is not None:
@@ -119,7 +123,7 @@ def subtitle(run: Run) -> str:
         loss = ""
     else:
         loss = "mean square error" if name == "matrix_factorisation" else "cross entropy"
-    return dotted(run.mode, name, experiment.data.name, loss, size, f"seed {experiment.seed}")
+    return join_dotted(run.mode, name, experiment.data.name, loss, size, f"seed {experiment.seed}")
 
 
 def write_report(run: Path, shows_reals: bool = False) -> Path:

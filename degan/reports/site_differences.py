@@ -20,14 +20,14 @@ from degan.storage.runs.statistics import FEATURES, SIZE_EDGES, ClassSummary, Om
 MIN_Z, MIN_EFFECT, MIN_LEVELS = 4.0, 0.5, 3.0
 # The minimum factor by which the fraction of a class, or of omitted samples, must differ.
 MIN_RATIO = 2.0
-MAX_P_OF_NONE, MAX_P_OF_SHARE = 1e-2, 1e-4
+MAX_P_ABSENT, MAX_P_PROPORTION = 1e-2, 1e-4
 MIN_SIZE_RATIO = 1.1
 # The minimum number of omitted samples, as a fraction of the used samples.
-MIN_LOSS = 0.1
-LOSSES = (Omission.OTHER_LABEL, Omission.NO_LABEL, Omission.UNREADABLE)
+MIN_OMITTED_FRACTION = 0.1
+OMISSION_REASONS = (Omission.OTHER_LABEL, Omission.NO_LABEL, Omission.UNREADABLE)
 MAX_NAMES = 8
 # By feature, the phrases for a lower and for a higher value.
-WORDS = {
+DIFFERENCE_PHRASES = {
     "brightness": ("darker images", "brighter images"),
     "contrast": ("images of lower contrast", "images of higher contrast"),
     "red": ("less red images", "redder images"),
@@ -53,22 +53,24 @@ def find(columns: Columns) -> list[Difference]:
     differences = [*_class_differences(columns), *_omission_differences(columns)]
     images = {name: summary for name, summary in columns.items() if summary.has_images}
     for site, others, _ in _outliers(images, _compare_sizes):
-        theirs = _listed(list(dict.fromkeys(size_of(images[other]) for other in others)))
-        text = f"{site} has other image sizes than {_listed(others)}: {size_of(images[site])}, against {theirs}."
+        theirs = _join_names(list(dict.fromkeys(describe_size(images[other]) for other in others)))
+        text = (
+            f"{site} has other image sizes than {_join_names(others)}: {describe_size(images[site])}, against {theirs}."
+        )
         differences.append(Difference(site, "sizes", text))
     for site, others, sign in _outliers(images, lambda one, other: one.has_colour - other.has_colour):
-        text = f"{site} has {'colour' if sign > 0 else 'grey'} images, unlike {_listed(others)}."
+        text = f"{site} has {'colour' if sign > 0 else 'grey'} images, unlike {_join_names(others)}."
         differences.append(Difference(site, "colour", text))
 
     # Darker images have less contrast and colour too, so a site gets only the first feature in which it differs.
-    named = {one.site for one in differences if one.topic == "colour"}
+    reported = {one.site for one in differences if one.topic == "colour"}
     for feature in FEATURES:
-        rest = {name: summary for name, summary in images.items() if name not in named}
+        rest = {name: summary for name, summary in images.items() if name not in reported}
         for site, others, amount in _outliers(rest, _feature_comparison(feature)):
-            words = WORDS[feature][1 if amount > 0 else 0]
-            text = f"{site} has {words} than {_listed(others)}, by {abs(amount):.0f} of 255 levels."
+            phrase = DIFFERENCE_PHRASES[feature][1 if amount > 0 else 0]
+            text = f"{site} has {phrase} than {_join_names(others)}, by {abs(amount):.0f} of 255 levels."
             differences.append(Difference(site, feature, text))
-            named.add(site)
+            reported.add(site)
     return sorted(differences, key=lambda one: list(columns).index(one.site))
 
 
@@ -78,16 +80,16 @@ def not_compared(columns: Columns) -> list[str]:
     return [
         name
         for name, summary in images.items()
-        if len(columns) > 1 and not any(_common(summary, other) for key, other in images.items() if key != name)
+        if len(columns) > 1 and not any(_common_classes(summary, other) for key, other in images.items() if key != name)
     ]
 
 
-def size_of(summary: Summary) -> str:
+def describe_size(summary: Summary) -> str:
     """The usual size, or else the most common bin of the shorter side."""
     if summary.usual_size:
         return "{} x {}".format(*summary.usual_size)
-    most = max(summary.sizes)
-    return f"a shorter side of {size_bin(summary.sizes.index(most))} most often" if most else "various"
+    max_count = max(summary.sizes)
+    return f"a shorter side of {size_bin(summary.sizes.index(max_count))} most often" if max_count else "various"
 
 
 def size_bin(number: int) -> str:
@@ -95,7 +97,7 @@ def size_bin(number: int) -> str:
     return f"{SIZE_EDGES[number]}+" if is_last else f"{SIZE_EDGES[number]}–{SIZE_EDGES[number + 1] - 1}"
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     if len(names) > MAX_NAMES:
         names = [*names[: MAX_NAMES - 1], f"{len(names) - MAX_NAMES + 1} more"]
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
@@ -115,13 +117,13 @@ def _outliers(columns: Columns, compare: Comparison) -> Iterator[tuple[str, list
     # A pair that differs is reported once, from the side of a single site if possible.
     pairs: set[frozenset[str]] = set()
     for site, others, amount in sorted(candidates, key=lambda one: (-len(one[1]), columns[one[0]].sites, one[2])):
-        own = {frozenset((site, other)) for other in others}
-        if not own <= pairs:
+        site_pairs = {frozenset((site, other)) for other in others}
+        if not site_pairs <= pairs:
             yield site, others, amount
-        pairs |= own
+        pairs |= site_pairs
 
 
-def _common(one: Summary, other: Summary) -> list[tuple[ClassSummary, ClassSummary]]:
+def _common_classes(one: Summary, other: Summary) -> list[tuple[ClassSummary, ClassSummary]]:
     theirs = {each.name: each for each in other.classes if each.patients}
     return [(mine, theirs[mine.name]) for mine in one.classes if mine.patients and mine.name in theirs]
 
@@ -130,7 +132,7 @@ def _feature_comparison(feature: str) -> Comparison:
     index = FEATURES.index(feature)
 
     def compare(one: Summary, other: Summary) -> float | None:
-        pairs = _common(one, other)
+        pairs = _common_classes(one, other)
         if not pairs:
             return None
         weights = [a.patients * b.patients / (a.patients + b.patients) for a, b in pairs]
@@ -141,8 +143,8 @@ def _feature_comparison(feature: str) -> Comparison:
             difference += share * (a.means[index] - b.means[index])
             error_variance += share**2 * sum(side.deviations[index] ** 2 / (side.patients - 1) for side in (a, b))
             variance += share * (a.deviations[index] ** 2 + b.deviations[index] ** 2) / 2
-        least = max(MIN_Z * math.sqrt(error_variance), MIN_EFFECT * math.sqrt(variance), MIN_LEVELS)
-        return difference if abs(difference) >= least else 0.0
+        threshold = max(MIN_Z * math.sqrt(error_variance), MIN_EFFECT * math.sqrt(variance), MIN_LEVELS)
+        return difference if abs(difference) >= threshold else 0.0
 
     return compare
 
@@ -178,8 +180,8 @@ def _p_value(summary: Summary, others: Sequence[Summary], name: str, is_rarer: b
     mine = _patients_of(summary, name, is_upper=is_rarer)
     theirs = sum(_patients_of(other, name, is_upper=not is_rarer) for other in others)
     share = summary.patients / (summary.patients + sum(other.patients for other in others))
-    few, many, of_many = (mine, theirs, 1 - share) if is_rarer else (theirs, mine, share)
-    return float(betainc(many, few + 1, of_many)) if many else 1.0
+    few, many, probability = (mine, theirs, 1 - share) if is_rarer else (theirs, mine, share)
+    return float(betainc(many, few + 1, probability)) if many else 1.0
 
 
 def _class_differences(columns: Columns) -> Iterator[Difference]:
@@ -188,10 +190,10 @@ def _class_differences(columns: Columns) -> Iterator[Difference]:
     complete = {}
     for site, summary in columns.items():
         absent = [one.name for one in summary.classes if not one.samples and not one.is_suppressed]
-        if lacking := [name for name in absent if _p_value(summary, others[site], name, True) < MAX_P_OF_NONE]:
+        if lacking := [name for name in absent if _p_value(summary, others[site], name, True) < MAX_P_ABSENT]:
             # In a sum, a class that the sites have suppressed is indistinguishable from an absent one.
             verb = "has no samples of" if summary.sites == 1 else "has too few patients to report for"
-            yield Difference(site, "classes", f"{site} {verb} {_listed(lacking)}.")
+            yield Difference(site, "classes", f"{site} {verb} {_join_names(lacking)}.")
         else:
             complete[site] = summary
 
@@ -200,24 +202,30 @@ def _class_differences(columns: Columns) -> Iterator[Difference]:
     for name in names:
         for site, _, sign in _outliers(complete, _class_comparison(name)):
             rest = [other for key, other in complete.items() if key != site]
-            if _p_value(complete[site], rest, name, is_rarer=sign < 0) < MAX_P_OF_SHARE:
+            if _p_value(complete[site], rest, name, is_rarer=sign < 0) < MAX_P_PROPORTION:
                 shares.setdefault((site, sign < 0), []).append(name)
     for (site, is_rarer), unusual in shares.items():
-        text = f"{site} has {'at most half' if is_rarer else 'at least twice'} the usual share of {_listed(unusual)}."
+        text = (
+            f"{site} has {'at most half' if is_rarer else 'at least twice'} the usual share of {_join_names(unusual)}."
+        )
         yield Difference(site, "classes", text)
 
 
 def _omission_differences(columns: Columns) -> Iterator[Difference]:
-    def lost(summary: Summary) -> dict[Omission, int]:
-        return {reason: count for reason, count in zip(Omission, summary.left_out, strict=True) if reason in LOSSES}
+    def omitted(summary: Summary) -> dict[Omission, int]:
+        return {
+            reason: count
+            for reason, count in zip(Omission, summary.left_out, strict=True)
+            if reason in OMISSION_REASONS
+        }
 
-    def loses_more(one: Summary, other: Summary) -> float:
-        mine = sum(lost(one).values()) / one.samples
-        at_most = (sum(lost(other).values()) + (other.min_count - 1) * other.sites) / other.samples
-        return float(mine >= max(MIN_LOSS, MIN_RATIO * at_most))
+    def omits_more(one: Summary, other: Summary) -> float:
+        mine = sum(omitted(one).values()) / one.samples
+        at_most = (sum(omitted(other).values()) + (other.min_count - 1) * other.sites) / other.samples
+        return float(mine >= max(MIN_OMITTED_FRACTION, MIN_RATIO * at_most))
 
-    for site, _, _ in _outliers(columns, loses_more):
-        counts = lost(columns[site])
+    for site, _, _ in _outliers(columns, omits_more):
+        counts = omitted(columns[site])
         reason = max(counts, key=counts.__getitem__).value
         text = f"{site} leaves out {sum(counts.values()):,} samples or more, and uses {columns[site].samples:,}"
         yield Difference(site, "left out", f"{text} (mostly: {reason}).")

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 
 from degan.reports import site_differences, svg
 from degan.reports.blocks import Alert, Block, Cell, Figure, Grid, Heading, Legend, Table
-from degan.reports.page import page_of
-from degan.reports.site_differences import size_bin, size_of
+from degan.reports.page import render_page
+from degan.reports.site_differences import describe_size, size_bin
 from degan.storage.runs.statistics import (
     ALL_SAMPLES,
     BINS,
@@ -28,7 +28,7 @@ def page(statistics: Statistics) -> str:
     columns = statistics.columns
     differences = [one.text for one in site_differences.find(columns)]
     blocks: list[Block] = [
-        Alert(differences) if differences else _without_differences(statistics),
+        Alert(differences) if differences else _no_difference_note(statistics),
         *_seat_notes(statistics),
         Grid(list(_tables(statistics)), "wide"),
         *_histograms(statistics),
@@ -37,29 +37,33 @@ def page(statistics: Statistics) -> str:
     ]
     answered = len(statistics.sites) + len(statistics.summed)
     subtitle = f"statistics of {answered} of {answered + len(statistics.missing)} sites"
-    return page_of(statistics.study, subtitle, "degan stats", blocks)
+    return render_page(statistics.study, subtitle, "degan stats", blocks)
 
 
 def text(statistics: Statistics) -> str:
     """Render the statistics as plain text, without the histograms."""
     rows: list[list[str]] = []
     for table in _tables(statistics):
-        head = [table.title.lower(), *map(_plain, table.head[1:])]
-        rows += [head, *([f"  {_plain(first)}", *map(_plain, rest)] for first, *rest in table.rows), [""] * len(head)]
+        head = [table.title.lower(), *map(_cell_text, table.head[1:])]
+        rows += [
+            head,
+            *([f"  {_cell_text(first)}", *map(_cell_text, rest)] for first, *rest in table.rows),
+            [""] * len(head),
+        ]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join([first.ljust(widths[0]), *map(str.rjust, rest, widths[1:])]).rstrip() for first, *rest in rows]
 
     differences = [f"! {one.text}" for one in site_differences.find(statistics.columns)]
     lines += [note.replace("`", "") for note in _notes(statistics)]
-    return "\n".join([*lines, "", *_seat_notes(statistics), *(differences or [_without_differences(statistics)])])
+    return "\n".join([*lines, "", *_seat_notes(statistics), *(differences or [_no_difference_note(statistics)])])
 
 
-def _plain(cell: Cell | str) -> str:
+def _cell_text(cell: Cell | str) -> str:
     shown = cell if isinstance(cell, str) else cell.text
     return "".join(character if character.isprintable() else "?" for character in shown)
 
 
-def _without_differences(statistics: Statistics) -> str:
+def _no_difference_note(statistics: Statistics) -> str:
     return NO_DIFFERENCE if len(statistics.columns) > 1 else "There are no two columns to compare."
 
 
@@ -69,17 +73,17 @@ def _seat_notes(statistics: Statistics) -> Iterator[str]:
     yield from (f"{seat} is not included: {reason}." for seat, reason in statistics.missing.items())
 
 
-def _rounded(count: int, summary: Summary) -> str:
+def _format_rounded(count: int, summary: Summary) -> str:
     """Format a count that each site has rounded down."""
     if summary.sites > 1:
         return f"≥{count:,}" if count else f"<{summary.min_count} each"
     return f"{count:,}–{count + summary.min_count - 1:,}" if count else f"<{summary.min_count}"
 
 
-def _total(count: int, summary: Summary) -> str:
+def _format_total(count: int, summary: Summary) -> str:
     """Format a total that excludes suppressed classes. A sum may always have some, so it is shown as a lower bound."""
     if summary.is_rounded:
-        return _rounded(count, summary)
+        return _format_rounded(count, summary)
     is_undeclared = summary.classes[0].name == ALL_SAMPLES
     is_lower_bound = summary.sites > 1 or is_undeclared or any(one.is_suppressed for one in summary.classes)
     return f"{'≥' * is_lower_bound}{count:,}"
@@ -87,7 +91,7 @@ def _total(count: int, summary: Summary) -> str:
 
 def _patients(summary: Summary) -> str:
     if summary.names_patients:
-        return _total(summary.patients, summary)
+        return _format_total(summary.patients, summary)
     return "no IDs" if summary.sites == 1 else "not all have IDs"
 
 
@@ -97,15 +101,15 @@ def _mean_of(feature: str, summary: Summary) -> str:
     return f"{sum(one.samples * one.means[index] for one in shown) / summary.samples:.1f}"
 
 
-def _class_cell(summary: Summary, name: str, shown: Callable[[ClassSummary], str], is_count: bool) -> Cell | str:
-    one = next((one for one in summary.classes if one.name == name), None)
-    if one is None or not (one.samples or is_count):
+def _class_cell(summary: Summary, name: str, format_cell: Callable[[ClassSummary], str], is_count: bool) -> Cell | str:
+    class_summary = next((class_summary for class_summary in summary.classes if class_summary.name == name), None)
+    if class_summary is None or not (class_summary.samples or is_count):
         return UNKNOWN
-    if one.is_suppressed:
+    if class_summary.is_suppressed:
         return Cell("few", css="doubt", tip=f"1 to {summary.min_count - 1} patients")
-    if not one.samples:
+    if not class_summary.samples:
         return Cell("0" if summary.sites == 1 else "few/0", css="bad")
-    return shown(one)
+    return format_cell(class_summary)
 
 
 def _tables(statistics: Statistics) -> Iterator[Table]:
@@ -115,24 +119,26 @@ def _tables(statistics: Statistics) -> Iterator[Table]:
     def table(title: str, rows: list[list[Cell | str]]) -> Table:
         return Table(head, rows, title, css="dense by-site")
 
-    def row(name: str, value: Callable[[Summary], Cell | str], is_of_images: bool = False) -> list[Cell | str]:
-        return [name, *(value(one) if one.has_images or not is_of_images else UNKNOWN for one in summaries)]
+    def row(name: str, value: Callable[[Summary], Cell | str], needs_images: bool = False) -> list[Cell | str]:
+        return [name, *(value(one) if one.has_images or not needs_images else UNKNOWN for one in summaries)]
 
     def by_class(shown: Callable[[ClassSummary, Summary], str], is_count: bool = True) -> list[list[Cell | str]]:
-        def of_class(name: str) -> list[Cell | str]:
-            return row(name, lambda of: _class_cell(of, name, lambda one: shown(one, of), is_count), not is_count)
+        def class_row(name: str) -> list[Cell | str]:
+            return row(
+                name, lambda column: _class_cell(column, name, lambda one: shown(one, column), is_count), not is_count
+            )
 
-        return list(map(of_class, names))
+        return list(map(class_row, names))
 
     names = list(dict.fromkeys(one.name for summary in summaries for one in summary.classes))
     has_images = any(one.has_images for one in summaries)
     rows = [
-        row("samples", lambda one: _total(one.samples, one)),
+        row("samples", lambda one: _format_total(one.samples, one)),
         row("patients", _patients),
     ]
     if has_images:
         rows += [
-            row("usual size", lambda one: size_of(one) if one.usual_size else UNKNOWN, True),
+            row("usual size", lambda one: describe_size(one) if one.usual_size else UNKNOWN, True),
             row("colour", lambda one: "yes" if one.has_colour else "no", True),
             row("brightness", lambda one: _mean_of("brightness", one), True),
             row("contrast", lambda one: _mean_of("contrast", one), True),
@@ -142,32 +148,36 @@ def _tables(statistics: Statistics) -> Iterator[Table]:
     if names != [ALL_SAMPLES]:
         yield table("Samples by class", by_class(_class_count))
         if any(one.names_patients for one in summaries):
-            patients = by_class(lambda one, of: _rounded(one.patients, of) if of.names_patients else UNKNOWN)
+            patients = by_class(
+                lambda one, column: _format_rounded(one.patients, column) if column.names_patients else UNKNOWN
+            )
             yield table("Patients by class", patients)
         if has_images:
             yield table("Brightness by class", by_class(lambda one, _: f"{one.means[0]:.1f}", is_count=False))
 
-    def of_size(number: int) -> list[Cell | str]:
+    def size_row(number: int) -> list[Cell | str]:
         # A suppressed bin has few patients but may have many samples, so show no upper bound.
         return row(
-            size_bin(number), lambda one: _rounded(one.sizes[number], one) if one.sizes[number] else "few/0", True
+            size_bin(number),
+            lambda one: _format_rounded(one.sizes[number], one) if one.sizes[number] else "few/0",
+            True,
         )
 
-    def of_omission(number: int, reason: Omission) -> list[Cell | str]:
-        return row(reason.value, lambda one: _rounded(one.left_out[number], one))
+    def omission_row(number: int, reason: Omission) -> list[Cell | str]:
+        return row(reason.value, lambda one: _format_rounded(one.left_out[number], one))
 
     bins = [number for number in range(len(SIZE_EDGES)) if any(one.sizes and one.sizes[number] for one in summaries)]
     if bins:
-        yield table("Shorter side in pixels", list(map(of_size, bins)))
+        yield table("Shorter side in pixels", list(map(size_row, bins)))
     reasons = [(number, why) for number, why in enumerate(Omission) if any(one.left_out[number] for one in summaries)]
-    left_out = [of_omission(*reason) for reason in reasons]
-    yield table("Left out", left_out or [row("for each reason", lambda one: _rounded(0, one))])
+    left_out = [omission_row(*reason) for reason in reasons]
+    yield table("Left out", left_out or [row("for each reason", lambda one: _format_rounded(0, one))])
 
 
-def _class_count(one: ClassSummary, summary: Summary) -> str:
+def _class_count(class_summary: ClassSummary, summary: Summary) -> str:
     if summary.is_rounded:
-        return _rounded(one.samples, summary)
-    return f"{'≥' * (summary.sites > 1)}{one.samples:,}"
+        return _format_rounded(class_summary.samples, summary)
+    return f"{'≥' * (summary.sites > 1)}{class_summary.samples:,}"
 
 
 def _histograms(statistics: Statistics) -> Iterator[Block]:

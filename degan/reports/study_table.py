@@ -29,7 +29,7 @@ _LATEX = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasci
 _LATEX |= {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"} | {char: f"\\{char}" for char in "&%$#_{}"}
 
 
-PlainRow: TypeAlias = Mapping[str, float | str | None]
+CsvRow: TypeAlias = Mapping[str, float | str | None]
 
 
 class TableCell(NamedTuple):
@@ -51,12 +51,12 @@ class StudyTable:
         return [[row[title].text if title in row else UNKNOWN for title in self.head] for row in self.rows]
 
     def markdown(self) -> str:
-        table = [list(map(as_markdown, row)) for row in (self.head, *self.texts())]
+        table = [list(map(escape_markdown, row)) for row in (self.head, *self.texts())]
         widths = [max(3, *map(len, column)) for column in zip(*table, strict=True)]
         rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
         padded = [[first.ljust(widths[0]), *map(str.rjust, rest, widths[1:])] for first, *rest in table]
         lines = [f"| {' | '.join(row)} |" for row in (padded[0], rule, *padded[1:])]
-        return "\n".join([*lines, "", as_markdown(self.caption), ""])
+        return "\n".join([*lines, "", escape_markdown(self.caption), ""])
 
     def latex(self) -> str:
         def escaped(cell: str) -> str:
@@ -88,7 +88,7 @@ class StudyTable:
             write_atomically(folder / (stem + Path(name).suffix), content)
 
 
-def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
+def build_table(study: Study, records: Records, settings: Experiment) -> StudyTable:
     """Build the table; a column that no site fills is left out.
 
     Args:
@@ -98,7 +98,7 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
     counted = [site for site in study.sites if site.state != OTHER_MODEL]
     verdicts = {site.name: site.report.verdict for site in counted if site.report and site.report.verdict}
     comparisons = [verdict.overall for verdict in verdicts.values() if verdict.overall]
-    names = facts.measured(records)
+    names = facts.metric_names(records)
     if settings.classifier is not None and len(comparisons) == len(study.sites):
         # Omit the verdict's metric, which would repeat the column "together".
         names = [name for name in names if text.word(name) != verdict_text.word(comparisons[0])]
@@ -123,17 +123,19 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
             row.pop(f"last {unit}", None)
         row |= _metric_cells(records, names, site) if site in counted else {}
         verdict = verdicts.get(site.name)
-        row |= _compared(verdict.overall) if verdict and verdict.overall else {}
-        rows.append(row | (_at_best(records, site, unit, best) if site in counted and best not in (None, last) else {}))
+        row |= _comparison_cells(verdict.overall) if verdict and verdict.overall else {}
+        rows.append(
+            row | (_best_model_cell(records, site, unit, best) if site in counted and best not in (None, last) else {})
+        )
         if verdict and verdict.own:
-            rows.append(_named(f"{site.name}, its own classes") | _compared(verdict.own))
+            rows.append(_name_cell(f"{site.name}, its own classes") | _comparison_cells(verdict.own))
         if verdict and verdict.unseen:
-            rows.append(_named(f"{site.name}, unseen classes") | _compared(verdict.unseen))
+            rows.append(_name_cell(f"{site.name}, unseen classes") | _comparison_cells(verdict.unseen))
         if verdict and verdict.personal and verdict.personal.gain:
             title = f"{site.name}, personal model ({printable(verdict.personal.chosen)})"
-            rows.append(_named(title) | _compared(verdict.personal.gain))
+            rows.append(_name_cell(title) | _comparison_cells(verdict.personal.gain))
     if len(comparisons) > 1:
-        rows.append(_named(f"mean of {len(comparisons)} sites") | _mean(comparisons))
+        rows.append(_name_cell(f"mean of {len(comparisons)} sites") | _mean_cells(comparisons))
 
     # The row with the most cells determines the column order.
     head = list({title: None for row in sorted(rows, key=len, reverse=True) for title in row})
@@ -144,7 +146,7 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
         for site in study.sites
         if site.state == "finished" and trains[site.name] and site.name not in verdicts
     ]
-    protection = protected_by(settings)
+    protection = privacy_mechanism(settings)
     notes = [
         f"The sites of the study {settings.name}.",
         whose_data(study, settings),
@@ -164,7 +166,7 @@ def of(study: Study, records: Records, settings: Experiment) -> StudyTable:
             for name, one in verdicts.items()
             if one.overall and one.overall.doubt
         ),
-        *(f"{note}." for note in facts.basis_notes(records)),
+        *(f"{note}." for note in facts.metric_caveats(records)),
         *(f"No verdict for {name}: {verdict.why_not}." for name, verdict in verdicts.items() if verdict.why_not),
         f"No verdict has come from {', '.join(awaited)} so far." if awaited and settings.run.share_verdict else "",
         f"Under {protection}, metrics are not shared; each site's own report has them." if protection else "",
@@ -191,7 +193,7 @@ def _contributors(study: Study, settings: Experiment) -> list[tuple[str, ...]]:
     return list(dict.fromkeys(tuple(seat for seat in seats if seat in site.contributors) for site in counted))
 
 
-def protected_by(settings: Experiment) -> str:
+def privacy_mechanism(settings: Experiment) -> str:
     """The privacy mechanism that stops sites from sending metrics; "" if there is none."""
     if settings.has_epsilon:
         return "differential privacy (privacy.epsilon)"
@@ -218,13 +220,13 @@ def _cautions(study: Study) -> list[str]:
     return [sentence.format(", ".join(names)) for sentence, names in affected.items() if names]
 
 
-def _named(name: str) -> dict[str, TableCell]:
+def _name_cell(name: str) -> dict[str, TableCell]:
     return {"site": TableCell(name, {"site": name})}
 
 
-def _at_best(records: Records, site: SiteRecord, unit: str, best: int | None) -> dict[str, TableCell]:
+def _best_model_cell(records: Records, site: SiteRecord, unit: str, best: int | None) -> dict[str, TableCell]:
     """The primary metric of the best round's model, on the site's test data."""
-    name = facts.principal(records) or ""
+    name = facts.primary_metric(records) or ""
     value = records.measures.get(name, {}).get(site.worker, {}).get(best or 0)
     if value is None:
         return {}
@@ -235,7 +237,7 @@ def _at_best(records: Records, site: SiteRecord, unit: str, best: int | None) ->
 def _site_cells(site: SiteRecord, unit: str, last: int, sends_report: bool) -> dict[str, TableCell]:
     report = site.report
     where = f" at {unit} {site.step:,}" if site.step and site.state not in ("finished", OTHER_MODEL) else ""
-    row = _named(site.name) | {"state": TableCell(site.state + where, {"state": site.state, "step": site.step})}
+    row = _name_cell(site.name) | {"state": TableCell(site.state + where, {"state": site.state, "step": site.step})}
     if report and report.samples is not None:
         row["training samples"] = TableCell(text.count(report.samples), {"training_samples": report.samples})
     if report and report.step >= site.step:
@@ -252,56 +254,63 @@ def _metric_cells(records: Records, names: Sequence[str], site: SiteRecord) -> d
     if line.get("step") and (cases := as_count(line.get("cases"))):
         row["test samples"] = TableCell(text.count(cases), {"test_samples": cases})
     for name in names:
-        shown: Callable[[float], str] = "{:.1%}".format if metrics.kind_of(name).unit == "share" else text.short
-        at = records.measures[name].get(site.worker, {})
+        format_value: Callable[[float], str] = "{:.1%}".format if metrics.kind_of(name).unit == "share" else text.short
+        by_step = records.measures[name].get(site.worker, {})
         # An earlier value must not be shown as that of the final model.
-        step = site.step if site.state == "finished" else max(at, default=0)
+        step = site.step if site.state == "finished" else max(by_step, default=0)
         # The value before the first step is that of an untrained model.
-        if step and (value := at.get(step)) is not None:
-            row[text.word(name)] = TableCell(shown(value), {text.word(name): value})
+        if step and (value := by_step.get(step)) is not None:
+            row[text.word(name)] = TableCell(format_value(value), {text.word(name): value})
     return row
 
 
-def _compared(each: Comparison) -> dict[str, TableCell]:
-    word = verdict_text.word(each)
-    is_grouped = each.patients not in (None, each.samples)
+def _comparison_cells(comparison: Comparison) -> dict[str, TableCell]:
+    metric = verdict_text.word(comparison)
+    is_grouped = comparison.patients not in (None, comparison.samples)
     return {
-        "test samples": TableCell(text.count(each.samples), {"test_samples": each.samples}),
+        "test samples": TableCell(text.count(comparison.samples), {"test_samples": comparison.samples}),
         **(
-            {"patients": TableCell(text.count(each.patients or 0), {"patients": each.patients or 0})}
+            {"patients": TableCell(text.count(comparison.patients or 0), {"patients": comparison.patients or 0})}
             if is_grouped
             else {}
         ),
-        f"{word} alone": TableCell(verdict_text.value(each, each.alone), {"metric": word, "alone": each.alone}),
-        "together": TableCell(verdict_text.value(each, each.together), {"together": each.together}),
-        "difference": TableCell(verdict_text.change(each), {"difference": each.difference}),
-        verdict_text.INTERVAL: TableCell(verdict_text.interval(each), {"low": each.low, "high": each.high}),
-        "verdict": TableCell(each.outcome, {"verdict": each.outcome}),
+        f"{metric} alone": TableCell(
+            verdict_text.value(comparison, comparison.alone), {"metric": metric, "alone": comparison.alone}
+        ),
+        "together": TableCell(verdict_text.value(comparison, comparison.together), {"together": comparison.together}),
+        "difference": TableCell(verdict_text.change(comparison), {"difference": comparison.difference}),
+        verdict_text.INTERVAL: TableCell(
+            verdict_text.interval(comparison), {"low": comparison.low, "high": comparison.high}
+        ),
+        "verdict": TableCell(comparison.outcome, {"verdict": comparison.outcome}),
     }
 
 
-def _mean(judged: Sequence[Comparison]) -> dict[str, TableCell]:
+def _mean_cells(comparisons: Sequence[Comparison]) -> dict[str, TableCell]:
     """The unweighted mean over sites. It has no interval, because the test samples stay at the sites."""
-    alone, together = statistics.fmean(one.alone for one in judged), statistics.fmean(one.together for one in judged)
-    cells = _compared(msgspec.structs.replace(judged[0], alone=alone, together=together))
+    alone, together = (
+        statistics.fmean(one.alone for one in comparisons),
+        statistics.fmean(one.together for one in comparisons),
+    )
+    cells = _comparison_cells(msgspec.structs.replace(comparisons[0], alone=alone, together=together))
     return {title: cell for title, cell in cells.items() if cell.plain.keys() & {"alone", "together", "difference"}}
 
 
-def as_markdown(text: str) -> str:
+def escape_markdown(text: str) -> str:
     """The text with Markdown's special characters escaped."""
     return re.sub(r"([\\`*_\[\]<>|&])", r"\\\1", printable(text))
 
 
-def as_csv(rows: Sequence[PlainRow]) -> str:
+def as_csv(rows: Sequence[CsvRow]) -> str:
     """Format rows as CSV, with formulas escaped and None as an empty cell; "" without rows."""
-    inert = [
+    escaped_rows = [
         {_escape_formula(name): "" if value is None else _escape_formula(value) for name, value in row.items()}
         for row in rows
     ]
     file = io.StringIO()
-    writer = csv.DictWriter(file, list({name: None for row in inert for name in row}), lineterminator="\n")
+    writer = csv.DictWriter(file, list({name: None for row in escaped_rows for name in row}), lineterminator="\n")
     writer.writeheader()
-    writer.writerows(inert)
+    writer.writerows(escaped_rows)
     return file.getvalue() if rows else ""
 
 

@@ -21,7 +21,7 @@ WIDTH, HEIGHT = 400, 236
 LEFT, RIGHT, TOP, BOTTOM = 50, 10, 12, 38
 COLOURS, DASHES = 8, 3
 MAX_POINTS = 360  # a series is thinned to about its width in pixels
-DOTS_UP_TO = 30  # fewer points than this are also drawn as dots
+MAX_DOTS = 30  # fewer points than this are also drawn as dots
 
 
 def style_of(index: int) -> str:
@@ -90,12 +90,14 @@ def chart(
     for index, area in areas:
         parts.append(f'<path class="area c{index % COLOURS}" d="{_band(area, x_at, y_at)}"/>')
     for index, name, points in series:
-        faint = smooth and sum(y is not None for _, y in points) >= DOTS_UP_TO
-        line = _thin(points)
+        faint = smooth and sum(y is not None for _, y in points) >= MAX_DOTS
+        line = _downsample(points)
         parts.append(f'<path class="line{" faint" if faint else ""} {style_of(index)}" d="{_path(line, x_at, y_at)}"/>')
         if faint:
-            parts.append(f'<path class="line {style_of(index)}" d="{_path(_thin(_mean(points)), x_at, y_at)}"/>')
-        elif len(line) < DOTS_UP_TO:
+            parts.append(
+                f'<path class="line {style_of(index)}" d="{_path(_downsample(_running_mean(points)), x_at, y_at)}"/>'
+            )
+        elif len(line) < MAX_DOTS:
             parts += [
                 f'<circle class="dot c{index % COLOURS}" cx="{x_at(x):.1f}" cy="{y_at(y):.1f}" r="3">'
                 f"<title>{escape(f'{name}, {x_label} {x_text(x)}: {y_text(y)}')}</title></circle>"
@@ -152,28 +154,28 @@ def _log_ticks(low: float, high: float) -> list[float]:
     """Round values from low to high: powers of ten, plus multiples by 3, or by 2 and 5, if there are too few."""
     first, last = math.floor(math.log10(low)), math.ceil(math.log10(high))
     every = max(1, math.ceil((last - first) / 7))
-    found: list[float] = []
+    candidates: list[float] = []
     for factors in ((1,), (1, 3), (1, 2, 5)):
-        found = [factor * 10.0**power for power in range(first, last + 1, every) for factor in factors]
-        found = [tick for tick in found if low <= tick <= high]
-        if len(found) >= 3:
+        candidates = [factor * 10.0**power for power in range(first, last + 1, every) for factor in factors]
+        candidates = [tick for tick in candidates if low <= tick <= high]
+        if len(candidates) >= 3:
             break
-    return found
+    return candidates
 
 
-def _thin(points: Sequence[Point]) -> list[Point]:
+def _downsample(points: Sequence[Point]) -> list[Point]:
     """Downsample to about `MAX_POINTS` points, keeping the minimum and the maximum of each bucket."""
     if len(points) <= MAX_POINTS:
         return list(points)
     size = math.ceil(2 * len(points) / MAX_POINTS)
     kept = {0, len(points) - 1}
     for start in range(0, len(points), size):
-        known = [(y, place) for place, (_, y) in enumerate(points[start : start + size], start) if y is not None]
+        known = [(y, index) for index, (_, y) in enumerate(points[start : start + size], start) if y is not None]
         kept |= {min(known)[1], max(known)[1]} if known else {start}
-    return [points[place] for place in sorted(kept)]
+    return [points[index] for index in sorted(kept)]
 
 
-def _mean(points: Sequence[Point]) -> list[Point]:
+def _running_mean(points: Sequence[Point]) -> list[Point]:
     """The centred running mean over a twentieth of the curve, one-sided where the curve ends."""
     half = max(2, len(points) // 40)
     total = [0.0]
@@ -200,11 +202,11 @@ def _band(area: Area, x_at: Callable[[float], float], y_at: Callable[[float], fl
 
 def _path(points: Sequence[Point], x_at: Callable[[float], float], y_at: Callable[[float], float]) -> str:
     path = []
-    pen = "M"
+    command = "M"
     for x, y in points:
         if y is None:
-            pen = "M"
+            command = "M"
             continue
-        path.append(f"{pen}{x_at(x):.1f} {y_at(y):.1f}")
-        pen = "L"
+        path.append(f"{command}{x_at(x):.1f} {y_at(y):.1f}")
+        command = "L"
     return "".join(path)

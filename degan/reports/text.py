@@ -12,18 +12,18 @@ from degan.storage.runs.folder import Run
 DASH = "–"
 
 
-def many(count: int, what: str) -> str:
+def many(count: int, noun: str) -> str:
     """`1 line`, `2 lines`."""
-    return f"{count:,} {what}{'' if count == 1 else 's'}"
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def by_all(run: Run) -> str:
+def total_qualifier(run: Run) -> str:
     """The qualifier of a total: `by all workers`, or `by the 1 of 2 workers whose records are here`."""
     workers = Labels.of(run.experiment).worker + "s"
     return f"by the {run.seen} of {run.size} {workers} whose records are here" if run.absent else f"by all {workers}"
 
 
-def dotted(*parts: str) -> str:
+def join_dotted(*parts: str) -> str:
     """Join the non-empty parts: `Step 500 · FID 12`."""
     return " · ".join(filter(None, parts))
 
@@ -38,7 +38,7 @@ def title(name: str) -> str:
     return word(name) if metrics.is_custom(name) else word(name)[:1].upper() + word(name)[1:]
 
 
-def pretty(name: str) -> str:
+def metric_label(name: str) -> str:
     """`fid5000_classifier` -> `Classifier distance (5,000 samples)`."""
     return title(name) + details(name) if details(name) else metrics.plain(name)
 
@@ -80,9 +80,9 @@ def seconds(value: float) -> str:
 
 def duration(value_s: float) -> str:
     """A rounded duration: `48 s`, `12 min`, `1 h 41 min`, `3 d 2 h`."""
-    whole = round(value_s)
-    if whole < 100:
-        return f"{whole} s"
+    rounded = round(value_s)
+    if rounded < 100:
+        return f"{rounded} s"
     minutes = round(value_s / 60)
     if minutes < 100:
         return f"{minutes} min"
@@ -90,7 +90,7 @@ def duration(value_s: float) -> str:
     return f"{hours} h {minutes % 60} min" if hours < 48 else f"{hours // 24} d {hours % 24} h"
 
 
-def octets(value: float) -> str:
+def byte_size(value: float) -> str:
     """A size in decimal units: 512 B, 1.5 kB, 20 MB, 3 GB."""
     size = abs(value)
     for limit, factor, unit in ((1e3, 1, "B"), (1e6, 1e3, "kB"), (1e9, 1e6, "MB"), (1e12, 1e9, "GB")):
@@ -124,7 +124,7 @@ def precise_percent(value: float) -> str:
     return f"{100 * value:.4g}%"
 
 
-def whole_or_short(value: float) -> str:
+def format_step(value: float) -> str:
     """Format a step: 1,500. A value between two steps gets three significant digits."""
     return count(value) if value == int(value) else short(value)
 

@@ -9,12 +9,20 @@ from statistics import fmean
 from typing import NamedTuple, TypeAlias
 
 from degan.reports.text import count, many
-from degan.storage.runs.verdict import CONFIDENCE, Comparison, OfClass, Outcome, Verdict, listed, scarce
+from degan.storage.runs.verdict import (
+    CONFIDENCE,
+    Comparison,
+    OfClass,
+    Outcome,
+    Verdict,
+    short_list,
+    small_class_warning,
+)
 
 # Verdicts by worker name.
 Verdicts: TypeAlias = Mapping[str, Verdict]
 
-ME = "this worker"
+THIS_WORKER = "this worker"
 WORDS: dict[Outcome, str] = {"gain": "a gain", "loss": "a loss", "unclear": "no clear gain or loss"}
 # The CSS class of each outcome.
 TONES: dict[str, str] = {"gain": "good", "loss": "bad", "unclear": "soft"}
@@ -40,18 +48,18 @@ def by_name(verdicts: Mapping[int, Verdict], seats: Sequence[str]) -> Verdicts:
 
 def sentence(verdicts: Verdicts) -> str:
     """The effect of training together, in one sentence."""
-    judged = {name: verdict for name, verdict in verdicts.items() if verdict.overall}
-    if not judged:
+    with_verdict = {name: verdict for name, verdict in verdicts.items() if verdict.overall}
+    if not with_verdict:
         reasons = {verdict.why_not for verdict in verdicts.values()}
         name, first = next(iter(verdicts.items()))
         return f"No verdict{'' if len(reasons) == 1 else f' for {name}'}: {first.why_not}."
-    if len(judged) == 1:
-        return _single_worker_sentence(*judged.popitem())
+    if len(with_verdict) == 1:
+        return _single_worker_sentence(*with_verdict.popitem())
 
-    overall = tally([verdict.overall for verdict in judged.values()])
-    if not any(verdict.own for verdict in judged.values()):
+    overall = tally([verdict.overall for verdict in with_verdict.values()])
+    if not any(verdict.own for verdict in with_verdict.values()):
         return f"Training together was {overall}."
-    own = tally([verdict.own or verdict.overall for verdict in judged.values() if _held(verdict)])
+    own = tally([verdict.own or verdict.overall for verdict in with_verdict.values() if _held_classes(verdict)])
     return f"On all classes, training together was {overall}; on a worker's own classes it was {own}."
 
 
@@ -59,17 +67,20 @@ def _single_worker_sentence(name: str, verdict: Verdict) -> str:
     overall = verdict.overall
     own = verdict.own
     assert overall is not None, "the worker has a verdict"
-    text = f"Training together was {WORDS[overall.outcome]} for {name}: {word(overall)} {_figures(overall)}"
+    text = f"Training together was {WORDS[overall.outcome]} for {name}: {word(overall)} {_format_comparison(overall)}"
     if overall.doubt:
         return f"{text}; it is unclear because of {overall.doubt}."
     if own is None and all(each.train is None for each in verdict.classes):
         return f"{text}."
     if own is not None:
-        return f"{text}; on its own {_classes(len(_held(verdict)))} it was {WORDS[own.outcome]}: {_figures(own)}."
-    return f"{text}." if _held(verdict) else f"{text}, but only on classes that it does not hold."
+        return (
+            f"{text}; on its own {_classes(len(_held_classes(verdict)))} it was {WORDS[own.outcome]}: "
+            f"{_format_comparison(own)}."
+        )
+    return f"{text}." if _held_classes(verdict) else f"{text}, but only on classes that it does not hold."
 
 
-def _figures(comparison: Comparison) -> str:
+def _format_comparison(comparison: Comparison) -> str:
     return (
         f"{value(comparison, comparison.alone)} alone, {value(comparison, comparison.together)} together "
         f"({change(comparison)}{'' if comparison.metric else ' points'}, {INTERVAL} {interval(comparison)})"
@@ -119,10 +130,10 @@ def rows(verdicts: Verdicts) -> Iterator[VerdictRow]:
             yield VerdictRow(name, "", verdict.overall)
         elif verdict.overall is not None:
             tested = sum(each.test > 0 for each in verdict.classes)
-            whole = "all " if tested == len(verdict.classes) else f"{tested:,} of "
-            yield VerdictRow(f"{name}, {whole}{_classes(len(verdict.classes))}", "", verdict.overall)
+            prefix = "all " if tested == len(verdict.classes) else f"{tested:,} of "
+            yield VerdictRow(f"{name}, {prefix}{_classes(len(verdict.classes))}", "", verdict.overall)
         if verdict.own is not None:
-            yield VerdictRow("its own", listed(_held(verdict)), verdict.own)
+            yield VerdictRow("its own", short_list(_held_classes(verdict)), verdict.own)
 
 
 def method(verdicts: Verdicts, who: str = "worker") -> str:
@@ -139,12 +150,12 @@ def method(verdicts: Verdicts, who: str = "worker") -> str:
     what = f"{overall.metric} ({overall.better} is better)" if overall and overall.metric else "Accuracy"
     if not first.batches:
         return f"{what} on held-out data. Alone is the same classifier, computed from the {who}'s own data only."
-    judged = [verdict for verdict in verdicts.values() if verdict.overall]
-    at_best = sum(verdict.best_batches is not None for verdict in judged)
-    taken = "at its best on validation data" + " where there is some" * (at_best < len(judged))
+    with_verdict = [verdict for verdict in verdicts.values() if verdict.overall]
+    at_best = sum(verdict.best_batches is not None for verdict in with_verdict)
+    checkpoint = "at its best on validation data" + " where there is some" * (at_best < len(with_verdict))
     return (
         f"{what} on held-out data. Alone is the same network, trained on the {who}'s own data for as long as the run, "
-        f"{taken if at_best else 'after its last batch'}. Together is the final model."
+        f"{checkpoint if at_best else 'after its last batch'}. Together is the final model."
     )
 
 
@@ -158,15 +169,17 @@ def cautions(verdicts: Verdicts) -> list[str]:
         for text in (
             verdict.why_not and has_any and f"no verdict: {verdict.why_not}",
             verdict.overall and verdict.overall.doubt and len(verdicts) > 1 and f"unclear: {verdict.overall.doubt}",
-            verdict.overall and verdict.overall.left_out and _left_out(verdict.overall),
+            verdict.overall and verdict.overall.left_out and _left_out_note(verdict.overall),
             _near_chance(classes),
-            untested and f"no test samples of {listed(untested)}, so the verdict says nothing about these",
-            scarce([each.name for each in classes], [each.train for each in classes], [each.test for each in classes]),
+            untested and f"no test samples of {short_list(untested)}, so the verdict says nothing about these",
+            small_class_warning(
+                [each.name for each in classes], [each.train for each in classes], [each.test for each in classes]
+            ),
         ):
             if text:
                 workers.setdefault(text, []).append(name)
     return [
-        f"{text[:1].upper()}{text[1:]}." if len(names) == len(verdicts) else f"{listed(names)}: {text}."
+        f"{text[:1].upper()}{text[1:]}." if len(names) == len(verdicts) else f"{short_list(names)}: {text}."
         for text, names in workers.items()
     ]
 
@@ -187,11 +200,11 @@ def _near_chance(classes: Sequence[OfClass]) -> str:
     )
 
 
-def _left_out(comparison: Comparison) -> str:
+def _left_out_note(comparison: Comparison) -> str:
     return f"left out for a {comparison.metric} of NaN with either model: {many(comparison.left_out, 'test sample')}"
 
 
-def basis(comparison: Comparison) -> str:
+def sample_size(comparison: Comparison) -> str:
     """`120 test samples of 30 patients`."""
     is_grouped = comparison.patients not in (None, comparison.samples)
     return many(comparison.samples, "test sample") + (f" of {many(comparison.patients or 0, 'patient')}" * is_grouped)
@@ -201,31 +214,38 @@ def for_terminal(verdicts: Verdicts) -> str:
     """The table, its notes and the summary."""
     shown = dict(list(verdicts.items())[:MAX_WORKERS])
     table = [("", "alone", "together", "difference", INTERVAL, "")]
-    for title, own, each in rows(shown):
-        figures = value(each, each.alone), value(each, each.together), change(each), interval(each)
-        table.append((f"  {title}" if own else title, *figures, f"{each.outcome} on {own}" if own else each.outcome))
-    lines = aligned(table)
+    for title, own, comparison in rows(shown):
+        values = (
+            value(comparison, comparison.alone),
+            value(comparison, comparison.together),
+            change(comparison),
+            interval(comparison),
+        )
+        table.append(
+            (f"  {title}" if own else title, *values, f"{comparison.outcome} on {own}" if own else comparison.outcome)
+        )
+    lines = align_table(table)
     if len(shown) < len(verdicts):
         lines.append(f"and {count(len(verdicts) - len(shown))} more workers in the report")
 
-    notes = [wrapped(text) for text in (method(verdicts), *cautions(verdicts)) if text]
+    notes = [wrap(text) for text in (method(verdicts), *cautions(verdicts)) if text]
     return "\n".join([*lines, *notes, sentence(verdicts)])
 
 
-def aligned(table: Sequence[Sequence[str]]) -> list[str]:
+def align_table(table: Sequence[Sequence[str]]) -> list[str]:
     """Align a table whose first row is the header and whose outer columns are text; no lines without data rows."""
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     return [
-        "  ".join([first.ljust(widths[0]), *map(str.rjust, figures, widths[1:]), outcome]).rstrip()
-        for first, *figures, outcome in (table if len(table) > 1 else [])
+        "  ".join([first.ljust(widths[0]), *map(str.rjust, values, widths[1:]), outcome]).rstrip()
+        for first, *values, outcome in (table if len(table) > 1 else [])
     ]
 
 
-def wrapped(text: str) -> str:
+def wrap(text: str) -> str:
     return textwrap.fill(text, WIDTH, break_on_hyphens=False)
 
 
-def _held(verdict: Verdict) -> list[str]:
+def _held_classes(verdict: Verdict) -> list[str]:
     """The classes that a worker trains on and is tested on."""
     return [each.name for each in verdict.classes if each.train and each.test]
 

@@ -19,8 +19,8 @@ import numpy as np
 from degan.errors import UsageError
 
 PREFIX = "own."
-FORMS = f"{PREFIX}_forms"
-MASK = f"{PREFIX}_mask."
+FORMS_KEY = f"{PREFIX}_forms"
+MASK_PREFIX = f"{PREFIX}_mask."
 # In the order of the checks: a bool is an int, and numpy's float64 is a float.
 KINDS: dict[str, type] = {
     "array": np.ndarray,
@@ -31,7 +31,9 @@ KINDS: dict[str, type] = {
     "complex": complex,
 }
 # The dtypes that a checkpoint stores natively; all others are stored as bytes.
-STORED = tuple(map(np.dtype, ("bool", "uint8", "int8", "int16", "int32", "int64", "float16", "float32", "float64")))
+NATIVE_DTYPES = tuple(
+    map(np.dtype, ("bool", "uint8", "int8", "int16", "int32", "int64", "float16", "float32", "float64"))
+)
 
 
 class AttributeForm(msgspec.Struct, omit_defaults=True):
@@ -64,41 +66,41 @@ class AlgorithmState:
     def __init__(self, algorithm: object, name: str):
         self._attributes = vars(algorithm)
         self._name = name
-        self._not_state = {"random", *self._attributes}
-        self._first_names: set[str] = set()
-        self._first_arrays = weakref.WeakValueDictionary[str, np.ndarray]()
+        self._excluded = {"random", *self._attributes}
+        self._initial_names: set[str] = set()
+        self._initial_arrays = weakref.WeakValueDictionary[str, np.ndarray]()
 
     def exclude(self, names: Iterable[str]) -> None:
         """Keep attributes out of the state."""
-        self._not_state.update(names)
+        self._excluded.update(names)
 
-    def _public(self) -> dict[str, Any]:
+    def _public_attributes(self) -> dict[str, Any]:
         return {
             name: value
             for name, value in self._attributes.items()
-            if name not in self._not_state and not name.startswith("_")
+            if name not in self._excluded and not name.startswith("_")
         }
 
     def note_start(self) -> None:
         """Remember the attributes that `start` has made."""
-        public = self._public()
-        self._first_names = set(public)
-        self._first_arrays.update({name: value for name, value in public.items() if isinstance(value, np.ndarray)})
+        public = self._public_attributes()
+        self._initial_names = set(public)
+        self._initial_arrays.update({name: value for name, value in public.items() if isinstance(value, np.ndarray)})
 
     def saved(self) -> dict[str, np.ndarray]:
         """Copy the state for a checkpoint; empty if there is none. Raises UsageError for an unsupported type."""
-        public = self._public()
-        forms = {name: AttributeForm("deleted") for name in sorted(self._first_names - public.keys())}
+        public = self._public_attributes()
+        forms = {name: AttributeForm("deleted") for name in sorted(self._initial_names - public.keys())}
         arrays: dict[str, np.ndarray] = {}
         for name, value in public.items():
             form, arrays[PREFIX + name] = self._stored(name, value)
             if isinstance(value, np.ndarray):
-                form.is_first = value is self._first_arrays.get(name)
+                form.is_first = value is self._initial_arrays.get(name)
                 form.same_as = next((other for other in forms if public.get(other) is value), "")
             if isinstance(value, np.ma.MaskedArray):
-                arrays[MASK + name] = np.ma.getmaskarray(value).flatten()
+                arrays[MASK_PREFIX + name] = np.ma.getmaskarray(value).flatten()
             forms[name] = form
-        return arrays | encoded(forms) if forms else {}
+        return arrays | encode_forms(forms) if forms else {}
 
     def _stored(self, name: str, value: Any) -> tuple[AttributeForm, np.ndarray]:
         kind = next((kind for kind, base in KINDS.items() if isinstance(value, base)), "")
@@ -112,43 +114,43 @@ class AlgorithmState:
             )
         form = AttributeForm(kind, array.dtype.str, array.shape, "F" if np.isfortran(array) else "C", subclass)
         values = np.array(array, order="C", ndmin=1)
-        return form, values if values.dtype in STORED else values.reshape(-1).view(np.uint8)
+        return form, values if values.dtype in NATIVE_DTYPES else values.reshape(-1).view(np.uint8)
 
     def restore(self, saved: Mapping[str, np.ndarray]) -> None:
         """Restore the result of `saved`, ignoring other arrays. Call it after `start` and `note_start`."""
-        if FORMS not in saved:
+        if FORMS_KEY not in saved:
             return self._restore_without_forms(saved)
-        for name, form in msgspec.json.decode(saved[FORMS].tobytes(), type=dict[str, AttributeForm]).items():
+        for name, form in msgspec.json.decode(saved[FORMS_KEY].tobytes(), type=dict[str, AttributeForm]).items():
             if form.kind == "deleted":
                 self._attributes.pop(name, None)
             elif form.same_as:
                 self._attributes[name] = self._attributes[form.same_as]
             else:
-                value = _value(form, saved[PREFIX + name])
-                if MASK + name in saved:
-                    value = np.ma.masked_array(value, saved[MASK + name].reshape(form.shape).copy())
-                self._attributes[name] = _in_place_of(self._attributes.get(name), value, form)
+                value = _decode_value(form, saved[PREFIX + name])
+                if MASK_PREFIX + name in saved:
+                    value = np.ma.masked_array(value, saved[MASK_PREFIX + name].reshape(form.shape).copy())
+                self._attributes[name] = _restore_into(self._attributes.get(name), value, form)
         return None
 
     def _restore_without_forms(self, saved: Mapping[str, np.ndarray]) -> None:
         for key, array in saved.items():
             if key.startswith(PREFIX):
                 name = key.removeprefix(PREFIX)
-                first: Any = self._attributes.get(name)
-                if not isinstance(first, int | float | np.generic) or array.size != 1:
+                initial: Any = self._attributes.get(name)
+                if not isinstance(initial, int | float | np.generic) or array.size != 1:
                     self._attributes[name] = array.copy()
-                elif np.asarray(first).dtype.kind == array.dtype.kind:
-                    self._attributes[name] = type(first)(array.item())
+                elif np.asarray(initial).dtype.kind == array.dtype.kind:
+                    self._attributes[name] = type(initial)(array.item())
                 else:
                     self._attributes[name] = array.item()
 
 
-def encoded(forms: Mapping[str, AttributeForm]) -> dict[str, np.ndarray]:
+def encode_forms(forms: Mapping[str, AttributeForm]) -> dict[str, np.ndarray]:
     """Encode the forms as a checkpoint entry."""
-    return {FORMS: np.frombuffer(msgspec.json.encode(forms), np.uint8).copy()}
+    return {FORMS_KEY: np.frombuffer(msgspec.json.encode(forms), np.uint8).copy()}
 
 
-def _value(form: AttributeForm, stored: np.ndarray) -> Any:
+def _decode_value(form: AttributeForm, stored: np.ndarray) -> Any:
     if form.kind == "long":
         return int(stored.tobytes(), 16)
     array = np.array(stored.reshape(-1).view(form.dtype).reshape(form.shape), order=form.order)
@@ -157,12 +159,12 @@ def _value(form: AttributeForm, stored: np.ndarray) -> Any:
     return array[()] if form.kind == "scalar" else array.item()
 
 
-def _in_place_of(first: Any, value: Any, form: AttributeForm) -> Any:
+def _restore_into(initial: Any, value: Any, form: AttributeForm) -> Any:
     """The restored value, written into the array from `start` or cast to its subclass where possible."""
-    is_fillable = form.is_first and isinstance(first, np.ndarray) and first.flags.writeable
-    if is_fillable and (first.shape, first.dtype) == (value.shape, value.dtype):
-        first[...] = value
-        return first
-    if form.subclass and form.subclass == type(first).__name__ != type(value).__name__:
-        return value.view(type(first)) if form.kind == "array" else type(first)(value)
+    is_fillable = form.is_first and isinstance(initial, np.ndarray) and initial.flags.writeable
+    if is_fillable and (initial.shape, initial.dtype) == (value.shape, value.dtype):
+        initial[...] = value
+        return initial
+    if form.subclass and form.subclass == type(initial).__name__ != type(value).__name__:
+        return value.view(type(initial)) if form.kind == "array" else type(initial)(value)
     return value

@@ -33,7 +33,7 @@ from degan.utils.seeds import libraries_seeded, spawn_seed
 # The lone model is validated whenever the run is, and at least this many times.
 MIN_VALIDATIONS = 10
 # Fine-tuning uses these fractions of the batches and of the learning rate.
-TUNED_BATCHES, TUNED_RATE = 0.2, 0.25
+FINE_TUNE_BATCH_FRACTION, FINE_TUNE_LR_FACTOR = 0.2, 0.25
 
 Validate = Callable[[Model], Metric | None]
 
@@ -67,17 +67,17 @@ def train(
     Raises:
         DivergedError, UsageError: the training fails.
     """
-    fresh = functools.partial(_initial_learner, settings, worker, shard, evaluator, device)
-    batches = _batches(settings, shard.drawn // settings.data.batch_size, step, took_part, fresh)
+    new_learner = functools.partial(_initial_learner, settings, worker, shard, evaluator, device)
+    batches = _count_batches(settings, shard.drawn // settings.data.batch_size, step, took_part, new_learner)
 
     def rate(batch: int) -> float:
-        of_run = min(math.ceil(batch * step / batches), settings.run.steps)
-        return share(settings.optimiser, of_run, settings.run.steps)
+        run_step = min(math.ceil(batch * step / batches), settings.run.steps)
+        return share(settings.optimiser, run_step, settings.run.steps)
 
-    learner = fresh()
-    due = _validated(batches, step, settings.run.evaluate_every)
-    due |= {0} if settings.init_from else set()
-    best_batches = _fit(settings, worker, learner, shard, rate, due, evaluator.validate, progress)
+    learner = new_learner()
+    validate_at = _validation_points(batches, step, settings.run.evaluate_every)
+    validate_at |= {0} if settings.init_from else set()
+    best_batches = _fit(settings, worker, learner, shard, rate, validate_at, evaluator.validate, progress)
     return Alone(learner.modules[CLASSIFIER], batches, best_batches)
 
 
@@ -95,12 +95,12 @@ def fine_tune(
     Args:
         batches: the number of batches for which the lone model was trained.
     """
-    batches = math.ceil(TUNED_BATCHES * batches)
-    due = _validated(batches, 1, 0)
-    _fit(settings, worker, learner, shard, lambda batch: TUNED_RATE, due, validate, progress)
+    batches = math.ceil(FINE_TUNE_BATCH_FRACTION * batches)
+    validate_at = _validation_points(batches, 1, 0)
+    _fit(settings, worker, learner, shard, lambda batch: FINE_TUNE_LR_FACTOR, validate_at, validate, progress)
 
 
-def learner_with(
+def learner_from_state_dict(
     settings: Experiment, evaluator: TaskEvaluator, device: torch.device, tensors: Mapping[str, torch.Tensor]
 ) -> TaskLearner:
     """Create a learner from a network's state dict."""
@@ -123,18 +123,18 @@ def _fit(
     worker: int,
     learner: TaskLearner,
     shard: Shard,
-    rate: Callable[[int], float],
-    due: set[int],
+    lr_factor: Callable[[int], float],
+    validate_at: set[int],
     validate: Validate,
     progress: Callable[[float], None],
 ) -> int | None:
-    """Train up to the last `due` batch, restore the best weights, and return their batch (`_Best.batches`).
+    """Train up to the last `validate_at` batch, restore the best weights, and return their batch (`_Best.batches`).
 
     Args:
-        rate: maps a batch's number to its factor on the learning rate.
-        due: the batches after which the model is validated; 0 is before the first.
+        lr_factor: maps a batch's number to its factor on the learning rate.
+        validate_at: the batches after which the model is validated; 0 is before the first.
     """
-    shard, batches = shard.rewound(), max(due)
+    shard, batches = shard.rewound(), max(validate_at)
     # Workers that are threads of one process share the global random generators, one batch at a time.
     generator = WorkerRandomState(spawn_seed(settings.seed, "global", worker), learner.device)
     learner.wrap(generator.hold)
@@ -142,40 +142,42 @@ def _fit(
     learner.adapt_to(shard)
 
     best = _Best(learner, validate)
-    if 0 in due:
+    if 0 in validate_at:
         best.offer(0)
     training = Training(msgspec.structs.replace(settings, mode=Local()), learner, lambda line: None)
-    at_once = settings.optimiser.accumulate
-    for done in range(0, batches, at_once):
-        batch = min(done + at_once, batches)
+    accumulate = settings.optimiser.accumulate
+    for done in range(0, batches, accumulate):
+        batch = min(done + accumulate, batches)
         progress(done / batches)
-        learner.scale_rates(rate(batch))
+        learner.scale_rates(lr_factor(batch))
         training.begin(shard.next_batch)
         training.train()
         training.end()
-        if not due.isdisjoint(range(done + 1, batch + 1)):
+        if not validate_at.isdisjoint(range(done + 1, batch + 1)):
             best.offer(batch)
-    best.bring_back()
+    best.restore_best()
     return best.batches
 
 
-def _batches(settings: Experiment, drawn: int, step: int, took_part: int, build: Callable[[], TaskLearner]) -> int:
+def _count_batches(
+    settings: Experiment, drawn: int, step: int, steps_trained: int, build: Callable[[], TaskLearner]
+) -> int:
     """The number of batches that a worker draws if it trains in every step; `drawn` is this worker's actual count."""
-    if took_part and isinstance(settings.mode, Federated) and settings.mode.local_time_s:
-        return max(drawn, round(drawn * step / took_part))
-    if took_part >= step and not settings.mode.traits.has_rounds:
+    if steps_trained and isinstance(settings.mode, Federated) and settings.mode.local_time_s:
+        return max(drawn, round(drawn * step / steps_trained))
+    if steps_trained >= step and not settings.mode.traits.has_rounds:
         return drawn
     with seeded(settings.seed), libraries_seeded(settings.seed):
         return max(drawn, round(step * batches_a_step(settings, build())))
 
 
-def _validated(batches: int, steps: int, every: int) -> set[int]:
+def _validation_points(batches: int, steps: int, every: int) -> set[int]:
     """The batches after which the model is validated."""
     every = min(every or steps, steps)
-    due = {round(batches * step / steps) for step in range(every, steps, every)} | {batches}
-    if len(due) < MIN_VALIDATIONS:
-        due |= {math.ceil(batches * number / MIN_VALIDATIONS) for number in range(1, MIN_VALIDATIONS)}
-    return due
+    validate_at = {round(batches * step / steps) for step in range(every, steps, every)} | {batches}
+    if len(validate_at) < MIN_VALIDATIONS:
+        validate_at |= {math.ceil(batches * number / MIN_VALIDATIONS) for number in range(1, MIN_VALIDATIONS)}
+    return validate_at
 
 
 class _Best:
@@ -186,7 +188,7 @@ class _Best:
         self._validate = validate
         self._cost = math.inf
         self.batches: int | None = None
-        self.bring_back: Callable[[], None] = lambda: None
+        self.restore_best: Callable[[], None] = lambda: None
 
     def offer(self, batches: int) -> None:
         metric = self._learner.measure(self._validate)
@@ -194,4 +196,4 @@ class _Best:
         if cost is not None and math.isfinite(cost) and cost <= self._cost:
             self._cost = cost
             self.batches = batches
-            self.bring_back = self._learner.put_aside()
+            self.restore_best = self._learner.stash_state()

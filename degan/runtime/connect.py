@@ -16,7 +16,7 @@ from degan.runtime.requirements import Requirements
 from degan.settings.credentials import access_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
-from degan.settings.schema.modes.optional import optional
+from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.runs import outgoing, outgoing_fields
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
@@ -24,7 +24,7 @@ from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.chaos.attacks import Attack
-from peers.chaos.faults import VARIABLE, WIRE_HOOKS, Faults, attack_of
+from peers.chaos.faults import ENV_VARIABLE, WIRE_HOOKS, Faults, attack_of
 from peers.chaos.faulty_bus import FaultyBus, inject
 from peers.doctor.checkup import admit
 from peers.doctor.node import NodeRequirements
@@ -38,7 +38,7 @@ FOREVER_S = 1e7
 # See `norm_gate`.
 SPEED_RATIO = 10
 # How long `open_briefly` retries an unreachable relay.
-BRIEF_S = 10.0
+BRIEF_TIMEOUT_S = 10.0
 
 
 def open_bus(
@@ -74,7 +74,7 @@ def open_bus(
 
     def check(url: str, client: Any, is_own: bool) -> None:
         if needs is not None:
-            admit(client, visit_of(settings, url, needs, is_own, access, run_key, followed, worker))
+            admit(client, node_requirements(settings, url, needs, is_own, access, run_key, followed, worker))
 
     bus = RedisBus(
         run=settings.name,
@@ -93,10 +93,10 @@ def open_bus(
         admit=check,
         needs_all=begin_with(settings) is None,
     )
-    if outgoing.has_noise(settings) and settings.deals_samples:
+    if outgoing.has_noise(settings) and settings.splits_one_dataset:
         log("with noise, workers send no digest of their dataset, so they cannot check that they use the same data")
     gate: Bus = Gate(bus, settings, home)
-    return _with_faults(gate, settings) if VARIABLE in os.environ else gate
+    return _with_faults(gate, settings) if ENV_VARIABLE in os.environ else gate
 
 
 def open_briefly(
@@ -114,9 +114,9 @@ def open_briefly(
         urls=_urls(settings),
         incarnation=_new_incarnation(settings),
         peers=(),
-        connect_timeout_s=BRIEF_S,
-        patience_s=BRIEF_S,
-        full_patience_s=BRIEF_S,
+        connect_timeout_s=BRIEF_TIMEOUT_S,
+        patience_s=BRIEF_TIMEOUT_S,
+        full_patience_s=BRIEF_TIMEOUT_S,
         access=access,
         run_key=run_key,
     )
@@ -129,7 +129,7 @@ def _new_incarnation(settings: Experiment) -> str:
     return (f"{study[-8:]}." if study else "") + os.urandom(6).hex()
 
 
-def visit_of(
+def node_requirements(
     settings: Experiment,
     url: str,
     needs: Requirements,
@@ -171,7 +171,7 @@ def visit_of(
 
 def _with_faults(bus: Bus, settings: Experiment) -> Bus:
     """Wrap the bus in a `FaultyBus` if `DEGAN_FAULTS` has faults for it."""
-    plan = Faults.parse(os.environ[VARIABLE], settings.places).for_worker(bus.worker, WIRE_HOOKS)
+    plan = Faults.parse(os.environ[ENV_VARIABLE], settings.places).for_worker(bus.worker, WIRE_HOOKS)
     return FaultyBus(bus, plan, inject) if plan.faults else bus
 
 
@@ -188,8 +188,8 @@ def norm_gate(settings: Experiment) -> float:
         # Disable the update filter: the norms of a recipe's sums vary between rounds.
         return 0.0
     mode = settings.mode
-    is_plain = isinstance(mode, Federated) and mode.local_time_s and mode.algorithm in ("Federated", "FedAvg")
-    return settings.bus.norm_gate * (SPEED_RATIO if is_plain else 1)
+    is_timed_fedavg = isinstance(mode, Federated) and mode.local_time_s and mode.algorithm in ("Federated", "FedAvg")
+    return settings.bus.norm_gate * (SPEED_RATIO if is_timed_fedavg else 1)
 
 
 def limits(settings: Experiment, learner: Learner | None = None) -> dict[str, Any]:
@@ -200,7 +200,7 @@ def limits(settings: Experiment, learner: Learner | None = None) -> dict[str, An
     """
     bus = settings.bus
     # A worker that joins, or is not in the cohort, waits for a whole round.
-    training_s = optional(settings.mode).local_time_s or 0.0
+    training_s = optional_settings(settings.mode).local_time_s or 0.0
     return {
         "begin_with": begin_with(settings),
         "min_peers": bus.min_peers,
@@ -214,7 +214,7 @@ def limits(settings: Experiment, learner: Learner | None = None) -> dict[str, An
     }
 
 
-def places(settings: Experiment) -> dict[int, str]:
+def node_addresses(settings: Experiment) -> dict[int, str]:
     """The address of each worker's Redis, without its password; empty if `peers` is a number."""
     return {worker: str(RedisUrl.of(url)) for worker, url in enumerate(_urls(settings))}
 
@@ -223,16 +223,16 @@ def _urls(settings: Experiment) -> list[str]:
     return settings.peers if isinstance(settings.peers, list) else []
 
 
-def agreement(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> dict[str, Any]:
+def agreed_values(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> dict[str, Any]:
     """The values on which all workers must agree (settings, data, networks, protocol), by dotted path."""
     return degan.settings.between_workers(settings) | {
-        **outgoing_fields.allowed_facts(settings, facts),
+        **outgoing_fields.redact_metadata(settings, facts),
         "protocol": VERSION,
         **learner.facts,
     }
 
 
-def attack_on(bus: Bus, log: Callable[[str], None]) -> Attack | None:
+def injected_attack(bus: Bus, log: Callable[[str], None]) -> Attack | None:
     """The attack that `DEGAN_FAULTS` assigns to this worker, for tests and benchmarks; logs it as intended.
 
     Raises:
@@ -246,5 +246,5 @@ def attack_on(bus: Bus, log: Callable[[str], None]) -> Attack | None:
 
 
 def fingerprint(agreed: dict[str, Any]) -> bytes:
-    """An 8-byte hash of `agreement()`, sent in every message header."""
+    """An 8-byte hash of `agreed_values()`, sent in every message header."""
     return hashlib.blake2b(msgpack.packb(sorted(agreed.items())), digest_size=8).digest()

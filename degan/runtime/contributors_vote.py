@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
-from peers.session.states import fetch_state, layout_of, post_state
+from peers.session.states import fetch_state, post_state, state_layout
 from peers.types import RoundQuery
 
 BOARD = "sums.vote"
@@ -24,7 +24,7 @@ class ContributorsVote:
 
     def __init__(self, bus: Bus, fingerprint: bytes):
         self._bus = bus
-        self._layout = layout_of(fingerprint, {})
+        self._layout = state_layout(fingerprint, {})
         self._posted: list[list[int] | None] = []
 
     def abstain(self) -> None:

@@ -12,7 +12,7 @@ from degan.runtime.on_end.runner import EndRunner
 from degan.runtime.on_graph.runner import GraphRunner
 from degan.runtime.on_rounds.runner import RoundsRunner
 from degan.runtime.requirements import Requirements
-from degan.runtime.unshared import as_run
+from degan.runtime.unshared import effective_settings
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.cellular import Cellular
@@ -49,7 +49,7 @@ def build(context: Context) -> Runner:
     """Build one worker's runner. Raises as `Runner.open`."""
     if not context.learner.size:
         context.log("keep_local names every parameter, so nothing is exchanged: this worker trains alone")
-        context = context._replace(settings=as_run(context.settings, context.learner))
+        context = context._replace(settings=effective_settings(context.settings, context.learner))
     if context.checks_nodes:
         context = context._replace(needs=needs(context.settings, context.learner))
     return runner_of(context.settings.mode).open(context)
@@ -62,5 +62,5 @@ def check(settings: Experiment) -> None:
 
 def needs(settings: Experiment, learner: Learner) -> Requirements:
     """As `Runner.needs`."""
-    settings = as_run(settings, learner)
+    settings = effective_settings(settings, learner)
     return runner_of(settings.mode).needs(settings, learner)

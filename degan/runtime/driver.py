@@ -26,13 +26,13 @@ from degan.algorithms import Algorithm, AllExchange, GraphExchange, OnEnd, OnRou
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.research.cellular.population_trainer import PopulationGan
-from degan.runtime.algorithm_state import FORMS, AlgorithmState, encoded
+from degan.runtime.algorithm_state import FORMS_KEY, AlgorithmState, encode_forms
 from degan.runtime.gan import Gan
 from degan.runtime.training import Training
 from degan.settings.graph import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.training.schedule import share
-from degan.utils.integer_vectors import packed, unpacked
+from degan.utils.integer_vectors import pack_integers, unpack_integers
 from degan.utils.seeds import spawn_seed
 from peers.errors import PeersError
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from degan.runtime.on_rounds.selection import CohortPolicy
 
 # How often an algorithm may call an exchange again after the step has been interrupted.
-MAX_REFUSED = 1000
+MAX_EXCHANGE_RETRIES = 1000
 
 Contract = TypeVar("Contract", bound=Algorithm)
 
@@ -49,7 +49,7 @@ class InterruptedStep(BaseException):
     """The step cannot continue. Not an `Exception`, so that an algorithm does not catch it by mistake."""
 
 
-def class_of(settings: Experiment) -> type[Algorithm]:
+def algorithm_class(settings: Experiment) -> type[Algorithm]:
     """The algorithm class that the settings specify. Raises UsageError: a custom class is not loaded."""
     mode = settings.mode
     if settings.has_epsilon:
@@ -62,8 +62,8 @@ def class_of(settings: Experiment) -> type[Algorithm]:
     for folder in ("modes", "library"):
         name = f"degan.{folder}.{kind_of(mode)}"
         if importlib.util.find_spec(name) is not None:
-            found: type[Algorithm] = getattr(importlib.import_module(name), mode.algorithm)
-            return found
+            algorithm: type[Algorithm] = getattr(importlib.import_module(name), mode.algorithm)
+            return algorithm
     raise AssertionError("the settings know no other algorithm")
 
 
@@ -92,28 +92,28 @@ class Driver:
         self._sampler: CohortPolicy | None = None
         self._settings = settings
         self._failure: Exception | None = None
-        self._refused = 0
-        kind = class_of(settings)
-        if kind.step is Algorithm.step and not issubclass(kind, OnRounds):
+        self._refused_exchanges = 0
+        cls = algorithm_class(settings)
+        if cls.step is Algorithm.step and not issubclass(cls, OnRounds):
             raise UsageError(f"{self._name} has no method step; define step(self)")
-        training.copies = not kind._is_zero_copy
+        training.copies = not cls._is_zero_copy
         # The user may write `__init__` instead of `start`, so all attributes are set before it runs.
-        self.algorithm = kind.__new__(kind)
+        self.algorithm = cls.__new__(cls)
         self.algorithm.worker, self.algorithm.workers = worker, settings.workers
         self.algorithm.uses_sgd = settings.optimiser.algorithm == "sgd"
         self.algorithm._training, self.algorithm._driver = training, self
         vars(self.algorithm)["_exchange"] = exchange
         for name, value in msgspec.structs.asdict(settings.mode).items():
-            is_free = not hasattr(Algorithm, name) or isinstance(getattr(Algorithm, name), Provided)
-            if is_free and name != "cohort":
+            is_settable = not hasattr(Algorithm, name) or isinstance(getattr(Algorithm, name), Provided)
+            if is_settable and name != "cohort":
                 setattr(self.algorithm, name, value)
         if isinstance(self.algorithm, OnRounds):
             self.algorithm.cohort = []
         self.begin(0, None)
         self._state = AlgorithmState(self.algorithm, self._name)
-        self._start_loads = False
+        self._start_loads_weights = False
         with self._calling():
-            kind.__init__(self.algorithm)
+            cls.__init__(self.algorithm)
 
     def begin(self, step: int, next_batch: Callable[[], Batch] | None) -> None:
         """Begin a step, before its methods are called; without `next_batch` the step has no data."""
@@ -134,7 +134,7 @@ class Driver:
     def gan(self) -> Gan:
         """As `Algorithm.gan`; in cellular mode it includes the population. Raises ValueError: the run has no GAN."""
         self.training.writes.before_change()
-        self.training.writes.sees_changes = False
+        self.training.writes.is_notified = False
         if self._settings.mode.traits.evolves:
             return PopulationGan(self._settings, self.training, self.algorithm.worker)
         return Gan(self._settings, self.training)
@@ -145,14 +145,14 @@ class Driver:
         """Call `start`, then restore the checkpointed state, if any; returns the result of `start`."""
         training, loads = self.training, self.training.loads
         # Checkpointed networks already include the changes that `start` makes.
-        is_resumed = FORMS in saved
+        is_resumed = FORMS_KEY in saved
         training.is_loading = not is_resumed
         try:
             with self._calling():
-                initial = packed(self.algorithm.start())
+                initial = pack_integers(self.algorithm.start())
         finally:
             training.is_loading = True
-        self._start_loads = is_resumed or training.loads > loads
+        self._start_loads_weights = is_resumed or training.loads > loads
         self._state.note_start()
         self._state.restore(saved)
         return initial
@@ -160,9 +160,9 @@ class Driver:
     def step(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
         """Begin a step and call `Algorithm.step`; returns its losses and notes."""
         self.begin(step, next_batch)
-        step_of: Callable[[], object] = self.algorithm.step
+        step_fn: Callable[[], object] = self.algorithm.step
         with self._calling():
-            returned = step_of()
+            returned = step_fn()
         if returned is not None:
             kind = type(returned).__name__
             raise UsageError(f"{self._name}.step returns a {kind}, but must return None; assign it: self.model = ...")
@@ -185,20 +185,20 @@ class Driver:
 
     def ask(self, shared: Vectors) -> Vectors:
         """Call `OnRounds.ask`."""
-        argument = unpacked(shared)
+        argument = unpack_integers(shared)
         with self._calling():
             asked = self._as(OnRounds).ask(argument)
-        return shared if asked is argument else packed(asked)
+        return shared if asked is argument else pack_integers(asked)
 
     def answer(self, asked: Vectors) -> Vectors:
         """Call `OnRounds.answer`."""
         with self._calling():
-            return packed(self.training.writes.unwatched(self._as(OnRounds).answer(unpacked(asked))))
+            return pack_integers(self.training.writes.unwatched(self._as(OnRounds).answer(unpack_integers(asked))))
 
     def merge(self, shared: Vectors, answers: Received) -> Vectors:
         """Call `OnRounds.merge`."""
         with self._calling():
-            return packed(self._as(OnRounds).merge(unpacked(shared), answers))
+            return pack_integers(self._as(OnRounds).merge(unpack_integers(shared), answers))
 
     def on_unmerged(self) -> None:
         """Call `OnRounds.on_unmerged`."""
@@ -208,15 +208,15 @@ class Driver:
     def give(self) -> Vectors:
         """Call `OnEnd.give`."""
         with self._calling():
-            return packed(self._as(OnEnd).give())
+            return pack_integers(self._as(OnEnd).give())
 
     def finish(self, given: Received) -> None:
         """Call `OnEnd.finish`."""
         with self._calling():
             self._as(OnEnd).finish(given)
 
-    def _as(self, contract: type[Contract]) -> Contract:
-        assert isinstance(self.algorithm, contract), "the settings of an algorithm are those of its base class"
+    def _as(self, base: type[Contract]) -> Contract:
+        assert isinstance(self.algorithm, base), "the settings of an algorithm are those of its base class"
         return self.algorithm
 
     # --- errors -------------------------------------------------------------------------------
@@ -231,15 +231,15 @@ class Driver:
                 return
             except (PeersError, UsageError) as error:
                 self._failure = error
-        self._refused += 1
-        if self._refused > MAX_REFUSED:
-            self._end_process()
+        self._refused_exchanges += 1
+        if self._refused_exchanges > MAX_EXCHANGE_RETRIES:
+            self._exit_process()
         raise InterruptedStep(str(self._failure)) from None
 
-    def _end_process(self) -> None:
+    def _exit_process(self) -> None:
         """Exit the process, because a bare `except` in a loop never lets the step end."""
-        place = place_of(traceback.extract_stack())
-        where = "" if place is None else f"{place.file}, line {place.line}: "
+        location = innermost_user_line(traceback.extract_stack())
+        where = "" if location is None else f"{location.file}, line {location.line}: "
         why = f"a loop catches every exception, also the one that ends the step ({self._failure})"
         print(f"error: {where}{why}; write `except Exception`", file=sys.stderr, flush=True)
         os._exit(2)
@@ -257,10 +257,10 @@ class Driver:
             if isinstance(error, TypeError) and all(frame.filename == __file__ for frame in frames):
                 # The call itself has failed: the method has the wrong signature.
                 raise UsageError(f"{text}; degan.algorithms shows the arguments of each method") from None
-            if (place := place_of(frames)) is None:
+            if (location := innermost_user_line(frames)) is None:
                 raise
-            what = ": ".join(filter(None, [type(error).__name__, text]))
-            raise UsageError(f"{place.file}, line {place.line}: {what}; in: {place.text}") from None
+            message = ": ".join(filter(None, [type(error).__name__, text]))
+            raise UsageError(f"{location.file}, line {location.line}: {message}; in: {location.text}") from None
         finally:
             self.training.writes.forget()
             if self._failure is not None:
@@ -274,7 +274,7 @@ class Driver:
         Raises:
             UsageError: an attribute is neither an array nor a number.
         """
-        return self._state.saved() or (encoded({}) if self._start_loads else {})
+        return self._state.saved() or (encode_forms({}) if self._start_loads_weights else {})
 
 
 class SourceLine(NamedTuple):
@@ -285,17 +285,17 @@ class SourceLine(NamedTuple):
     text: str | None
 
 
-def place_of(frames: traceback.StackSummary) -> SourceLine | None:
+def innermost_user_line(frames: traceback.StackSummary) -> SourceLine | None:
     """The innermost line of user code, or None."""
-    own_frames = [frame for frame in frames if is_authors(frame.filename)]
-    if not own_frames:
+    user_frames = [frame for frame in frames if is_user_code(frame.filename)]
+    if not user_frames:
         return None
-    return SourceLine(Path(own_frames[-1].filename).name, own_frames[-1].lineno, own_frames[-1].line)
+    return SourceLine(Path(user_frames[-1].filename).name, user_frames[-1].lineno, user_frames[-1].line)
 
 
-def is_authors(file: str) -> bool:
+def is_user_code(file: str) -> bool:
     """Whether a file is user code, and belongs to neither degan nor a library."""
     if file.startswith("<frozen"):
         return False
     libraries = [Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
-    return not any(Path(file).is_relative_to(place) for place in (HOME / "degan", HOME / "peers", *libraries))
+    return not any(Path(file).is_relative_to(root) for root in (HOME / "degan", HOME / "peers", *libraries))

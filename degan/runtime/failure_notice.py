@@ -17,7 +17,9 @@ def of(settings: Experiment, worker: int) -> str:
     """The notice of a worker."""
     if settings.security.study is None:
         return FAILED
-    return f"{FAILED} (seat {provenance.seats_of(settings)[worker]}, experiment {provenance.experiment_of(settings)})"
+    return (
+        f"{FAILED} (seat {provenance.seats_of(settings)[worker]}, experiment {provenance.experiment_digest(settings)})"
+    )
 
 
 def failed_peers(bus: Bus, settings: Experiment) -> list[int]:

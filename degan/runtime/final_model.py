@@ -20,17 +20,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from degan.runtime.connect import agreement, fingerprint
+from degan.runtime.connect import agreed_values, fingerprint
 from degan.runtime.mode import Arrays
 from degan.runtime.on_graph.outgoing_pipeline import state_to_send
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance, provenance
-from degan.storage.runs.provenance import NOTHING, Mark, Model, Provenance, Vote
+from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Vote
 from degan.training import names
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
-from peers.session.states import Vectors, fetch_state, layout_of, post_state, read_state
+from peers.session.states import Vectors, fetch_state, post_state, read_state, state_layout
 from peers.types import PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.wire.header import decode_header
@@ -38,13 +38,13 @@ from peers.wire.layout import WholeVectors
 
 BOARD = provenance.RESULT
 # The time to live of a site's mark in a study.
-STUDY_MARK_S = 10 * 365 * 86_400
+STUDY_MARK_TTL_S = 10 * 365 * 86_400
 # The poll interval for the marks.
 POLL_S = 1.0
 # The medoid is computed from at most this many models, on about this many values of each vector.
-MAX_OFFERS, COMPARED = 15, 2**16
+MAX_OFFERS, SKETCH_SIZE = 15, 2**16
 # The exceptions that decoding a state from another machine may raise.
-MALFORMED = (MessageError, KeyError, TypeError, ValueError, AttributeError)
+DECODE_ERRORS = (MessageError, KeyError, TypeError, ValueError, AttributeError)
 
 
 class StopRequestedError(PeersError):
@@ -85,7 +85,7 @@ class OfferedModel(NamedTuple):
     alone_steps: int
 
 
-class Rebuilt(NamedTuple):
+class RebuiltModel(NamedTuple):
     """A fetched model, loaded into a learner that was built for it."""
 
     learner: Learner
@@ -100,15 +100,15 @@ def _sizes(learner: Learner) -> dict[str, int]:
 
 
 def _layout(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> WholeVectors:
-    return layout_of(fingerprint(agreement(settings, learner, facts)), _sizes(learner))
+    return state_layout(fingerprint(agreed_values(settings, learner, facts)), _sizes(learner))
 
 
 def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
     """The SHA-256 of a model's vectors, without the discriminator if each worker has its own."""
-    own = names.DISCRIMINATOR if settings.mode.traits.keeps_discriminators else None
+    excluded = names.DISCRIMINATOR if settings.mode.traits.keeps_discriminators else None
     digest = hashlib.sha256()
     for name, vector in sorted(vectors.items()):
-        if names.network_of(name) != own:
+        if names.network_of(name) != excluded:
             digest.update(np.ascontiguousarray(vector, "<f4").data)
     return digest.hexdigest()[:32]
 
@@ -127,65 +127,77 @@ def models_of(settings: Experiment, learner: Learner, saved: Arrays, step: int, 
 # --- marks ----------------------------------------------------------------------------------------------
 
 
-def _fitting(bus: Bus, settings: Experiment) -> dict[int, Mark]:
+def _matching_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
     """The marks of a run with these settings, by slot."""
     return {slot: one for slot, one in provenance.read_marks(settings, bus.finished()).items() if one.fits}
 
 
-def _seated(settings: Experiment, found: Mapping[int, Mark]) -> dict[int, Mark]:
+def _marks_by_worker(settings: Experiment, slot_marks: Mapping[int, FinishMark]) -> dict[int, FinishMark]:
     """Key the marks by their seats' current worker numbers, dropping removed seats."""
-    slots = provenance.by_seat(settings, {slot: one.provenance for slot, one in found.items() if one.provenance})
-    return {number: found[slots[seat]] for number, seat in enumerate(provenance.seats_of(settings)) if seat in slots}
+    slots = provenance.slots_by_seat(
+        settings, {slot: one.provenance for slot, one in slot_marks.items() if one.provenance}
+    )
+    return {
+        number: slot_marks[slots[seat]] for number, seat in enumerate(provenance.seats_of(settings)) if seat in slots
+    }
 
 
-def _provenances(found: Iterable[Mark]) -> list[Provenance]:
-    return [one.provenance for one in found if one.provenance is not None]
+def _provenances(all_marks: Iterable[FinishMark]) -> list[Provenance]:
+    return [one.provenance for one in all_marks if one.provenance is not None]
 
 
 def marks(bus: Bus, settings: Experiment) -> dict[int, str]:
     """The workers that have finished a run with these settings, each with the incarnation that wrote its mark."""
-    by_slot = _fitting(bus, settings)
-    return {worker: one.incarnation for worker, one in _seated(settings, by_slot).items() if by_slot.get(worker) is one}
+    by_slot = _matching_marks(bus, settings)
+    return {
+        worker: one.incarnation
+        for worker, one in _marks_by_worker(settings, by_slot).items()
+        if by_slot.get(worker) is one
+    }
 
 
 def own_provenance(bus: Bus, settings: Experiment) -> Provenance | None:
     """The provenance in this worker's mark; None if it has not finished a run with these settings."""
-    own_mark = _seated(settings, _fitting(bus, settings)).get(bus.worker)
+    own_mark = _marks_by_worker(settings, _matching_marks(bus, settings)).get(bus.worker)
     return own_mark.provenance if own_mark else None
 
 
-def finished_with_other_terms(bus: Bus, settings: Experiment) -> list[str]:
+def finished_with_other_settings(bus: Bus, settings: Experiment) -> list[str]:
     """The seats that have finished this experiment before the seats or a setting outside its identity changed."""
-    found = provenance.read_marks(settings, bus.finished()).values()
-    experiment = provenance.experiment_of(settings)
+    all_marks = provenance.read_marks(settings, bus.finished()).values()
+    experiment = provenance.experiment_digest(settings)
     seats = provenance.seats_of(settings)
-    earlier = {one.seat for one in _provenances(one for one in found if not one.fits) if one.experiment == experiment}
+    earlier = {
+        one.seat for one in _provenances(one for one in all_marks if not one.fits) if one.experiment == experiment
+    }
     return [seat for seat in seats if seat in earlier]
 
 
 def vote(bus: Bus, settings: Experiment, board: str = BOARD) -> Vote:
     """The finished workers' vote on a board's model, which also gives its step."""
-    return provenance.agreed_model(_provenances(_seated(settings, _fitting(bus, settings)).values()), board)
+    return provenance.agreed_model(
+        _provenances(_marks_by_worker(settings, _matching_marks(bus, settings)).values()), board
+    )
 
 
 def mark(
     bus: Bus,
     settings: Experiment,
-    facts: Mapping[str, Any] = NOTHING,
-    models: Mapping[str, Model] = NOTHING,
+    facts: Mapping[str, Any] = EMPTY,
+    models: Mapping[str, Model] = EMPTY,
     is_taken: bool = False,
 ) -> None:
     """Mark this worker as finished. The arguments are those of `provenance.of`. Raises BusError."""
-    seconds = STUDY_MARK_S if settings.security.study else settings.bus.keep_result_h * 3600
-    if seconds:
-        mine = provenance.of(settings, bus.worker, facts, models, is_taken)
-        bus.mark_finished(provenance.as_mark(settings, bus.incarnation, mine), seconds)
+    ttl_s = STUDY_MARK_TTL_S if settings.security.study else settings.bus.keep_result_h * 3600
+    if ttl_s:
+        record = provenance.of(settings, bus.worker, facts, models, is_taken)
+        bus.mark_finished(provenance.encode_mark(settings, bus.incarnation, record), ttl_s)
 
 
-def mark_taken(bus: Bus, settings: Experiment, facts: Mapping[str, Any], models: Mapping[str, Model]) -> None:
+def mark_fetched(bus: Bus, settings: Experiment, facts: Mapping[str, Any], models: Mapping[str, Model]) -> None:
     """Like `mark`, after `take`. Keeps an earlier mark for the same weights, which may point to the model."""
-    before = own_provenance(bus, settings) if bus.worker in marks(bus, settings) else None
-    if before is None or before.models and models and before.models.get(BOARD) != models.get(BOARD):
+    previous = own_provenance(bus, settings) if bus.worker in marks(bus, settings) else None
+    if previous is None or previous.models and models and previous.models.get(BOARD) != models.get(BOARD):
         mark(bus, settings, facts, models, is_taken=True)
 
 
@@ -215,9 +227,9 @@ def give(
         return
 
     vectors, counters = state
-    form: dict[str, Any] = {"sample_shape": list(learner.sample_shape), "classes": classes}
-    form |= {"blueprint": learner.blueprint} if learner.blueprint else {}
-    post_state(bus, layout, board, 0, vectors, {"counters": counters, "alone": alone_steps, **form})
+    shape: dict[str, Any] = {"sample_shape": list(learner.sample_shape), "classes": classes}
+    shape |= {"blueprint": learner.blueprint} if learner.blueprint else {}
+    post_state(bus, layout, board, 0, vectors, {"counters": counters, "alone": alone_steps, **shape})
     bus.keep(board, settings.bus.keep_result_h * 3600)
 
 
@@ -238,31 +250,37 @@ def reoffer(
     bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], models: Mapping[str, Model]
 ) -> Reoffer:
     """Decide what a restarted, finished worker must publish, by comparing its `models_of` with the nodes' contents."""
-    mine = models.get(BOARD)
-    before = own_provenance(bus, settings)
-    if mine is None:
+    own_model = models.get(BOARD)
+    previous = own_provenance(bus, settings)
+    if own_model is None:
         return Reoffer(bus.worker not in marks(bus, settings), False)
-    if before is not None and not before.is_taken and before.models.get(BOARD, mine) != mine:
+    if previous is not None and not previous.is_taken and previous.models.get(BOARD, own_model) != own_model:
         return Reoffer(False, False, "the final checkpoint differs from the model with which this worker finished")
 
-    by_slot = _fitting(bus, settings)
+    by_slot = _matching_marks(bus, settings)
     layout = _layout(settings, learner, facts)
-    alike = {
+    same_model = {
         slot: one.incarnation
         for slot, one in sorted(by_slot.items(), key=lambda item: item[0] != bus.worker)
-        if one.provenance is not None and one.provenance.models.get(BOARD, mine) == mine
+        if one.provenance is not None and one.provenance.models.get(BOARD, own_model) == own_model
     }
-    offers = _offers(bus, settings, alike, layout, BOARD)
-    holder = next((offer.worker for offer in offers if offer.weights == mine.weights), None)
-    wanted = provenance.of(settings, bus.worker, facts, models, before is not None and before.is_taken)
-    must_mark = holder is None or bus.worker not in by_slot or by_slot[bus.worker].provenance != wanted
+    offers = _fetch_offers(bus, settings, same_model, layout, BOARD)
+    holder = next((offer.worker for offer in offers if offer.weights == own_model.weights), None)
+    expected = provenance.of(settings, bus.worker, facts, models, previous is not None and previous.is_taken)
+    must_mark = holder is None or bus.worker not in by_slot or by_slot[bus.worker].provenance != expected
     # One copy is enough, unless it is in our slot: a new mark would no longer point to it.
     must_give = must_mark and holder in (None, bus.worker)
 
-    voters = [one for worker, one in _seated(settings, by_slot).items() if worker != bus.worker]
-    theirs = provenance.agreed_model(_provenances(voters))
-    if provenance.has_one_model(settings) and not theirs.accepts(settings, mine.weights) and theirs.agreed:
-        return Reoffer(must_mark, must_give, f"this worker's final model differs from that of the others ({theirs})")
+    voters = [one for worker, one in _marks_by_worker(settings, by_slot).items() if worker != bus.worker]
+    others_vote = provenance.agreed_model(_provenances(voters))
+    if (
+        provenance.has_one_model(settings)
+        and not others_vote.accepts(settings, own_model.weights)
+        and others_vote.agreed
+    ):
+        return Reoffer(
+            must_mark, must_give, f"this worker's final model differs from that of the others ({others_vote})"
+        )
     return Reoffer(must_mark, must_give)
 
 
@@ -285,41 +303,41 @@ def take(
         prepare: called when a model has been found, before it is loaded.
     """
     # Outside a study, a result that exists while workers are training is from an earlier run of the same name.
-    if not settings.security.study and _is_training(bus):
+    if not settings.security.study and _is_anyone_training(bus):
         return None
 
-    by_slot = _fitting(bus, settings)
+    by_slot = _matching_marks(bus, settings)
     layout = _layout(settings, learner, facts)
-    givers = {slot: one.incarnation for slot, one in by_slot.items()}
-    if not attendance.is_kept(settings):
+    publishers = {slot: one.incarnation for slot, one in by_slot.items()}
+    if not attendance.has_dynamic_membership(settings):
         # These workers delete no marks, so the marks may be from an earlier run and must not vote.
-        return take_from(bus, settings, givers, layout.fingerprint, learner, prepare, board)
+        return take_from(bus, settings, publishers, layout.fingerprint, learner, prepare, board)
 
-    seated = _seated(settings, by_slot) or by_slot
-    votes = provenance.agreed_model(_provenances(seated.values()), board)
+    by_worker = _marks_by_worker(settings, by_slot) or by_slot
+    votes = provenance.agreed_model(_provenances(by_worker.values()), board)
     if votes.agreed is None and provenance.has_one_model(settings):
         # A worker that discards its own final model breaks a tie by abstaining.
-        others = [one for worker, one in seated.items() if worker != bus.worker]
+        others = [one for worker, one in by_worker.items() if worker != bus.worker]
         votes = provenance.agreed_model(_provenances(others), board) if others else votes
 
     def read(slot: int) -> OfferedModel | None:
-        return next(_offers(bus, settings, {slot: givers[slot]}, layout, board), None)
+        return next(_fetch_offers(bus, settings, {slot: publishers[slot]}, layout, board), None)
 
-    offer = _chosen(settings, by_slot, votes, read, board)
+    offer = _choose_offer(settings, by_slot, votes, read, board)
     return None if offer is None else _load(offer, learner, prepare)
 
 
 def take_from(
     bus: Bus,
     settings: Experiment,
-    givers: Mapping[int, str],
+    publishers: Mapping[int, str],
     digest: bytes,
     learner: Learner,
     prepare: Callable[[], object] | None,
     board: str = BOARD,
 ) -> ModelOrigin | None:
     """Like `take`, but load from the first of these incarnations that has published a model with this fingerprint."""
-    offers = _offers(bus, settings, givers, layout_of(digest, _sizes(learner)), board)
+    offers = _fetch_offers(bus, settings, publishers, state_layout(digest, _sizes(learner)), board)
     return next(filter(None, (_load(offer, learner, prepare) for offer in offers)), None)
 
 
@@ -333,49 +351,53 @@ def _load(offer: OfferedModel, learner: Learner, prepare: Callable[[], object] |
     return ModelOrigin(offer.worker, offer.alone_steps)
 
 
-def _offers(
-    bus: Bus, settings: Experiment, givers: Mapping[int, str], layout: WholeVectors, board: str
+def _fetch_offers(
+    bus: Bus, settings: Experiment, publishers: Mapping[int, str], layout: WholeVectors, board: str
 ) -> Iterator[OfferedModel]:
     """Yield the intact models of these workers and incarnations, one at a time."""
-    for worker, incarnation in givers.items():
+    for worker, incarnation in publishers.items():
         try:
             state = fetch_state(bus, layout, worker, RoundQuery(incarnation, 0, 0, board))
-            offer = None if state is None else _offer(settings, worker, *state)
-        except (BusError, *MALFORMED):
+            offer = None if state is None else _build_offer(settings, worker, *state)
+        except (BusError, *DECODE_ERRORS):
             continue
         if offer is not None:
             yield offer
 
 
-def _offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[str, Any]) -> OfferedModel:
-    """Build an offer from a fetched state. Raises one of `MALFORMED`."""
+def _build_offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[str, Any]) -> OfferedModel:
+    """Build an offer from a fetched state. Raises one of `DECODE_ERRORS`."""
     counters = {name: int(count) for name, count in values["counters"].items()}
     return OfferedModel(worker, _digest(settings, vectors), vectors, counters, int(values.get("alone", 0)))
 
 
-def _chosen(
-    settings: Experiment, found: Mapping[int, Mark], votes: Vote, read: Callable[[int], OfferedModel | None], board: str
+def _choose_offer(
+    settings: Experiment,
+    slot_marks: Mapping[int, FinishMark],
+    votes: Vote,
+    read: Callable[[int], OfferedModel | None],
+    board: str,
 ) -> OfferedModel | None:
     """Choose the offer that the vote accepts; if it accepts several different models, choose their medoid.
 
     Args:
-        found: the marks that may point to a model, by slot.
+        slot_marks: the marks that may point to a model, by slot.
         read: returns the model of a slot, if it has one.
     """
     sketches: dict[int, np.ndarray] = {}
     # Marks from degan 0.2.0 have no weights digest. Their models are accepted unless a majority reports other weights.
-    is_open = votes.agreed is None and not (votes.seats and provenance.has_one_model(settings))
+    accepts_legacy = votes.agreed is None and not (votes.seats and provenance.has_one_model(settings))
     offer = None
-    for slot, one in found.items():
-        named = one.provenance.models.get(board) if one.provenance else None
-        if named is not None and not votes.accepts(settings, named.weights) or len(sketches) == MAX_OFFERS:
+    for slot, entry in slot_marks.items():
+        declared = entry.provenance.models.get(board) if entry.provenance else None
+        if declared is not None and not votes.accepts(settings, declared.weights) or len(sketches) == MAX_OFFERS:
             continue
         candidate = read(slot)
-        if candidate is None or not (named is None and is_open or votes.accepts(settings, candidate.weights)):
+        if candidate is None or not (declared is None and accepts_legacy or votes.accepts(settings, candidate.weights)):
             continue
         if votes.agreed is not None:
             return candidate
-        if named is None or candidate.weights == named.weights:
+        if declared is None or candidate.weights == declared.weights:
             offer = candidate
             sketches[slot] = _sketch(candidate.vectors)
     if offer is None:
@@ -388,29 +410,29 @@ def _chosen(
         )
 
     # Only one model is in memory at a time, so the medoid may have to be read again.
-    central = min(sketches, key=spread)
-    return offer if central == offer.worker else read(central)
+    medoid = min(sketches, key=spread)
+    return offer if medoid == offer.worker else read(medoid)
 
 
 def _sketch(vectors: Vectors) -> np.ndarray:
     """Evenly spaced values of a model, float64; a non-finite value becomes an outlier."""
-    values = np.concatenate([vector[:: 1 + vector.size // COMPARED] for _, vector in sorted(vectors.items())])
+    values = np.concatenate([vector[:: 1 + vector.size // SKETCH_SIZE] for _, vector in sorted(vectors.items())])
     return np.where(np.isfinite(values), values.astype(np.float64), 1e40)
 
 
 # --- for the organiser of a study, who has no data to build the networks from ----------------------------
 
 
-def of_experiment(bus: Bus, settings: Experiment) -> dict[int, Mark]:
+def experiment_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
     """The marks of this experiment by slot, including marks from before a change of the seats."""
-    ours = provenance.experiment_of(settings)
+    experiment = provenance.experiment_digest(settings)
     by_slot = provenance.read_marks(settings, bus.finished())
-    return {slot: one for slot, one in by_slot.items() if one.provenance and one.provenance.experiment == ours}
+    return {slot: one for slot, one in by_slot.items() if one.provenance and one.provenance.experiment == experiment}
 
 
 def rebuild(
     bus: Bus, settings: Experiment, build: Callable[[NetworkShape], Learner], votes: Vote, board: str = BOARD
-) -> Rebuilt | None:
+) -> RebuiltModel | None:
     """Fetch the model that the vote accepts, and build its networks; None if no site offers it.
 
     Raises:
@@ -418,54 +440,58 @@ def rebuild(
         MessageError: every model is damaged, has a different architecture, or is from an earlier version that sent no
             `NetworkShape`.
     """
-    by_slot = of_experiment(bus, settings)
+    by_slot = experiment_marks(bus, settings)
     errors = list[Exception]()
     learners: dict[NetworkShape, Learner] = {}
-    forms: dict[int, NetworkShape] = {}
+    shapes: dict[int, NetworkShape] = {}
 
     def read(slot: int) -> OfferedModel | None:
         try:
-            if (left := left_on(bus, slot, by_slot[slot].incarnation, board)) is None:
+            if (published := fetch_published(bus, slot, by_slot[slot].incarnation, board)) is None:
                 return None
-            forms[slot] = left.form
-            if left.form not in learners:
-                learners[left.form] = build(left.form)
-            return _offer(settings, slot, *vectors_of(left, left.fingerprint, learners[left.form]))
-        except MALFORMED as error:
+            shapes[slot] = published.form
+            if published.form not in learners:
+                learners[published.form] = build(published.form)
+            return _build_offer(
+                settings, slot, *decode_vectors(published, published.fingerprint, learners[published.form])
+            )
+        except DECODE_ERRORS as error:
             errors.append(error)
             return None
 
-    offer = _chosen(settings, by_slot, votes, read, board)
+    offer = _choose_offer(settings, by_slot, votes, read, board)
     if offer is None:
         if errors:
             raise errors[0] if isinstance(errors[0], MessageError) else MessageError("layout", str(errors[0]))
         return None
 
-    form = forms[offer.worker]
-    learners[form].load(offer.vectors, offer.counters)
-    return Rebuilt(learners[form], form, offer.weights, offer.alone_steps)
+    shape = shapes[offer.worker]
+    learners[shape].load(offer.vectors, offer.counters)
+    return RebuiltModel(learners[shape], shape, offer.weights, offer.alone_steps)
 
 
-def vectors_of(left: PublishedState, digest: bytes, learner: Learner) -> tuple[Vectors, dict[str, Any]]:
+def decode_vectors(published: PublishedState, digest: bytes, learner: Learner) -> tuple[Vectors, dict[str, Any]]:
     """Decode the vectors and values of a model with this fingerprint and architecture. Raises MessageError."""
-    layout = layout_of(digest, _sizes(learner))
-    return read_state(layout, left.posted, layout.kinds, BufferPool())
+    layout = state_layout(digest, _sizes(learner))
+    return read_state(layout, published.posted, layout.kinds, BufferPool())
 
 
-def left_on(bus: Bus, slot: int, incarnation: str, board: str) -> PublishedState | None:
+def fetch_published(bus: Bus, slot: int, incarnation: str, board: str) -> PublishedState | None:
     """Fetch the state that a finished site has published on a board, if any. Raises as `rebuild`."""
     posted = bus.fetch(slot, RoundQuery(incarnation, 0, 0, board), sys.maxsize)
     if posted is None or not posted.entries:
         return None
 
     # The mark vouches for the settings. The fingerprint also covers properties of the data, which only sites know.
-    theirs = decode_header(posted.entries[0].header).f
-    _, values = read_state(layout_of(theirs, {}), PostedRound(posted.round, posted.entries[:1]), (), BufferPool())
+    site_fingerprint = decode_header(posted.entries[0].header).f
+    _, values = read_state(
+        state_layout(site_fingerprint, {}), PostedRound(posted.round, posted.entries[:1]), (), BufferPool()
+    )
     if "sample_shape" not in values:
         raise MessageError("layout", "the sites have an earlier degan; ask one of them for its run folder")
     return PublishedState(
         slot,
-        theirs,
+        site_fingerprint,
         NetworkShape(tuple(values["sample_shape"]), values["classes"], values.get("blueprint", b"")),
         posted,
     )
@@ -474,7 +500,7 @@ def left_on(bus: Bus, slot: int, incarnation: str, board: str) -> PublishedState
 # --- waiting --------------------------------------------------------------------------------------------
 
 
-def _is_training(bus: Bus) -> bool:
+def _is_anyone_training(bus: Bus) -> bool:
     for server in range(len(bus.servers)):
         # The node of a site that has finished may be gone.
         with contextlib.suppress(BusError):
@@ -493,8 +519,8 @@ class FinishWatch:
         self._bus = bus
         self._settings = settings
         self._is_site = settings.security.study is not None
-        self._is_on = attendance.is_kept(settings)
-        self._marks = self._finished() if self._is_on else {}
+        self._is_enabled = attendance.has_dynamic_membership(settings)
+        self._marks = self._finished() if self._is_enabled else {}
         self._next_poll_s = 0.0
 
     def __call__(self) -> Collection[int]:
@@ -507,12 +533,12 @@ class FinishWatch:
         if self._is_site and self._bus.is_asked_to_stop:
             raise StopRequestedError("the organiser has stopped the study")
 
-        if self._is_on and time.monotonic() >= self._next_poll_s:
+        if self._is_enabled and time.monotonic() >= self._next_poll_s:
             for worker, _ in self._finished().items() - self._marks.items():
                 raise LeaseExpiredError(f"worker {worker} has finished the run")
             self._next_poll_s = time.monotonic() + POLL_S
         return self._marks.keys() if self._is_site else ()
 
     def _finished(self) -> dict[int, str]:
-        by_worker = _seated(self._settings, _fitting(self._bus, self._settings))
+        by_worker = _marks_by_worker(self._settings, _matching_marks(self._bus, self._settings))
         return {worker: one.incarnation for worker, one in by_worker.items() if worker < self._settings.workers}

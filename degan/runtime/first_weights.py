@@ -14,11 +14,11 @@ from degan.storage.runs.provenance import INITIAL
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
 from peers.errors import BusError, StalledError
-from peers.session.states import POLL_S, fetch_state, layout_of, post_state
+from peers.session.states import POLL_S, fetch_state, post_state, state_layout
 from peers.types import RoundQuery
 
 
-class FirstWeights:
+class InitialWeights:
     """Posts or fetches the initial weights of one worker.
 
     Args:
@@ -27,7 +27,7 @@ class FirstWeights:
 
     def __init__(self, bus: Bus, learner: Learner, fingerprint: bytes):
         self._bus, self._learner = bus, learner
-        self._layout = layout_of(fingerprint, learner.sizes)
+        self._layout = state_layout(fingerprint, learner.sizes)
 
     def give(self) -> None:
         """Post this worker's weights. Raises BusError."""
@@ -56,7 +56,7 @@ class FirstWeights:
         deadline_s = time.monotonic() + timeout_s
         while not self.take(peers):
             check()
-            if not self._are_here(peers):
+            if not self._are_live(peers):
                 deadline_s = min(deadline_s, time.monotonic() + lease_s)
             if time.monotonic() >= deadline_s:
                 raise StalledError(
@@ -64,10 +64,12 @@ class FirstWeights:
                 )
             time.sleep(POLL_S)
 
-    def _are_here(self, peers: Mapping[int, str]) -> bool:
-        here: dict[int, str] = {}
+    def _are_live(self, peers: Mapping[int, str]) -> bool:
+        live: dict[int, str] = {}
         for server, group in enumerate(self._bus.servers):
             with contextlib.suppress(BusError):
-                leases = self._bus.leases(server, met) if (met := [one for one in group if one in peers]) else {}
-                here |= {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
-        return here == dict(peers)
+                leases = (
+                    self._bus.leases(server, watched) if (watched := [one for one in group if one in peers]) else {}
+                )
+                live |= {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
+        return live == dict(peers)

@@ -69,7 +69,7 @@ class Gan:
         self._sections = dict(zip((DISCRIMINATOR, GENERATOR), learner.sections("alternating"), strict=True))
         # The newest fakes, with their autograd graphs.
         self._fakes: list[torch.Tensor] = []
-        self._losses_of_steps: list[float] = []
+        self._step_losses: list[float] = []
 
     def make_fakes(self, batches: int, labels: np.ndarray | None = None) -> np.ndarray:
         """Generate `batches` batches of samples, concatenated.
@@ -83,15 +83,15 @@ class Gan:
 
     def train_discriminator(self, real: Batch, fake: np.ndarray, labels: np.ndarray | None = None) -> None:
         """One step of the discriminator on a batch of `Algorithm.data`, and a batch of fakes."""
-        before = self._learner.snapshot()
+        snapshot = self._learner.snapshot()
         gradient, loss = self._split.discriminator_gradient(real, fake.reshape(self._shape), labels)
-        if self._guard.passes(gradient, before):
+        if self._guard.passes(gradient, snapshot):
             self._apply(DISCRIMINATOR, gradient)
         losses = self._training.losses
         if "d_loss" not in losses:
-            self._losses_of_steps = []
-        self._losses_of_steps.append(loss)
-        losses["d_loss"] = sum(self._losses_of_steps) / len(self._losses_of_steps)
+            self._step_losses = []
+        self._step_losses.append(loss)
+        losses["d_loss"] = sum(self._step_losses) / len(self._step_losses)
 
     def feedback(self, fake: np.ndarray, labels: np.ndarray | None = None) -> np.ndarray:
         """The gradient of the generator's loss at a batch of fakes, of the same size; no weight changes.
@@ -99,16 +99,16 @@ class Gan:
         The fakes update the discriminator's running statistics, as in any generator step. If the gradient is not
         finite, the feedback is zeros.
         """
-        before = self._learner.snapshot()
+        snapshot = self._learner.snapshot()
         gradient, self._training.losses["g_loss"] = self._split.feedback(fake.reshape(self._shape), labels)
-        return (gradient if self._guard.passes(gradient, before) else np.zeros_like(gradient)).reshape(-1)
+        return (gradient if self._guard.passes(gradient, snapshot) else np.zeros_like(gradient)).reshape(-1)
 
     def train_generator(self, feedbacks: Mapping[int, np.ndarray]) -> None:
         """One step of the generator on the sum of the feedbacks, keyed by batch index in the newest fakes."""
         fakes = [self._fakes[number] for number in feedbacks]
         gradients = [feedback.reshape(self._shape) for feedback in feedbacks.values()]
         gradient = self._split.generator_gradient(fakes, gradients)
-        if self._guard.allows_together(gradient):
+        if self._guard.allows_combined(gradient):
             self._apply(GENERATOR, gradient)
 
     def _apply(self, network: str, gradient: np.ndarray) -> None:
@@ -138,9 +138,9 @@ class Gan:
             The generators' losses, float64 (generators, discriminators), and the discriminators' losses, float64
             (discriminators, generators). Without `real`, the discriminators' losses are meaningless.
         """
-        makers = [self._vectors_of(GENERATOR, one) for one in generators]
-        critics = [self._vectors_of(DISCRIMINATOR, one) for one in discriminators]
-        return self._rivals.losses_of_all(makers, critics, real, torch.from_numpy(latents), loss)
+        generator_states = [self._split_vector(GENERATOR, one) for one in generators]
+        discriminator_states = [self._split_vector(DISCRIMINATOR, one) for one in discriminators]
+        return self._rivals.losses_of_all(generator_states, discriminator_states, real, torch.from_numpy(latents), loss)
 
     def duel(self, network: str, real: Batch, rival: np.ndarray | None = None, loss: str | None = None) -> float:
         """One step of `generator` or `discriminator` against an opponent; returns the loss.
@@ -162,7 +162,7 @@ class Gan:
         return self._rivals.loss_of(network, real, torch.from_numpy(latents), self._opponent(network, rival), loss)
 
     def _opponent(self, network: str, rival: np.ndarray | None) -> Vectors | None:
-        return None if rival is None else self._vectors_of(OPPONENT[network], rival)
+        return None if rival is None else self._split_vector(OPPONENT[network], rival)
 
     def mix(self, generators: Sequence[np.ndarray], weights: Sequence[float]) -> None:
         """Make the run evaluate, sample and save a mixture of generators; for `OnEnd.finish`.
@@ -172,16 +172,16 @@ class Gan:
             weights: each generator's fraction of the samples. With class statistics, a class is drawn only from the
                 generators that have it.
         """
-        members = [self._vectors_of(names.AVERAGE, one) for one in generators]
+        members = [self._split_vector(names.AVERAGE, one) for one in generators]
         self._learner.mix(members, weights)
 
     # --- one network --------------------------------------------------------------------------
 
     def descend(self, network: str, compute: Callable[[], tuple[np.ndarray, float]]) -> float:
         """One step of a network's optimiser; `compute` returns the gradient and the loss, and this returns the loss."""
-        before = self._learner.snapshot()
+        snapshot = self._learner.snapshot()
         gradient, loss = compute()
-        if self._guard.passes(gradient, before):
+        if self._guard.passes(gradient, snapshot):
             self._apply(network, gradient)
         return loss
 
@@ -195,11 +195,11 @@ class Gan:
 
     def state(self, network: str) -> tuple[Vectors, Counters]:
         """A copy of a network with its optimiser state: vectors and step counts, by name."""
-        return self._learner.state(names.of_network(self.sizes, network))
+        return self._learner.state(names.network_vectors(self.sizes, network))
 
     def load_state(self, network: str, vectors: Vectors, counters: Counters) -> None:
         """The inverse of `state`. Optimiser state that is missing begins at zero."""
-        missing = [name for name in names.of_network(self.sizes, network) if name not in vectors]
+        missing = [name for name in names.network_vectors(self.sizes, network) if name not in vectors]
         zeros: Vectors = {name: np.zeros(self.sizes[name], np.float32) for name in missing}
         self._learner.load({**vectors, **zeros}, {network: 0, **counters})
 
@@ -215,7 +215,7 @@ class Gan:
         """Set the learning rate of a network's next steps."""
         self._learner.set_rate(network, rate)
 
-    def _vectors_of(self, network: str, values: np.ndarray) -> dict[str, np.ndarray]:
+    def _split_vector(self, network: str, values: np.ndarray) -> dict[str, np.ndarray]:
         """Split a vector into weights and running statistics. Raises ValueError: it has the wrong size."""
         sizes = self._learner.sizes
-        return names.split(values, sizes, names.of_network(sizes, network, has_moments=False))
+        return names.split(values, sizes, names.network_vectors(sizes, network, has_moments=False))

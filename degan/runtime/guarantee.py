@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from degan.data.sources import load
-from degan.research.privacy.releases import OF_GOSSIP, Releases, is_gossip, noise_of
+from degan.research.privacy.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
 from degan.runtime.rehearsal import rehearse
 from degan.settings.schema.experiment import Experiment
 from degan.training import build
 from degan.training.protocol import Learner
 
 
-def releases_of(settings: Experiment, learner: Learner) -> Releases:
+def count_releases(settings: Experiment, learner: Learner) -> Releases:
     """Count the noisy releases of one step. Raises UsageError: the algorithm fails."""
     if noise_of(settings) is None or is_gossip(settings):
-        return OF_GOSSIP
+        return GOSSIP_RELEASES
     rehearsal = rehearse(settings, learner)
     return Releases(rehearsal.exchanges, len(rehearsal.given))
 
 
 def rehearsed_releases(settings: Experiment) -> Releases:
-    """As `releases_of`, before there is a worker. Raises UsageError: the data is missing."""
-    return releases_of(settings, build.on_cpu(settings, load(settings.data, settings.image_size, "train")))
+    """As `count_releases`, before there is a worker. Raises UsageError: the data is missing."""
+    return count_releases(settings, build.on_cpu(settings, load(settings.data, settings.image_size, "train")))

@@ -66,18 +66,18 @@ class WatchedCopy:
     original: np.ndarray | None
 
 
-class Writes:
+class WriteTracker:
     """Tracks the copies that an algorithm has read in statements that may still be running.
 
     Args:
         log: called once for each source line that writes.
 
     Attributes:
-        sees_changes: whether each change of the networks is announced by `before_change`.
+        is_notified: whether each change of the networks is announced by `before_change`.
     """
 
     def __init__(self, log: Callable[[str], None]):
-        self.sees_changes = True
+        self.is_notified = True
         self._log = log
         self._copies: dict[ReadLocation, WatchedCopy] = {}
         self._logged: set[tuple[CodeType, int]] = set()
@@ -91,22 +91,22 @@ class Writes:
 
     def watched(self, values: np.ndarray, vector: NetworkVector, reader: FrameType) -> np.ndarray:
         """Start watching a new copy of a vector; returns the array for the statement that runs in `reader`."""
-        place = ReadLocation(id(reader), reader.f_code, reader.f_lasti, reader.f_lineno or 0)
+        location = ReadLocation(id(reader), reader.f_code, reader.f_lasti, reader.f_lineno or 0)
         # A slice of this array keeps it alive, whereas a slice of a plain view would keep only `values` alive.
-        given = np.asarray(values.data)
+        array = np.asarray(values.data)
         # In a loop this replaces the copy of the previous iteration, which has outlived its statement.
-        watch = weakref.ref(given, lambda _: self._dropped(place))
-        self._copies[place] = WatchedCopy(vector, values, watch, None if self.sees_changes else values.copy())
-        return given
+        reference = weakref.ref(array, lambda _: self._on_dropped(location))
+        self._copies[location] = WatchedCopy(vector, values, reference, None if self.is_notified else values.copy())
+        return array
 
     def before_change(self, *arguments: object) -> None:
         """Call before the networks may change; copies among the arguments are treated as plain values."""
         if not self._copies:
             return
         arrays = [one for one in arguments if isinstance(one, np.ndarray)]
-        for place, copy in list(self._copies.items()):
-            if not place.is_running() or any(np.may_share_memory(copy.values, one) for one in arrays):
-                self._copies.pop(place, None)
+        for location, copy in list(self._copies.items()):
+            if not location.is_running() or any(np.may_share_memory(copy.values, one) for one in arrays):
+                self._copies.pop(location, None)
             elif copy.original is None:
                 copy.original = np.concatenate(copy.vector.pieces())
 
@@ -121,9 +121,9 @@ class Writes:
         """Note that the algorithm's method has returned."""
         self._copies.clear()
 
-    def _dropped(self, place: ReadLocation) -> None:
-        copy = self._copies.pop(place, None)
-        if copy is None or not place.is_running():
+    def _on_dropped(self, location: ReadLocation) -> None:
+        copy = self._copies.pop(location, None)
+        if copy is None or not location.is_running():
             return
         if _is_same(copy.values, copy.vector.pieces() if copy.original is None else [copy.original]):
             self._spare = copy.values
@@ -133,9 +133,9 @@ class Writes:
             is_unwritten = _bits(copy.values) == _bits(copy.original)
             np.copyto(copy.values, np.concatenate(copy.vector.pieces()), where=is_unwritten)
         copy.vector.load(copy.values)
-        if (place.code, place.line) not in self._logged:
-            self._logged.add((place.code, place.line))
-            where = f"{Path(place.code.co_filename).name}, line {place.line}"
+        if (location.code, location.line) not in self._logged:
+            self._logged.add((location.code, location.line))
+            where = f"{Path(location.code.co_filename).name}, line {location.line}"
             self._log(f"{where} writes into the networks; if that is not intended, pass a .copy()")
 
 

@@ -15,22 +15,22 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from degan.runtime import final_model
-from degan.runtime.connect import BRIEF_S, agreement, fingerprint
+from degan.runtime.connect import BRIEF_TIMEOUT_S, agreed_values, fingerprint
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.provenance import LONE_MODEL, LONE_STATE
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
 from peers.errors import BusError, PeersError
 from peers.session.lease import heartbeat_s
-from peers.session.states import fetch_state, layout_of, post_state
+from peers.session.states import fetch_state, post_state, state_layout
 from peers.types import Lease, RoundQuery
 
-# The poll interval grows from FIRST_POLL_S to LAST_POLL_S.
-FIRST_POLL_S, LAST_POLL_S = 0.02, 1.0
+# The poll interval grows from MIN_POLL_S to MAX_POLL_S.
+MIN_POLL_S, MAX_POLL_S = 0.02, 1.0
 TRAINING, SHARED, WITHHELD = "training", "shared", "withheld"
 
 
-def leases_of(bus: Bus) -> dict[int, Lease]:
+def read_leases(bus: Bus) -> dict[int, Lease]:
     """The leases of the followed workers; nodes that do not answer are skipped."""
     leases: dict[int, Lease] = {}
     for server in range(len(bus.servers)):
@@ -59,7 +59,7 @@ class LoneBoard:
     ):
         self._bus, self._settings, self._learner, self._facts = bus, settings, learner, facts
         self._now = now
-        self._layout = layout_of(fingerprint(agreement(settings, learner, facts)), {})
+        self._layout = state_layout(fingerprint(agreed_values(settings, learner, facts)), {})
         self._posts = itertools.count()
 
     @contextlib.contextmanager
@@ -96,13 +96,13 @@ class LoneBoard:
         """Load the lone model of each other worker into the learner, as it arrives, and yield that worker."""
         bus, settings = self._bus, self._settings
         # A site writes its report between the end of its lease and its first heartbeat.
-        timeout_s = settings.bus.lease_s + BRIEF_S
+        timeout_s = settings.bus.lease_s + BRIEF_TIMEOUT_S
         pending = {worker: self._now() for worker in range(settings.workers) if worker != bus.worker}
         beats: dict[int, object] = {}
-        poll_s = FIRST_POLL_S
+        poll_s = MIN_POLL_S
         while pending and not is_stopped():
             # Read the leases first: a worker writes its mark before it releases its lease.
-            live, finished = leases_of(bus), final_model.marks(bus, settings)
+            live, finished = read_leases(bus), final_model.marks(bus, settings)
             for worker in list(pending):
                 incarnation, state, beat = self._read(worker)
                 if worker in live or beats.get(worker, beat) != beat:
@@ -120,7 +120,7 @@ class LoneBoard:
                     log(f"the lone model of worker {worker} is not available; repeat this command once it has finished")
             if pending:
                 time.sleep(poll_s)
-                poll_s = min(1.5 * poll_s, LAST_POLL_S)
+                poll_s = min(1.5 * poll_s, MAX_POLL_S)
 
     def _post(self, state: str) -> None:
         beat = next(self._posts)
@@ -129,7 +129,7 @@ class LoneBoard:
 
     def _read(self, worker: int) -> tuple[str, object, object]:
         """A worker's newest incarnation, its state and its post's number; ("", None, None) if there is no post."""
-        with contextlib.suppress(BusError, *final_model.MALFORMED):
+        with contextlib.suppress(BusError, *final_model.DECODE_ERRORS):
             incarnation = self._bus.last(worker)
             if post := incarnation and fetch_state(
                 self._bus, self._layout, worker, RoundQuery(incarnation, 0, None, LONE_STATE)
@@ -138,8 +138,8 @@ class LoneBoard:
         return "", None, None
 
     def _load(self, worker: int, incarnation: str) -> bool:
-        givers, digest = {worker: incarnation}, self._layout.fingerprint
+        publishers, digest = {worker: incarnation}, self._layout.fingerprint
         return (
-            final_model.take_from(self._bus, self._settings, givers, digest, self._learner, None, LONE_MODEL)
+            final_model.take_from(self._bus, self._settings, publishers, digest, self._learner, None, LONE_MODEL)
             is not None
         )

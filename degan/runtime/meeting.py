@@ -12,11 +12,11 @@ import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from degan.runtime.connect import fingerprint, places
+from degan.runtime.connect import fingerprint, node_addresses
 from degan.runtime.context import Context
 from degan.runtime.failure_notice import failed_peers
 from degan.runtime.final_model import FinishWatch
-from degan.runtime.first_weights import FirstWeights
+from degan.runtime.first_weights import InitialWeights
 from degan.runtime.sums import SumOverSites
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing_fields import has_unchecked_range
@@ -84,7 +84,9 @@ class Meeting(Generic[Pattern]):
         settings = context.settings
         self._bus, self._log, self._is_awaited = bus, context.log, is_awaited
         self._options, self._follows_all = options, follows_all
-        self._first = None if context.learner.starts_alike else FirstWeights(bus, context.learner, fingerprint(agreed))
+        self._first = (
+            None if context.learner.starts_alike else InitialWeights(bus, context.learner, fingerprint(agreed))
+        )
         self._may_be_joined = settings.workers > 1
         self._pattern: Pattern | None = None
         self._failure: BaseException | None = None
@@ -111,7 +113,7 @@ class Meeting(Generic[Pattern]):
             self._fail,
             peer_info=peer_info,
             may_replay=may_replay,
-            places=places(settings),
+            places=node_addresses(settings),
             workers=None if follows_all else settings.workers,
             peers=near,
             watch=watch,
@@ -138,29 +140,29 @@ class Meeting(Generic[Pattern]):
             self._sum.gather(start, self.lease.check)
         if self._first is not None and not step_to_load(start, checkpoints):
             with self.joining():
-                self._begin_alike(self._first, start)
+                self._sync_initial_weights(self._first, start)
         return start
 
-    def _begin_alike(self, first: FirstWeights, start: Start) -> None:
+    def _sync_initial_weights(self, weights: InitialWeights, start: Start) -> None:
         """Fetch the common initial weights, or post them."""
         if not start.incarnations:
             if self._may_be_joined:
-                first.give()
+                weights.give()
             return
 
         if start.kind != "together":
             # A joiner needs them until a round has been merged, and for its lone model; a replay always needs them.
-            if not first.take(start.incarnations) and start.kind == "replay":
+            if not weights.take(start.incarnations) and start.kind == "replay":
                 raise StalledError("no peer has the initial weights of this worker's first incarnation")
             return
 
-        is_lowest = self._bus.worker < min(start.incarnations if self._follows_all else self._others_heard(start))
+        is_lowest = self._bus.worker < min(start.incarnations if self._follows_all else self._known_others(start))
         if not is_lowest:
-            first.wait(start.incarnations, self._options.lease_s, self._options.stall_timeout_s, self.check)
+            weights.wait(start.incarnations, self._options.lease_s, self._options.stall_timeout_s, self.check)
         if is_lowest or not self._follows_all:
-            first.give()
+            weights.give()
 
-    def _others_heard(self, start: Start) -> set[int]:
+    def _known_others(self, start: Start) -> set[int]:
         return {*start.incarnations, *self.rendezvous.heard} - {self._bus.worker}
 
     @property
@@ -203,7 +205,7 @@ class Meeting(Generic[Pattern]):
             if self._pattern is not None:
                 self._pattern.close()
             with contextlib.suppress(PeersError):
-                self.rendezvous.stay_until_begun()
+                self.rendezvous.wait_for_peers_to_start()
             self.rendezvous.close()
         finally:
             self._bus.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Generic
 
-from degan.runtime.connect import attack_on, open_bus
+from degan.runtime.connect import injected_attack, open_bus
 from degan.runtime.context import Context
 from degan.runtime.meeting import Meeting, Pattern
 from degan.runtime.mode import Runner
@@ -40,7 +40,7 @@ class PeerRunner(Runner, Generic[Pattern]):
     def __init__(self, context: Context, bus: Bus):
         self.context, self._bus = context, bus
         self._settings, self._learner, self._log = context.settings, context.learner, context.log
-        self.attack = context.attack or attack_on(bus, context.log)
+        self.attack = context.attack or injected_attack(bus, context.log)
 
     @property
     def bus(self) -> Bus:

@@ -29,13 +29,13 @@ from degan.metrics.rows import Cases, Rows
 from degan.settings.schema.data import All, Iid, People
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics
-from degan.storage.runs.records import number
+from degan.storage.runs.records import as_finite
 from degan.storage.runs.verdict import ALONE, Personal
 
 JOINT, FINE_TUNED, BLEND = "joint", "fine-tuned", "blend"
-OTHERS_WEIGHTS = 0.01, 0.1, 0.3
+PEER_BLEND_WEIGHTS = 0.01, 0.1, 0.3
 # The lead that a candidate needs, as a fraction of the half-width of the 95% interval.
-LEAD = 0.5
+MIN_LEAD = 0.5
 NO_VALIDATION = "there is no validation data to choose on; set data.validation: 0.2"
 
 
@@ -44,27 +44,27 @@ def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) ->
 
     Args:
         rows: each candidate's results on the same validation cases.
-        tick: as for `degan.metrics.paired.of_wholes`.
+        tick: as for `degan.metrics.paired.bootstrap_difference_interval`.
     """
-    name, _ = comparison.ranking(rows[ALONE])
+    name, _ = comparison.primary_statistic(rows[ALONE])
     sign = 1 if metrics.kind_of(name).better == "higher" else -1
-    scores = {candidate: sign * comparison.ranking(one)[1].value for candidate, one in rows.items()}
+    scores = {candidate: sign * comparison.primary_statistic(one)[1].value for candidate, one in rows.items()}
     ahead = [candidate for candidate, score in scores.items() if math.isfinite(score) and score > scores[ALONE]]
     for candidate in sorted(ahead, key=lambda candidate: -scores[candidate]):
-        gain = comparison.compared(rows[ALONE], rows[candidate], tick)
+        gain = comparison.compare(rows[ALONE], rows[candidate], tick)
         if isinstance(gain, str) or gain.doubt:
             continue
-        if sign * (gain.low + gain.high) >= LEAD * (gain.high - gain.low):
+        if sign * (gain.low + gain.high) >= MIN_LEAD * (gain.high - gain.low):
             return candidate
     return ALONE
 
 
-def record_of(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) -> Personal:
+def choose_with_evidence(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) -> Personal:
     """Choose from these validation results, which may be empty; returns the choice and the evidence for it."""
     if not rows:
         return Personal(ALONE, why_not=NO_VALIDATION)
-    values = {candidate: number(comparison.ranking(one)[1].value) for candidate, one in rows.items()}
-    reason = comparison.unfit(rows[ALONE], "alone", "validation")
+    values = {candidate: as_finite(comparison.primary_statistic(one)[1].value) for candidate, one in rows.items()}
+    reason = comparison.why_incomparable(rows[ALONE], "alone", "validation")
     if not reason and (patients := rows[ALONE].cases.counts["patients"]) < paired.MIN_PATIENTS:
         reason = (
             f"a choice needs {paired.MIN_PATIENTS} validation patients, and there are {patients}; raise "
@@ -73,7 +73,7 @@ def record_of(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None)
     return Personal(ALONE if reason else choose(rows, tick), values, len(rows[ALONE].cases), reason)
 
 
-def blended(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+def blend(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """The mean of two models' tensors; integer tensors and other values come from `first`."""
 
     def mean(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
@@ -89,7 +89,7 @@ def own_cases(settings: Experiment, shard: Shard, cases: Cases) -> Cases:
     At a site that is all of them. If one dataset is split among the workers, they are the cases of the worker's writers
     or users, or else the first cases of each class, in the proportions in which the worker holds the classes.
     """
-    if not settings.deals_samples or isinstance(settings.data.split, Iid | All) or not len(cases):
+    if not settings.splits_one_dataset or isinstance(settings.data.split, Iid | All) or not len(cases):
         return cases
     source = shard.source
     people = cases.source.people
@@ -99,6 +99,6 @@ def own_cases(settings: Experiment, shard: Shard, cases: Cases) -> Cases:
     classes = len(source.classes)
     labels = cases.labels
     shares = np.bincount(shard.labels, minlength=classes) / np.bincount(source.labels, minlength=classes).clip(1)
-    wanted = np.round(np.bincount(labels, minlength=classes) * shares / shares.max()).astype(int)
-    places = np.concatenate([np.flatnonzero(labels == label)[:count] for label, count in enumerate(wanted)])
-    return cases if len(places) == len(cases) else Cases(cases.source, cases.numbers[np.sort(places)])
+    counts = np.round(np.bincount(labels, minlength=classes) * shares / shares.max()).astype(int)
+    indices = np.concatenate([np.flatnonzero(labels == label)[:count] for label, count in enumerate(counts)])
+    return cases if len(indices) == len(cases) else Cases(cases.source, cases.numbers[np.sort(indices)])

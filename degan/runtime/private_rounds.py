@@ -104,9 +104,9 @@ class PrivateRounds(OnRounds):
 
     def _state(self, shared: Vectors) -> State:
         state, start = {}, 0
-        for name, first in self._site.recipe.start().items():
-            state[name] = shared[STATE][start : start + first.size].reshape(first.shape)
-            start += first.size
+        for name, initial in self._site.recipe.start().items():
+            state[name] = shared[STATE][start : start + initial.size].reshape(initial.shape)
+            start += initial.size
         for name, layer in self.layers.items():
             state[name.partition(".")[2]] = shared[MODEL][layer.part].reshape(layer.shape)
         return {name: array.astype(np.float64) for name, array in state.items()}

@@ -18,15 +18,15 @@ from degan.runtime.driver import Driver
 from degan.runtime.secure_sum import contract
 from degan.runtime.stand_in import StandIn
 from degan.runtime.training import Training, check_vector
-from degan.runtime.unshared import as_run
+from degan.runtime.unshared import effective_settings
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import InRounds
+from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.base import ModeSettings
 from degan.training import names
 from degan.training.protocol import Learner
 
-# The number of steps for a small model; a large model gets about `VALUES / size` steps.
-STEPS, VALUES = 8, 20_000_000
+# The number of steps for a small model; a large model gets about `VALUE_BUDGET / size` steps.
+MAX_STEPS, VALUE_BUDGET = 8, 20_000_000
 
 Sizes = dict[str, int]
 
@@ -54,7 +54,7 @@ class Rehearsal(NamedTuple):
 
 
 # For workers that train alone.
-NOTHING = Rehearsal({}, exchanges=0)
+NO_EXCHANGE = Rehearsal({}, exchanges=0)
 
 
 def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
@@ -67,22 +67,22 @@ def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
         # A recipe declares its sums, and is never run without a ledger.
         from degan.runtime import private_rounds
 
-        model_size = names.size_of(learner.sizes, names.of_model(learner.sizes, has_moments=False))
+        model_size = names.size_of(learner.sizes, names.model_vectors(learner.sizes, has_moments=False))
         shared, answer = private_rounds.sizes_of(settings, private_rounds.recipe_of(settings, learner), model_size)
         return Rehearsal(shared, answer=answer)
     # Built-in algorithms send the same vectors in each step.
-    steps = max(2, min(STEPS, VALUES // max(1, learner.size))) if settings.mode.is_own else 1
+    steps = max(2, min(MAX_STEPS, VALUE_BUDGET // max(1, learner.size))) if settings.mode.is_own else 1
     return _rehearse(settings, learner, StandIn(settings, learner), steps)
 
 
 def batches_a_step(settings: Experiment, learner: Learner) -> float:
     """The mean number of batches that a step of the algorithm draws. Raises as `rehearse`."""
-    settings = as_run(settings, learner)
+    settings = effective_settings(settings, learner)
     # The difference leaves out the batches of the beginning and the end.
     short, long = StandIn(settings, learner), StandIn(settings, learner)
     _rehearse(settings, learner, short, 1)
-    _rehearse(settings, learner, long, 1 + STEPS)
-    return (long.drawn - short.drawn) / STEPS
+    _rehearse(settings, learner, long, 1 + MAX_STEPS)
+    return (long.drawn - short.drawn) / MAX_STEPS
 
 
 class NoPeers(AllExchange, GraphExchange):
@@ -102,7 +102,9 @@ class NoPeers(AllExchange, GraphExchange):
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received:
         if each is None:
             self.exchanges.append(Rehearsal(sizes_of(vectors)))
-            return _alone(vectors).with_flows(lambda received, name: np.zeros_like(received.mean(name)), lambda: 0)
+            return _received_from_self(vectors).with_flows(
+                lambda received, name: np.zeros_like(received.mean(name)), lambda: 0
+            )
 
         if not callable(each):
             raise ValueError("each vector needs a name, as in exchange(model=self.model)")
@@ -110,44 +112,48 @@ class NoPeers(AllExchange, GraphExchange):
         sizes_of(each(1))
         own = each(0)
         self.exchanges.append(Rehearsal(sizes_of(own), is_direct=True))
-        return _alone(own)
+        return _received_from_self(own)
 
     def degrees(self) -> tuple[int, int]:
         return 1, 1
 
     def offer(self, vectors: Vectors) -> Received:
         self.exchanges.append(Rehearsal(sizes_of(vectors), is_offered=True))
-        return _alone(vectors)
+        return _received_from_self(vectors)
 
 
 def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: int) -> Rehearsal:
     mode = settings.mode
-    nobody = NoPeers()
-    vectors = names.of_model(learner.sizes, mode.optimiser_state == "average") if isinstance(mode, InRounds) else None
+    no_peers = NoPeers()
+    vectors = (
+        names.model_vectors(learner.sizes, mode.optimiser_state == "average")
+        if isinstance(mode, RoundSettings)
+        else None
+    )
     training = Training(settings, stand_in, lambda line: None, vectors)
     # A round with `local_time_s` would take its full time here.
     training.time_s = None
     training.on_repeat = stand_in.repeat
-    driver = Driver(settings, 0, training, nobody)
+    driver = Driver(settings, 0, training, no_peers)
     with np.errstate(all="ignore"):
         shared = driver.start({})
         driver.state()
         if isinstance(driver.algorithm, OnEnd):
-            return _end(driver, mode, stand_in.next_batch, steps)
-        if isinstance(mode, InRounds):
-            found_in_rounds = _rounds(driver, training, settings, shared, stand_in.next_batch, steps)
+            return _rehearse_end(driver, mode, stand_in.next_batch, steps)
+        if isinstance(mode, RoundSettings):
+            in_rounds = _rehearse_rounds(driver, training, settings, shared, stand_in.next_batch, steps)
             if settings.privacy.has_secure_sum:
-                posts_moments = found_in_rounds.learns and found_in_rounds.asked is not None
-                contract.check(driver.algorithm, learner.sizes, found_in_rounds.given, posts_moments)
-            return found_in_rounds
+                posts_moments = in_rounds.learns and in_rounds.asked is not None
+                contract.check(driver.algorithm, learner.sizes, in_rounds.given, posts_moments)
+            return in_rounds
         per_step = []
         for step in range(1, steps + 1):
-            nobody.exchanges.clear()
+            no_peers.exchanges.clear()
             driver.step(step, stand_in.next_batch)
             driver.state()
-            per_step.append(list(nobody.exchanges))
-    rehearsal = _alike(mode.algorithm, per_step)
-    if rehearsal == NOTHING and isinstance(driver.algorithm, OnGraph | OnAll):
+            per_step.append(list(no_peers.exchanges))
+    rehearsal = _check_same_exchanges(mode.algorithm, per_step)
+    if rehearsal == NO_EXCHANGE and isinstance(driver.algorithm, OnGraph | OnAll):
         raise UsageError(
             f"{mode.algorithm}: a step exchanges nothing; add an exchange, or subclass Algorithm directly to train "
             "without communication"
@@ -155,7 +161,7 @@ def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: 
     return rehearsal
 
 
-def _alike(name: str, steps: list[list[Rehearsal]]) -> Rehearsal:
+def _check_same_exchanges(name: str, steps: list[list[Rehearsal]]) -> Rehearsal:
     """Check that all steps make the same exchanges, and summarise them. Raises UsageError."""
     for number, exchanges in enumerate(steps, start=1):
         if len(exchanges) != len(steps[0]):
@@ -170,16 +176,16 @@ def _alike(name: str, steps: list[list[Rehearsal]]) -> Rehearsal:
                     "each exchange must have the same vectors"
                 )
     if not steps[0]:
-        return NOTHING
+        return NO_EXCHANGE
     return steps[0][0]._replace(exchanges=len(steps[0]))
 
 
-def _rounds(
+def _rehearse_rounds(
     driver: Driver, training: Training, settings: Experiment, shared: Any, next_batch: Callable[[], Batch], steps: int
 ) -> Rehearsal:
     """Rehearse rounds with a worker that leads and is its own cohort. Raises UsageError."""
     name = settings.mode.algorithm
-    sizes = returned(name, "start", shared)
+    sizes = returned_sizes(name, "start", shared)
     per_round = []
     learns = False
     for step in range(1, steps + 1):
@@ -190,13 +196,15 @@ def _rounds(
         driver.set_cohort(cohort)
         asked = driver.ask(shared)
         answer = driver.answer(asked)
-        asked_sizes = None if asked is shared else returned(name, "ask", asked)
-        per_round.append(Rehearsal(sizes, asked=asked_sizes, answer=returned(name, "answer", answer)))
-        taken = training.taken.total()
+        asked_sizes = None if asked is shared else returned_sizes(name, "ask", asked)
+        per_round.append(Rehearsal(sizes, asked=asked_sizes, answer=returned_sizes(name, "answer", answer)))
+        steps_before = training.taken.total()
         is_secure = settings.privacy.has_secure_sum
-        shared = driver.merge(shared, contract.MeansOnly.alone(settings, answer) if is_secure else _alone(answer))
-        learns = learns or training.taken.total() > taken
-        merged = returned(name, "merge", shared)
+        shared = driver.merge(
+            shared, contract.MeansOnly.alone(settings, answer) if is_secure else _received_from_self(answer)
+        )
+        learns = learns or training.taken.total() > steps_before
+        merged = returned_sizes(name, "merge", shared)
         if step == steps:
             # A mistake here would show only at the first fault.
             driver.on_unmerged()
@@ -211,13 +219,13 @@ def _rounds(
     return per_round[0]._replace(learns=learns)
 
 
-def _end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], Batch], steps: int) -> Rehearsal:
+def _rehearse_end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], Batch], steps: int) -> Rehearsal:
     """Rehearse a few steps and the final exchange, without vectors from other workers. Raises UsageError."""
     found: list[Sizes] = []
     for step in range(1, steps + 1):
         driver.step(step, next_batch)
         vectors = driver.give()
-        found.append(returned(mode.algorithm, "give", vectors))
+        found.append(returned_sizes(mode.algorithm, "give", vectors))
         if found[-1] != found[0]:
             raise UsageError(
                 f"{mode.algorithm}.give: {_listed(found[0])} after step 1, and {_listed(found[-1])} after step {step}; "
@@ -226,23 +234,23 @@ def _end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], Batch], st
     if mode.is_own:
         # A mistake here would show after hours of training. The built-in `finish` methods may be slow.
         driver.begin(steps + 1, next_batch)
-        driver.finish(_alone(vectors))
+        driver.finish(_received_from_self(vectors))
         driver.state()
     return Rehearsal(found[0])
 
 
-def _alone(vectors: Vectors) -> Received:
+def _received_from_self(vectors: Vectors) -> Received:
     """The result of an exchange in which nobody else has taken part."""
-    kept = copied(vectors)
-    return Received({0: 1.0}, {0: 0}, lambda worker: copied(kept), lambda name: kept[name].copy())
+    copies = copy_vectors(vectors)
+    return Received({0: 1.0}, {0: 0}, lambda worker: copy_vectors(copies), lambda name: copies[name].copy())
 
 
-def copied(vectors: Vectors) -> dict[str, np.ndarray]:
+def copy_vectors(vectors: Vectors) -> dict[str, np.ndarray]:
     """A copy of each vector."""
     return {name: vector.copy() for name, vector in vectors.items()}
 
 
-def returned(name: str, method: str, vectors: Any) -> Sizes:
+def returned_sizes(name: str, method: str, vectors: Any) -> Sizes:
     """The sizes of the vectors that a method has returned. Raises UsageError."""
     try:
         return sizes_of(vectors)

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 import numpy as np
 
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import in_rounds
+from degan.settings.schema.modes import as_round_settings
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout
 from peers.rounds.rounds import kept_entries
-from peers.wire.layout import payloads_of
+from peers.wire.layout import payload_sizes
 
-LEADERS = 3  # The number of workers that may lead, if `mode.leaders` is not set.
+DEFAULT_LEADERS = 3  # The number of workers that may lead, if `mode.leaders` is not set.
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class Requirements:
 
 def entry_bytes(size: int, codec: Codec) -> int:
     """The mean payload of the entries of a vector of `size` values, rounded up."""
-    sizes = payloads_of(size, codec)
+    sizes = payload_sizes(size, codec)
     return -(-sum(sizes) // len(sizes))
 
 
@@ -70,9 +70,9 @@ def float_bytes(arrays: dict[str, np.ndarray] | dict[str, int]) -> int:
 
 def leaders_of(settings: Experiment) -> list[int]:
     """The workers that may lead, in their order."""
-    leaders = in_rounds(settings.mode).leaders
+    leaders = as_round_settings(settings.mode).leaders
     if leaders is None:
         # If workers may be absent, any of them may have the newest model.
-        is_open = settings.bus.begin_with is not None or settings.bus.on_isolation == "wait"
-        leaders = settings.workers if is_open else min(LEADERS, settings.workers)
+        may_be_absent = settings.bus.begin_with is not None or settings.bus.on_isolation == "wait"
+        leaders = settings.workers if may_be_absent else min(DEFAULT_LEADERS, settings.workers)
     return list(range(leaders)) if isinstance(leaders, int) else list(leaders)

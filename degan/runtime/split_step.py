@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from degan.data.base import Batch
-from degan.models.conditional import called
+from degan.models.conditional import call_with_labels
 from degan.training import losses
 from degan.training.flat import to_numpy
 from degan.training.gan_pair import GanPair
@@ -34,8 +34,11 @@ class SplitStep:
         Args:
             labels: int64 (batches * size,); here and below, None cycles through the classes in each batch.
         """
-        of_batches = [None] * batches if labels is None else np.split(labels, batches)
-        return [called(self._pair.generator, self._pair.draw(size), self._on_device(some)) for some in of_batches]
+        batch_labels = [None] * batches if labels is None else np.split(labels, batches)
+        return [
+            call_with_labels(self._pair.generator, self._pair.draw(size), self._on_device(batch))
+            for batch in batch_labels
+        ]
 
     def _on_device(self, labels: np.ndarray | None) -> torch.Tensor | None:
         return None if labels is None else torch.tensor(labels, dtype=torch.int64, device=self._pair.device)

@@ -30,7 +30,7 @@ class StandIn(Learner):
         self._statistics, self._sections = learner.statistics().size, learner.sections
         self._constants = np.full(learner.size, CONSTANT)
         self.classes, self.latent = learner.classes, learner.latent
-        self._batch = settings.data.batch_size
+        self._batch_size = settings.data.batch_size
         self._has_ratings = settings.data.name == "movielens"
         self.samples, self._layers, self._rate = learner.samples, learner.layers, learner.rate
         self.own_pass = None if learner.own_pass is None else dict
@@ -59,10 +59,10 @@ class StandIn(Learner):
 
     def next_batch(self) -> Batch:
         self.drawn += 1
-        labels = torch.zeros(self._batch, dtype=torch.int64)
+        labels = torch.zeros(self._batch_size, dtype=torch.int64)
         if self._has_ratings:
-            return Batch(torch.zeros(self._batch, len(self.sample_shape), dtype=torch.int64), labels)
-        return Batch(torch.zeros(self._batch, *self.sample_shape), labels)
+            return Batch(torch.zeros(self._batch_size, len(self.sample_shape), dtype=torch.int64), labels)
+        return Batch(torch.zeros(self._batch_size, *self.sample_shape), labels)
 
     def sections(self, updates: str) -> list[Section]:
         return self._sections(updates)

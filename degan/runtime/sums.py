@@ -35,14 +35,14 @@ from degan.utils.service_terms import ABSENT, absent_workers
 from peers.bus.interface import Bus
 from peers.errors import AbsentError, BusError, MessageError
 from peers.session.rendezvous import Start
-from peers.session.states import fetch_state, layout_of, post_state
+from peers.session.states import fetch_state, post_state, state_layout
 from peers.types import RoundQuery
 
 # The board of the total. A term's board is `sums.WORKER`.
 BOARD = "sums"
 VECTOR = "values"
-FIRST_POLL_S, LAST_POLL_S = 0.01, 0.5
-FIRST_LINE_S, LAST_LINE_S = 5.0, 600.0
+MIN_POLL_S, MAX_POLL_S = 0.01, 0.5
+MIN_LOG_INTERVAL_S, MAX_LOG_INTERVAL_S = 5.0, 600.0
 
 
 class SumOverSites:
@@ -57,12 +57,12 @@ class SumOverSites:
         assert summed.term is not None, "there is something to add"
         self._context, self._bus, self._summed, self._own = context, bus, summed, summed.term
         self._seats = training_seats(context.settings)
-        self._layout = layout_of(fingerprint(agreed), {VECTOR: 2 * self._own.size})
+        self._layout = state_layout(fingerprint(agreed), {VECTOR: 2 * self._own.size})
         self._terms = {bus.worker: self._own}
         self._total: Total | None = None
 
         self._sees_all = sum(map(len, bus.servers)) == len(self._seats) - 1
-        self._passes_on = context.settings.mode.traits.gossips
+        self._forwards = context.settings.mode.traits.gossips
         self._incarnations: dict[int, str] = {}
         self._first_beats: dict[str, int] = {}
 
@@ -73,7 +73,7 @@ class SumOverSites:
         self._vote = ContributorsVote(bus, self._layout.fingerprint) if may_omit else None
 
     def offer(self, is_resumed: bool) -> None:
-        """Post this worker's term or saved total. Call after it has claimed its worker number. Raises BusError, UsageError."""
+        """Post this worker's term or saved total. Call it after the claim. Raises BusError, UsageError."""
         home = self._context.home
         # After a vote the total holds even without a checkpoint, because another site may have trained with it.
         stored = Total.read(home) if (is_resumed or self._vote) and home is not None else None
@@ -83,11 +83,11 @@ class SumOverSites:
         else:
             if self._is_served and home is not None:
                 contributors.write(home, [] if self._vote else self._seats, contributors.AWAITED)
-            self._offer_term()
+            self._post_own_term()
         if self._vote and not self._sees_all:
             self._vote.abstain()
 
-    def _offer_term(self) -> None:
+    def _post_own_term(self) -> None:
         self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
 
     def _post_total(self, total: Total) -> None:
@@ -108,7 +108,7 @@ class SumOverSites:
         if self._total is None:
             self._total = self._await(start.kind == "together" and not self._vote, check)
             self._keep(self._total)
-        elif self._vote and (theirs := self._of_a_peer()) and theirs.terms.keys() != self._total.terms.keys():
+        elif self._vote and (theirs := self._fetch_peer_total()) and theirs.terms.keys() != self._total.terms.keys():
             raise UsageError(
                 f"{self._summed.what} are over {', '.join(self._total.terms)} here, and over "
                 f"{', '.join(theirs.terms)} at the other sites; ask the organiser to submit the experiment again"
@@ -123,16 +123,20 @@ class SumOverSites:
         context, settings = self._context, self._context.settings
         # If bus.begin_with is in effect, wait for every contribution without a timeout.
         timeout_s = settings.connect_timeout_s if begin_with(settings) is None else math.inf
-        began_s, poll_s, line_s = time.monotonic(), FIRST_POLL_S, FIRST_LINE_S
+        began_s, poll_s, next_log_s = time.monotonic(), MIN_POLL_S, MIN_LOG_INTERVAL_S
         while True:
             check()
             self._poll_leases()
             # If others are already training, their total applies, even if the data has changed since.
-            ways = (self._added, self._of_a_peer) if begins_together else (self._of_a_peer, self._added)
-            if total := next(filter(None, (way() for way in ways)), None):
+            sources = (
+                (self._sum_terms, self._fetch_peer_total)
+                if begins_together
+                else (self._fetch_peer_total, self._sum_terms)
+            )
+            if total := next(filter(None, (source() for source in sources)), None):
                 return total
 
-            awaited = f"{self._summed.what} of worker {self._missing()}"
+            awaited = f"{self._summed.what} of worker {self._describe_missing()}"
             waited_s = time.monotonic() - began_s
             if context.is_leaving() or self._bus.is_asked_to_stop:
                 raise StopRequestedError(f"{awaited} have not arrived yet")
@@ -141,14 +145,14 @@ class SumOverSites:
                     f"worker {self._bus.worker} waited {timeout_s:g} s for {awaited}, and trains on no partial sum; "
                     "start all workers, or raise connect_timeout_s"
                 )
-            if waited_s > line_s:
+            if waited_s > next_log_s:
                 context.log(f"waiting for {awaited}; training begins when all sites have sent theirs")
-                line_s += min(line_s, LAST_LINE_S)
+                next_log_s += min(next_log_s, MAX_LOG_INTERVAL_S)
             time.sleep(poll_s)
-            poll_s = min(1.5 * poll_s, LAST_POLL_S)
+            poll_s = min(1.5 * poll_s, MAX_POLL_S)
 
-    def _missing(self) -> str:
-        if not self._sees_all and not self._passes_on:
+    def _describe_missing(self) -> str:
+        if not self._sees_all and not self._forwards:
             return f"{' or '.join(str(peer) for peers in self._bus.servers for peer in peers)}, which adds them up"
         missing = [worker for worker in range(len(self._seats)) if worker not in self._terms]
         return ", ".join(map(str, missing or sorted(self._terms.keys() - {self._bus.worker})))
@@ -164,16 +168,16 @@ class SumOverSites:
                 if lease is not None and self._first_beats.setdefault(lease.incarnation, lease.beat) != lease.beat:
                     self._incarnations[peer] = lease.incarnation
 
-    def _added(self) -> Total | None:
+    def _sum_terms(self) -> Total | None:
         """The total of the terms; None while one is missing, or the vote is open. Raises UsageError."""
         absent = set(absent_workers()) - {self._bus.worker} if self._vote else set()
         workers = [worker for worker in range(len(self._seats)) if worker not in absent]
-        for worker in workers if self._sees_all or self._passes_on else ():
-            holders = self._incarnations if self._passes_on else self._incarnations.keys() & {worker}
+        for worker in workers if self._sees_all or self._forwards else ():
+            holders = self._incarnations if self._forwards else self._incarnations.keys() & {worker}
             for peer in sorted(holders, key=lambda peer: peer != worker):
                 if worker not in self._terms and (posted := self._read(peer, f"{BOARD}.{worker}")):
                     self._terms[worker] = posted[0]
-                    if self._passes_on:
+                    if self._forwards:
                         self._post(f"{BOARD}.{worker}", posted[0], {})
         if not self._terms.keys() >= set(workers):
             return None
@@ -186,7 +190,7 @@ class SumOverSites:
             values += self._terms[worker]
         return Total(values, {self._seats[worker]: digest_of(self._terms[worker]) for worker in workers})
 
-    def _of_a_peer(self) -> Total | None:
+    def _fetch_peer_total(self) -> Total | None:
         for peer in sorted(self._incarnations):
             if (posted := self._read(peer, BOARD)) and isinstance(terms := posted[1].get("terms"), dict):
                 return Total(posted[0], {str(seat): str(digest) for seat, digest in terms.items()})
@@ -204,9 +208,9 @@ class SumOverSites:
 
         without = ", ".join(seat for seat in self._seats if seat not in total.terms)
         log(f"{what} are added up over {len(total.terms)} workers" + f", without {without}" * bool(without))
-        mine = total.terms.get(self._seats[self._bus.worker])
-        if mine != digest_of(self._own):
-            which = "none of this worker's data" if mine is None else "this worker's data as it was then"
+        own_digest = total.terms.get(self._seats[self._bus.worker])
+        if own_digest != digest_of(self._own):
+            which = "none of this worker's data" if own_digest is None else "this worker's data as it was then"
             log(f"warning: {what} were added up when the run began, and have {which}; a new run adds them up again")
 
     def _post(self, board: str, values: np.ndarray, fields: dict[str, Any]) -> None:

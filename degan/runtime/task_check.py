@@ -11,7 +11,7 @@ from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.task_evaluator import TaskEvaluator
-from degan.settings.schema.modes import InRounds
+from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training import loss_trial
@@ -19,7 +19,7 @@ from degan.training.learner import GradientLearner
 from degan.training.protocol import Step
 
 # The guard skips a bad batch; a loss that is not finite on this many in a row will never train.
-BATCHES = 3
+MAX_TRIAL_BATCHES = 3
 
 
 def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | TaskEvaluator) -> None:
@@ -28,15 +28,15 @@ def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | Ta
     Raises:
         UsageError: a function is invalid, or cannot be used in this mode.
     """
-    if learner.sample_shape and user_code.optional("collate_fn") is not None and learner.settings.model is None:
+    if learner.sample_shape and user_code.optional_part("collate_fn") is not None and learner.settings.model is None:
         raise UsageError("your collate_fn needs your own dataset, network and loss; add these, or leave it out")
     if not any(learner.custom):
         return
     _check_mode(learner)
-    bring_back = learner.put_aside()
+    restore = learner.stash_state()
     try:
         if learner.custom.loss is not None:
-            with learner.passes.on_trial(), loss_trial.watched():
+            with learner.passes.trial_mode(), loss_trial.forbid_grad_scaler():
                 _check_loss(learner, shard.rewound())
         if learner.custom_optimiser is not None:
             learner.custom_optimiser.saved()
@@ -44,7 +44,7 @@ def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | Ta
         if isinstance(evaluator, TaskEvaluator) and (run.evaluate_every or run.has_verdict):
             learner.measure(evaluator.rehearse)
     finally:
-        bring_back()
+        restore()
 
 
 def _check_loss(learner: GradientLearner, shard: Shard) -> None:
@@ -52,9 +52,9 @@ def _check_loss(learner: GradientLearner, shard: Shard) -> None:
     parameters = [one for module in learner.modules.values() for one in module.parameters() if one.requires_grad]
     hooks = [one.register_post_accumulate_grad_hook(reached.append) for one in parameters]
     try:
-        for _ in range(BATCHES):
-            gradient, figures = _next_gradient(learner, shard)
-            loss = float(figures[learner.losses[0]])
+        for _ in range(MAX_TRIAL_BATCHES):
+            gradient, losses = _next_gradient(learner, shard)
+            loss = float(losses[learner.losses[0]])
             if math.isfinite(loss) and torch.as_tensor(gradient).isfinite().all():
                 break
         else:
@@ -62,13 +62,13 @@ def _check_loss(learner: GradientLearner, shard: Shard) -> None:
                 f"is {loss}".replace("nan", "NaN") if not math.isfinite(loss) else "has a gradient that is not finite"
             )
             why = f"{what} from the start; look for NaN in the data, and for a log, root or division at zero"
-            raise user_code.refusal("loss", learner.custom.loss, why)
+            raise user_code.result_error("loss", learner.custom.loss, why)
     finally:
         for hook in hooks:
             hook.remove()
     if not reached:
         why = "has no gradient for the model's parameters; compute it from the model that it is given"
-        raise user_code.refusal("loss", learner.custom.loss, why)
+        raise user_code.result_error("loss", learner.custom.loss, why)
 
 
 def _next_gradient(learner: GradientLearner, shard: Shard) -> Step:
@@ -77,7 +77,7 @@ def _next_gradient(learner: GradientLearner, shard: Shard) -> Step:
         step = learner.gradients((0, learner.size), shard.next_batch())
         if not learner.has_skipped:
             return step
-    raise user_code.refusal("loss", learner.custom.loss, "returns nothing for every batch; return the loss")
+    raise user_code.result_error("loss", learner.custom.loss, "returns nothing for every batch; return the loss")
 
 
 def _check_mode(learner: GradientLearner) -> None:
@@ -92,7 +92,7 @@ def _check_mode(learner: GradientLearner) -> None:
             "mode.exchange: your optimiser reads what this worker's backward pass leaves, so it cannot apply averaged "
             "gradients; use parameters"
         )
-    if not isinstance(mode, InRounds):
+    if not isinstance(mode, RoundSettings):
         return
     if optimiser is not None and mode.optimiser_state == "average" and (mode.codec != "raw" or not optimiser.sizes):
         raise SettingsError(

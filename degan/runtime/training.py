@@ -20,17 +20,17 @@ import torch
 
 from degan.algorithms import Correct, Layer
 from degan.data.base import Batch
-from degan.runtime.in_place_writes import NetworkVector, Writes
+from degan.runtime.in_place_writes import NetworkVector, WriteTracker
 from degan.runtime.variances import Variances
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.optional import optional
+from degan.settings.schema.modes.optional import optional_settings
 from degan.training import names
-from degan.training.accumulation import accumulating
+from degan.training.accumulation import with_accumulation
 from degan.training.device_vector import DeviceVector
 from degan.training.flat import to_numpy
-from degan.training.guard import LARGEST, NonFiniteGuard
+from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
 from degan.training.protocol import Counters, Learner, Section, refuse_steps
-from degan.training.transfers import has_any, vector_to_device
+from degan.training.transfers import any_nonzero, vector_to_device
 
 
 def new(size: int) -> np.ndarray:
@@ -84,16 +84,16 @@ class Training:
         self.samples = learner.samples
         self.on_repeat: Callable[[], None] = lambda: None
         self._batch: Batch | None = None
-        self.vectors, self._whole = vectors, (0, learner.size)
-        asked = optional(mode)
-        self._sections = learner.sections(asked.local_updates)
-        self.steps: int = steps or asked.local_steps
-        self.time_s = asked.local_time_s
+        self.vectors, self._full_section = vectors, (0, learner.size)
+        options = optional_settings(mode)
+        self._sections = learner.sections(options.local_updates)
+        self.steps: int = steps or options.local_steps
+        self.time_s = options.local_time_s
         self.copies = True
         self._allocate = allocate
         self.is_loading, self.loads = True, 0
         self.variances = Variances(mode, learner, log)
-        self.writes = Writes(log)
+        self.writes = WriteTracker(log)
         self._next_batch: Callable[[], Batch] | None = None
         self.losses: dict[str, float] = {}
         self._accumulate = settings.optimiser.accumulate
@@ -105,7 +105,7 @@ class Training:
 
     def begin(self, next_batch: Callable[[], Batch] | None) -> None:
         """Begin a step of the algorithm; without a function for the next batch it has no data."""
-        self._next_batch = accumulating(next_batch, self._accumulate, not self.sample_shape)
+        self._next_batch = with_accumulation(next_batch, self._accumulate, not self.sample_shape)
         self._batch = None
         self.losses = {}
         self.is_fresh = False
@@ -142,12 +142,12 @@ class Training:
         """The values of `model`; the weights are a view."""
         if self.vectors is not None:
             return [self.learner.view(name) for name in self.vectors]
-        return [self.learner.parameters(self._whole), self.learner.statistics()]
+        return [self.learner.parameters(self._full_section), self.learner.statistics()]
 
     def load_model(self, values: np.ndarray) -> None:
         """The inverse of `model`. Raises ValueError: the vector has another type or size."""
         check_vector(values)
-        if not self._begins_load(values):
+        if not self._begin_load(values):
             return
         if self.vectors is not None:
             vectors = names.split(_writable(values), self.learner.sizes, self.vectors)
@@ -156,7 +156,7 @@ class Training:
         size, statistics = self.learner.size, self._statistics_size
         if values.shape != (size + statistics,):
             raise ValueError(f"expected a model of {size + statistics:,} values, got shape {values.shape}")
-        self.learner.load_parameters(self._whole, _writable(values[:size]))
+        self.learner.load_parameters(self._full_section, _writable(values[:size]))
         if statistics:
             self.learner.load_statistics(values[size:])
 
@@ -169,9 +169,9 @@ class Training:
         if (resident := self.learner.resident()) is not None:
             change(DeviceVector(resident[0]))
             return
-        weights = self.learner.parameters(self._whole)
+        weights = self.learner.parameters(self._full_section)
         change(weights)
-        self.learner.load_parameters(self._whole, weights)
+        self.learner.load_parameters(self._full_section, weights)
 
     def to_device(self, values: np.ndarray) -> Any:
         """As `Algorithm.to_device`. Raises ValueError: this is not a vector."""
@@ -217,29 +217,29 @@ class Training:
         """As `Algorithm.network`; `reader` as for `model`. Raises ValueError: there is no such network."""
         if reader is not None:
             vector = NetworkVector(
-                lambda: list(map(self.learner.view, self._of(name))), functools.partial(self.load, name)
+                lambda: list(map(self.learner.view, self._vector_names(name))), functools.partial(self.load, name)
             )
             return self.writes.watched(self.network(name), vector, reader)
-        return names.joined(self.learner.state(self._of(name))[0])
+        return names.concatenate(self.learner.state(self._vector_names(name))[0])
 
     def load(self, name: str, values: np.ndarray) -> None:
         """As `Algorithm.load`. Raises ValueError: there is no such network, or it has another type or size."""
         check_vector(values)
-        if self._begins_load(values):
-            self.learner.load(names.split(_writable(values), self.learner.sizes, self._of(name)), {})
+        if self._begin_load(values):
+            self.learner.load(names.split(_writable(values), self.learner.sizes, self._vector_names(name)), {})
 
-    def _begins_load(self, values: np.ndarray) -> bool:
+    def _begin_load(self, values: np.ndarray) -> bool:
         self.writes.before_change(values)
         if self.is_loading:
             self.loads += 1
             self.variances.note_load()
         return self.is_loading
 
-    def _of(self, name: str) -> list[str]:
-        found = names.of_network(self.learner.sizes, name, has_moments=False)
-        if not found:
+    def _vector_names(self, name: str) -> list[str]:
+        vectors = names.network_vectors(self.learner.sizes, name, has_moments=False)
+        if not vectors:
             raise ValueError(f"there is no network {name!r}; this run has {', '.join(self.networks)}")
-        return found
+        return vectors
 
     # --- local steps --------------------------------------------------------------------------
 
@@ -251,8 +251,8 @@ class Training:
     def data(self, batches: int) -> Iterator[Batch]:
         """As `Algorithm.data`; samples are moved to the CPU, unless the algorithm is `zero_copy`."""
         for batch in self._batches(batches):
-            is_away = self.copies and self.sample_shape and not batch.samples.is_cpu
-            yield Batch(batch.samples.cpu(), batch.labels) if is_away else batch
+            is_on_device = self.copies and self.sample_shape and not batch.samples.is_cpu
+            yield Batch(batch.samples.cpu(), batch.labels) if is_on_device else batch
 
     def _batches(self, batches: int) -> Iterator[Batch]:
         self._check_steps()
@@ -263,9 +263,9 @@ class Training:
 
     def _data_for(self, seconds: float) -> Iterator[Batch]:
         """The next batches, until `seconds` have passed; at least one."""
-        began = time.monotonic()
+        started_s = time.monotonic()
         yield from self._batches(1)
-        while time.monotonic() - began < seconds:
+        while time.monotonic() - started_s < seconds:
             yield from self._batches(1)
 
     def train(self, correct: Correct | None = None, on_device: bool = False) -> int:
@@ -283,15 +283,15 @@ class Training:
         for batch in self._batches(self.steps) if self.time_s is None else self._data_for(self.time_s):
             steps += 1
             for section in self._sections:
-                gradient, losses, is_fine = self.guard.gradients(section, batch)
-                if is_fine and correct is not None and on_device and isinstance(gradient, torch.Tensor):
-                    gradient = self._corrected_on_device(correct, gradient, section)
-                elif is_fine and correct is not None:
+                gradient, losses, is_usable = self.guard.gradients(section, batch)
+                if is_usable and correct is not None and on_device and isinstance(gradient, torch.Tensor):
+                    gradient = self._correct_on_device(correct, gradient, section)
+                elif is_usable and correct is not None:
                     weights = self._readable(self.learner.parameters(section))
                     gradient = correct(self._readable(to_numpy(gradient)), weights, slice(*section))
                     check_vector(gradient, "the corrected gradient")
-                    is_fine = self.guard.allows(gradient)
-                if is_fine:
+                    is_usable = self.guard.allows(gradient)
+                if is_usable:
                     self.learner.apply(section, gradient)
                     self.taken[section] += 1
                 elif self.learner.has_skipped:
@@ -304,9 +304,7 @@ class Training:
         self.losses.update(sums | self._notes)
         return steps
 
-    def _corrected_on_device(
-        self, correct: Callable[..., Any], gradient: torch.Tensor, section: Section
-    ) -> torch.Tensor:
+    def _correct_on_device(self, correct: Callable[..., Any], gradient: torch.Tensor, section: Section) -> torch.Tensor:
         """Apply `correct`. Raises ValueError: the result differs from the gradient in type, shape or device."""
         resident = self.learner.resident()
         assert resident is not None, "the gradient is on an accelerator"
@@ -314,9 +312,13 @@ class Training:
         if self.copies:
             gradient, weights = gradient.clone(), weights.clone()
         corrected = correct(gradient, weights, slice(*section))
-        if not isinstance(corrected, torch.Tensor) or _form(corrected) != _form(gradient):
-            seen = _form(corrected) if isinstance(corrected, torch.Tensor) else f"a {type(corrected).__name__}"
-            raise ValueError(f"the corrected gradient is {seen}; expected {_form(gradient)}, as from self.to_device")
+        if not isinstance(corrected, torch.Tensor) or _describe_tensor(corrected) != _describe_tensor(gradient):
+            actual = (
+                _describe_tensor(corrected) if isinstance(corrected, torch.Tensor) else f"a {type(corrected).__name__}"
+            )
+            raise ValueError(
+                f"the corrected gradient is {actual}; expected {_describe_tensor(gradient)}, as from self.to_device"
+            )
         return self.guard.zero_unless_usable(corrected)
 
     def gradient(self, same_batch: bool = False) -> np.ndarray:
@@ -336,7 +338,7 @@ class Training:
             raise ValueError("this step has had no batch yet; call gradient() before gradient(same_batch=True)")
         else:
             self.on_repeat()
-        gradient, losses, self.is_fresh = self.guard.gradients(self._whole, self._batch)
+        gradient, losses, self.is_fresh = self.guard.gradients(self._full_section, self._batch)
         self.losses.update(losses, **self._notes)
         return gradient
 
@@ -350,10 +352,10 @@ class Training:
         change(vector)
         assert vector.bound is not None, "it had one before"
         # Synchronise with the device only if the bound is inconclusive.
-        is_usable = vector.bound < LARGEST / 2 or self.guard.allows_together(gradient)
+        is_usable = vector.bound < MAX_MAGNITUDE / 2 or self.guard.allows_combined(gradient)
         if is_usable and (self.is_fresh or vector.bound):
-            self.learner.apply(self._whole, gradient)
-            self.taken[self._whole] += 1
+            self.learner.apply(self._full_section, gradient)
+            self.taken[self._full_section] += 1
         return True
 
     def _readable(self, values: np.ndarray) -> np.ndarray:
@@ -365,9 +367,9 @@ class Training:
         self._check_steps()
         check_vector(gradient)
         self.writes.before_change(gradient)
-        if self.guard.allows_together(gradient) and (self.is_fresh or has_any(gradient)):
-            self.learner.apply(self._whole, _writable(gradient))
-            self.taken[self._whole] += 1
+        if self.guard.allows_combined(gradient) and (self.is_fresh or any_nonzero(gradient)):
+            self.learner.apply(self._full_section, _writable(gradient))
+            self.taken[self._full_section] += 1
 
     def end(self) -> None:
         """Update the EMA after the steps that were taken. Raises as `Variances.check`."""
@@ -380,11 +382,11 @@ def check_vector(vector: object, name: str = "this") -> None:
     """Refuse anything but a float32 array of one dimension. Raises ValueError."""
     if isinstance(vector, np.ndarray) and vector.dtype == np.float32 and vector.ndim == 1:
         return
-    seen = f"{vector.dtype} {vector.shape}" if isinstance(vector, np.ndarray) else f"a {type(vector).__name__}"
-    raise ValueError(f"{name} is {seen}; expected a float32 array of one dimension")
+    actual = f"{vector.dtype} {vector.shape}" if isinstance(vector, np.ndarray) else f"a {type(vector).__name__}"
+    raise ValueError(f"{name} is {actual}; expected a float32 array of one dimension")
 
 
-def _form(values: torch.Tensor) -> str:
+def _describe_tensor(values: torch.Tensor) -> str:
     return f"{values.dtype} {tuple(values.shape)} on {values.device}"
 
 

@@ -22,7 +22,7 @@ class Unshared(Local, frozen=True, tag="local"):
         return Local.__name__
 
 
-def as_run(settings: Experiment, learner: Learner) -> Experiment:
+def effective_settings(settings: Experiment, learner: Learner) -> Experiment:
     """The settings for the runner: unchanged, unless the learner shares no parameter."""
     if learner.size:
         return settings

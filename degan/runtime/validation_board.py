@@ -24,13 +24,13 @@ from degan.storage.runs.provenance import VALIDATION
 from degan.storage.runs.verdict import Count
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
-from peers.session.states import fetch_state, layout_of, post_state
+from peers.session.states import fetch_state, post_state, state_layout
 from peers.types import RoundQuery
 
-# The poll interval grows from FIRST_POLL_S to LAST_POLL_S.
-FIRST_POLL_S, LAST_POLL_S = 0.005, 0.5
+# The poll interval grows from MIN_POLL_S to MAX_POLL_S.
+MIN_POLL_S, MAX_POLL_S = 0.005, 0.5
 # How long the last post stays readable after a worker has exited.
-KEPT_S = 600.0
+POST_TTL_S = 600.0
 
 
 class ValidationPost(msgspec.Struct, frozen=True):
@@ -61,31 +61,31 @@ class ValidationBoard:
         self._settings = settings
         self._log = log
         self._is_stopped = is_stopped
-        self._layout = layout_of(fingerprint(between_workers(settings)), {})
+        self._layout = state_layout(fingerprint(between_workers(settings)), {})
         self._posts = itertools.count()
         self._posted: ValidationPost | None = None
         # The boards of an earlier run of the same name may still be there.
-        self._met: dict[int, str] = {}
+        self._incarnations: dict[int, str] = {}
         # With these settings every worker has a board, or is about to.
-        self._are_all_in = bool(settings.data.validation or settings.run.patience)
+        self._all_have_boards = bool(settings.data.validation or settings.run.patience)
 
     def begin(self, step: int, choice: BestRoundChoice, has_figures: bool) -> None:
         """Make the other workers wait for this worker's metrics, from the round after `step` on. Raises BusError."""
-        if has_figures or self._are_all_in:
+        if has_figures or self._all_have_boards:
             self._post(ValidationPost(step, choice, heard=frozenset([self._bus.worker])))
             for peer, is_live in self._peers().items():
                 self._read(peer, is_live)
 
-    def judge(self, step: int, choice: BestRoundChoice, figure: ValidationScore | None) -> BestRoundChoice:
+    def judge(self, step: int, choice: BestRoundChoice, score: ValidationScore | None) -> BestRoundChoice:
         """Update the choice with the metrics of `step`; unchanged if nobody has validation data. Raises BusError."""
-        if self._posted is None and (self._settings.deals_samples or not self._has_anybody_posted()):
+        if self._posted is None and (self._settings.splits_one_dataset or not self._has_anybody_posted()):
             return choice
 
-        mine = ValidationPost(step, choice, [figure] if figure else [], frozenset([self._bus.worker]))
+        mine = ValidationPost(step, choice, [score] if score else [], frozenset([self._bus.worker]))
         deadline = time.monotonic() + self._settings.bus.stall_timeout_s
-        poll_s = FIRST_POLL_S
+        poll_s = MIN_POLL_S
         while True:
-            mine = self._merged(mine)
+            mine = self._merge_posts(mine)
             missing = mine.awaited - mine.heard
             if mine.choice.step >= step or not missing or self._is_stopped():
                 break
@@ -96,7 +96,7 @@ class ValidationBoard:
                 break
             self._post(mine)
             time.sleep(poll_s)
-            poll_s = min(1.5 * poll_s, LAST_POLL_S)
+            poll_s = min(1.5 * poll_s, MAX_POLL_S)
 
         if mine.choice.step < step and not (missing and self._is_stopped()):
             mine = msgspec.structs.replace(
@@ -113,14 +113,14 @@ class ValidationBoard:
         """Let slower workers read the last post after this worker's end."""
         if self._posted is not None:
             with contextlib.suppress(BusError):
-                self._bus.keep(VALIDATION, KEPT_S)
+                self._bus.keep(VALIDATION, POST_TTL_S)
 
     def _has_anybody_posted(self) -> bool:
         return any(self._read(peer, is_live) for peer, is_live in self._peers().items())
 
-    def _merged(self, mine: ValidationPost) -> ValidationPost:
+    def _merge_posts(self, mine: ValidationPost) -> ValidationPost:
         """This worker's post merged with those of its peers."""
-        figures = {one.worker: one for one in mine.figures}
+        scores = {one.worker: one for one in mine.figures}
         heard = set(mine.heard)
         awaited = set(mine.awaited)
         choice = mine.choice
@@ -128,18 +128,18 @@ class ValidationBoard:
         for peer, is_live in self._peers().items():
             post = self._read(peer, is_live)
             if post is not None and (post.choice.step > choice.step or post.choice.metric and not choice.metric):
-                choice = post.choice if post.choice.step >= choice.step else _named_as(choice, post.choice)
+                choice = post.choice if post.choice.step >= choice.step else _with_metric_of(choice, post.choice)
             if post is not None and post.step == mine.step:
-                figures = {one.worker: one for one in post.figures} | figures
+                scores = {one.worker: one for one in post.figures} | scores
                 heard, awaited = heard | post.heard, awaited | post.awaited
-            elif is_live and (self._are_all_in if post is None else post.step < mine.step):
+            elif is_live and (self._all_have_boards if post is None else post.step < mine.step):
                 awaited.add(peer)
             else:
                 heard.add(peer)
             if choice.step >= mine.step:
                 break
         seats = frozenset(range(self._settings.workers))
-        return ValidationPost(mine.step, choice, list(figures.values()), seats & heard, seats & awaited)
+        return ValidationPost(mine.step, choice, list(scores.values()), seats & heard, seats & awaited)
 
     def _peers(self) -> dict[int, bool]:
         """The workers that this one can read, and whether each is training."""
@@ -156,8 +156,8 @@ class ValidationBoard:
     def _read(self, peer: int, is_live: bool) -> ValidationPost | None:
         """A peer's newest post. For a peer that is gone, reads only an incarnation that this worker has met."""
         try:
-            incarnation = self._bus.last(peer) if is_live else self._met.get(peer, "")
-            self._met[peer] = incarnation
+            incarnation = self._bus.last(peer) if is_live else self._incarnations.get(peer, "")
+            self._incarnations[peer] = incarnation
             state = incarnation and fetch_state(
                 self._bus, self._layout, peer, RoundQuery(incarnation, 0, None, VALIDATION)
             )
@@ -172,6 +172,6 @@ class ValidationBoard:
             self._posted = post
 
 
-def _named_as(choice: BestRoundChoice, other: BestRoundChoice) -> BestRoundChoice:
+def _with_metric_of(choice: BestRoundChoice, other: BestRoundChoice) -> BestRoundChoice:
     """`choice` with the metric's name and direction, which a worker without validation data does not know."""
     return msgspec.structs.replace(choice, metric=other.metric, better=other.better)

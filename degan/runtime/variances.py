@@ -19,12 +19,12 @@ from degan.settings.schema.modes.base import ModeSettings
 from degan.training.names import AVERAGE
 from degan.training.protocol import Learner
 
-BUFFER = "running_var"
+VARIANCE_BUFFER = "running_var"
 FIX = (
     "self.model ends with the running statistics, which may only be averaged: apply momentum and other steps to "
     "self.model[self.trained] alone"
 )
-OF_PEERS = "a peer has sent it, or mode.codec is too coarse for it"
+PEER_CAUSE = "a peer has sent it, or mode.codec is too coarse for it"
 
 
 class Variances:
@@ -44,15 +44,15 @@ class Variances:
 
     @functools.cached_property
     def _layers(self) -> dict[str, nn.Module]:
-        return _with_variances(self._learner.trained_modules)
+        return _layers_with_variance(self._learner.trained_modules)
 
     def warn(self) -> None:
         """Log the first negative variance among the values that were loaded since the last call."""
         is_due = self._is_due
         self._is_due = False
-        if is_due and not self._has_logged and (problem := _negative(self._layers)):
+        if is_due and not self._has_logged and (problem := _find_negative_variance(self._layers)):
             self._has_logged = True
-            self._log(f"{problem}; {FIX if self._mode.is_own else OF_PEERS}")
+            self._log(f"{problem}; {FIX if self._mode.is_own else PEER_CAUSE}")
 
     def check(self) -> None:
         """As `warn`; in the last step also check the network that the run evaluates.
@@ -66,26 +66,26 @@ class Variances:
         self.warn()
         if self.is_last_step and self._has_logged and self._mode.is_own:
             networks = self._learner.modules
-            shown = AVERAGE if AVERAGE in networks else next(iter(networks))
-            if problem := _negative(_with_variances({shown: networks[shown]})):
+            evaluated = AVERAGE if AVERAGE in networks else next(iter(networks))
+            if problem := _find_negative_variance(_layers_with_variance({evaluated: networks[evaluated]})):
                 raise UsageError(f"{self._mode.algorithm}: {problem}; {FIX}")
 
 
-def _with_variances(networks: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
+def _layers_with_variance(networks: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
     return {
         name: layer
         for network, module in networks.items()
         for name, layer in module.named_modules(prefix=network)
-        if isinstance(getattr(layer, BUFFER, None), torch.Tensor)
+        if isinstance(getattr(layer, VARIANCE_BUFFER, None), torch.Tensor)
     }
 
 
-def _negative(layers: Mapping[str, nn.Module]) -> str:
+def _find_negative_variance(layers: Mapping[str, nn.Module]) -> str:
     """The first variance with which its layer gives NaN, as a message; "" if there is none."""
-    variances = [getattr(layer, BUFFER).detach() for layer in layers.values()]
+    variances = [getattr(layer, VARIANCE_BUFFER).detach() for layer in layers.values()]
     if not variances or not torch.cat([one if one.dim() == 1 else one.reshape(-1) for one in variances]).min() < 0:
         return ""
     for (name, layer), variance in zip(layers.items(), variances, strict=True):
         if (lowest := float(variance.min())) < -getattr(layer, "eps", 0.0):
-            return f"{name}.{BUFFER} is {lowest:.2g}, and with a negative variance BatchNorm gives NaN"
+            return f"{name}.{VARIANCE_BUFFER} is {lowest:.2g}, and with a negative variance BatchNorm gives NaN"
     return ""

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from degan.errors import SettingsError
-from degan.settings.schema.data import OF_SITES
+from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.experiment import Experiment
 
 
-def filled(experiment: Experiment) -> Experiment:
+def with_defaults(experiment: Experiment) -> Experiment:
     """Move named test sites to the end of `peers`, and fill in the implied settings. Raises SettingsError."""
     run, data = experiment.run, experiment.data
     _check_seats(experiment)
@@ -101,7 +101,7 @@ def _conflicts(experiment: Experiment, key: str) -> Iterator[str]:
         yield "applies to classifiers and custom models, but this experiment trains a GAN; remove it"
     if experiment.is_script:
         yield "degan cannot run a script's model without the script's training loop; remove it, or use --code"
-    if key != "run.cross_test" and (data.name not in OF_SITES or experiment.deals_samples):
+    if key != "run.cross_test" and (data.name not in SITE_DATASETS or experiment.splits_one_dataset):
         yield "needs sites with their own data; set data.name to folder or own, and data.split.kind to own"
 
     is_protected = experiment.has_epsilon or traits.has_noise or experiment.privacy.has_secure_sum

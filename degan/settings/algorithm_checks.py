@@ -13,14 +13,14 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterable, Iterator
 
-from degan.settings.syntax_trees import CONTRACT, ClassSource, find
-from degan.utils.spelling import near
+from degan.settings.syntax_trees import BASE_CLASSES_FILE, ClassSource, find
+from degan.utils.spelling import closest_match
 
-ALGORITHMS = ("OnGraph", "OnRounds", "OnAll", "OnEnd", "Algorithm")
+BASE_CLASSES = ("OnGraph", "OnRounds", "OnAll", "OnEnd", "Algorithm")
 # A class that uses one of these may have attributes that its source does not show.
-UNSEEN = {"setattr", "vars", "__dict__", "__getattr__", "__getattribute__", "__setattr__"}
+DYNAMIC_ATTRIBUTE_NAMES = {"setattr", "vars", "__dict__", "__getattr__", "__getattribute__", "__setattr__"}
 # This threshold matches a name with one extra or missing letter, or with two swapped letters.
-ALIKE = 0.81
+MIN_SIMILARITY = 0.81
 
 
 def check(one: ClassSource, settings: set[str], inherited: set[str]) -> None:
@@ -33,57 +33,61 @@ def check(one: ClassSource, settings: set[str], inherited: set[str]) -> None:
     Raises:
         UsageError: names the line, and the name that the author may have meant.
     """
-    family = list(one.family())
-    trees = dict.fromkeys(each.tree for each in family if each and each.file != CONTRACT)
+    hierarchy = list(one.family())
+    trees = dict.fromkeys(ancestor.tree for ancestor in hierarchy if ancestor and ancestor.file != BASE_CLASSES_FILE)
     nodes = [node for tree in trees for node in ast.walk(tree)]
-    read = {name for node in nodes for name in _read(node)}
-    if None in family or read & UNSEEN:
+    read = {name for node in nodes for name in _names_read(node)}
+    if None in hierarchy or read & DYNAMIC_ATTRIBUTE_NAMES:
         return
-    _check_settings(family, settings)
+    _check_settings(hierarchy, settings)
     known = one.contract() | inherited
     for name, line in one.members():
-        if name not in known | read and (right := near(name, known, ALIKE)):
-            raise one.error_at(line, f"nothing reads this name; did you mean {right}?", name)
-    known |= settings | {name for node in nodes for name in _bound(node)} | set(dir(object))
-    for each in family:
-        if each is None or each.is_of_degan:
+        if name not in known | read and (suggestion := closest_match(name, known, MIN_SIMILARITY)):
+            raise one.error_at(line, f"nothing reads this name; did you mean {suggestion}?", name)
+    known |= settings | {name for node in nodes for name in _names_bound(node)} | set(dir(object))
+    for ancestor in hierarchy:
+        if ancestor is None or ancestor.is_built_in:
             continue
-        for attribute in _self_attributes(each):
+        for attribute in _self_attributes(ancestor):
             if attribute.attr not in known:
-                right = near(attribute.attr, {name for name in known if not name.startswith("_")})
-                hint = f"; did you mean {right}?" if right else ""
-                raise each.error_at(attribute, f"there is no such attribute{hint}", attribute.attr)
+                suggestion = closest_match(attribute.attr, {name for name in known if not name.startswith("_")})
+                hint = f"; did you mean {suggestion}?" if suggestion else ""
+                raise ancestor.error_at(attribute, f"there is no such attribute{hint}", attribute.attr)
 
 
-def _check_settings(family: Iterable[ClassSource | None], settings: set[str]) -> None:
+def _check_settings(hierarchy: Iterable[ClassSource | None], settings: set[str]) -> None:
     """Refuse a method or an assigned attribute that has the name of a setting. Raises UsageError."""
-    for each in family:
-        if each is None or each.is_of_degan:
+    for ancestor in hierarchy:
+        if ancestor is None or ancestor.is_built_in:
             continue
-        for name, line in each.members():
+        for name, line in ancestor.members():
             if name in settings and isinstance(line, ast.FunctionDef):
-                raise each.error_at(line, "a setting has this name; choose another one for the method", name)
-        for attribute in _self_attributes(each):
+                raise ancestor.error_at(line, "a setting has this name; choose another one for the method", name)
+        for attribute in _self_attributes(ancestor):
             if attribute.attr in settings and isinstance(attribute.ctx, ast.Store):
                 problem = "this is a setting, which is read-only; keep changing state under another name"
-                raise each.error_at(attribute, problem, attribute.attr)
+                raise ancestor.error_at(attribute, problem, attribute.attr)
 
 
 def check_base(one: ClassSource) -> None:
     """Refuse a class that uses the algorithm interface but has no base class. Raises UsageError."""
-    contract = {name for each in ALGORITHMS if (base := find(CONTRACT, each)) for name, _ in base.members()}
-    own = {name for node in ast.walk(one.tree) for name in _bound(node)}
-    if not one.node.bases and any(attribute.attr in contract - own for attribute in _self_attributes(one)):
+    interface_names = {
+        name for each in BASE_CLASSES if (base := find(BASE_CLASSES_FILE, each)) for name, _ in base.members()
+    }
+    bound_names = {name for node in ast.walk(one.tree) for name in _names_bound(node)}
+    if not one.node.bases and any(
+        attribute.attr in interface_names - bound_names for attribute in _self_attributes(one)
+    ):
         raise one.error_at(
             one.node,
             f"derives from nothing; write class {one.node.name}(OnGraph), or another one of "
-            f"{', '.join(ALGORITHMS)}, and import it from degan.algorithms",
+            f"{', '.join(BASE_CLASSES)}, and import it from degan.algorithms",
         )
 
 
-def _self_attributes(one: ClassSource) -> Iterator[ast.Attribute]:
+def _self_attributes(source: ClassSource) -> Iterator[ast.Attribute]:
     """The accesses to attributes of `self` in the methods of a class."""
-    for method in one.node.body:
+    for method in source.node.body:
         if isinstance(method, ast.FunctionDef) and method.args.args and not method.decorator_list:
             yield from _attributes(method.args.args[0].arg, method.body)
 
@@ -101,7 +105,7 @@ def _attributes(name: str, nodes: Iterable[ast.AST]) -> Iterator[ast.Attribute]:
         yield from _attributes(name, ast.iter_child_nodes(node))
 
 
-def _read(node: ast.AST) -> Iterator[str]:
+def _names_read(node: ast.AST) -> Iterator[str]:
     """The names that a node reads. A string constant counts, since it may be passed to `getattr`."""
     match node:
         case ast.Name(id=name, ctx=ast.Load()) | ast.Attribute(attr=name, ctx=ast.Load()):
@@ -110,7 +114,7 @@ def _read(node: ast.AST) -> Iterator[str]:
             yield name
 
 
-def _bound(node: ast.AST) -> Iterator[str]:
+def _names_bound(node: ast.AST) -> Iterator[str]:
     """The names that a node binds."""
     match node:
         case ast.Name(id=name, ctx=ast.Store()) | ast.Attribute(attr=name, ctx=ast.Store()):

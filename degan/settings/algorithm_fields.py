@@ -14,12 +14,12 @@ from typing import Any, Literal
 import msgspec
 
 from degan.errors import SettingsError
-from degan.settings.renamed import GONE, KEYS
+from degan.settings.renamed import REMOVED_KEYS, RENAMED_KEYS
 from degan.settings.schema import base
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.settings.syntax_trees import ClassSource
-from degan.settings.validation import converted, field_types
+from degan.settings.validation import field_types, to_struct
 
 # The types that a custom setting may have.
 RANGES = ("Fraction", "Natural", "Positive", "Rate", "Seconds", "Weight")
@@ -27,9 +27,9 @@ TYPES: dict[str, Any] = {name: getattr(base, name) for name in RANGES}
 TYPES |= {"int": int, "float": float, "bool": bool, "str": str, "list": list, "tuple": tuple}
 
 # What an `OnAll` algorithm exchanges, by the method that it calls.
-EXCHANGED = {"combine": "gradients", "agree": "parameters"}
+EXCHANGE_BY_METHOD = {"combine": "gradients", "agree": "parameters"}
 # Attributes added to `Algorithm` after its release; existing algorithms may have settings with these names.
-PROVIDED = {"layers", "samples", "lr", "in_degree", "out_degree"}
+ADDED_ATTRIBUTES = {"layers", "samples", "lr", "in_degree", "out_degree"}
 # Class attributes that are not settings, even if they are annotated.
 DECLARATIONS = "search_space", "keep_local", "mixes_generators"
 
@@ -37,104 +37,111 @@ DECLARATIONS = "search_space", "keep_local", "mixes_generators"
 def fields_of(one: ClassSource, parent: type[ModeSettings]) -> Iterator[tuple[str, Any] | tuple[str, Any, Any]]:
     """The settings that a class declares: name, type, and the default if there is one."""
     inherited = dict(field_types(parent))
-    if issubclass(parent, PartialExchange) and (exchanged := _exchanged(one)):
+    if issubclass(parent, PartialExchange) and (exchanged := _infer_exchange(one)):
         inherited["exchange"] = Literal[exchanged]
         yield "exchange", Literal[exchanged], exchanged
-    for line in one.node.body:
-        match line:
+    for statement in one.node.body:
+        match statement:
             case ast.AnnAssign(target=ast.Name(id=name), annotation=annotation, value=value):
                 if name.startswith("_") or name in DECLARATIONS or "ClassVar" in ast.unparse(annotation):
                     continue
-                _check_name(one, line, name, parent)
-                kind = _type(one, line, name, annotation)
+                _check_name(one, statement, name, parent)
+                kind = _setting_type(one, statement, name, annotation)
             case ast.Assign(targets=[ast.Name(id=name)], value=value) if name in inherited:
                 kind = inherited[name]
             case ast.Assign(targets=targets):
                 names = [node.id for target in targets for node in ast.walk(target) if isinstance(node, ast.Name)]
-                if several := [name for name in names if name in inherited]:
-                    raise one.error_at(line, "is a setting; give each setting a line of its own", several[0])
+                if settings_assigned := [name for name in names if name in inherited]:
+                    raise one.error_at(
+                        statement, "is a setting; give each setting a line of its own", settings_assigned[0]
+                    )
                 continue
             case _:
                 continue
-        yield (name, kind) if value is None else (name, kind, _default(one, line, name, kind, value))
+        yield (name, kind) if value is None else (name, kind, _parse_default(one, statement, name, kind, value))
 
 
 def declarations_of(one: ClassSource) -> dict[str, Any]:
     """The class attributes that override attributes of `ModeSettings`. Raises UsageError."""
     types = {"keep_local": tuple[str, ...], "mixes_generators": bool}
     return {
-        name: _default(one, line, name, types[name], line.value)
-        for name, line in one.members()
-        if name in types and isinstance(line, ast.Assign | ast.AnnAssign) and line.value is not None
+        name: _parse_default(one, statement, name, types[name], statement.value)
+        for name, statement in one.members()
+        if name in types and isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None
     }
 
 
-def _exchanged(one: ClassSource) -> str:
+def _infer_exchange(source: ClassSource) -> str:
     """What an `OnAll` algorithm exchanges; "" if its source calls neither method, or both."""
-    attributes = {node.attr for node in ast.walk(one.node) if isinstance(node, ast.Attribute)}
-    exchanged = [value for method, value in EXCHANGED.items() if method in attributes]
+    attributes = {node.attr for node in ast.walk(source.node) if isinstance(node, ast.Attribute)}
+    exchanged = [value for method, value in EXCHANGE_BY_METHOD.items() if method in attributes]
     return exchanged[0] if len(exchanged) == 1 else ""
 
 
-def _check_name(one: ClassSource, line: ast.stmt, name: str, parent: type[ModeSettings]) -> None:
+def _check_name(source: ClassSource, statement: ast.stmt, name: str, parent: type[ModeSettings]) -> None:
     """Refuse a setting whose name is already in use. Raises UsageError."""
     if name in field_types(parent):
         fix = f"{name} is a setting already; give it another default without a type: {name} = ..."
-        raise one.error_at(line, fix, name)
-    if name in one.contract() - PROVIDED or name == "name" or hasattr(parent, name) or f"mode.{name}" in (*KEYS, *GONE):
-        raise one.error_at(line, "the base class already uses this name; choose another one", name)
+        raise source.error_at(statement, fix, name)
+    if (
+        name in source.contract() - ADDED_ATTRIBUTES
+        or name == "name"
+        or hasattr(parent, name)
+        or f"mode.{name}" in (*RENAMED_KEYS, *REMOVED_KEYS)
+    ):
+        raise source.error_at(statement, "the base class already uses this name; choose another one", name)
 
 
-def _type(one: ClassSource, line: ast.stmt, name: str, annotation: ast.expr) -> Any:
+def _setting_type(source: ClassSource, statement: ast.stmt, name: str, annotation: ast.expr) -> Any:
     """The type of a setting. Raises UsageError: the type is not supported."""
     try:
-        kind = _type_of(annotation)
+        kind = _resolve_annotation(annotation)
         # msgspec rejects unions that are ambiguous in a file.
         msgspec.json.Decoder(kind)
     except (TypeError, ValueError, SyntaxError):
         known = ", ".join(["Literal", *TYPES])
         problem = f"{ast.unparse(annotation)} is not a valid type for a setting; known: {known}, and | None"
-        raise one.error_at(line, f"{problem}. Create arrays and other state in start()", name) from None
+        raise source.error_at(statement, f"{problem}. Create arrays and other state in start()", name) from None
     return kind
 
 
-def _type_of(node: ast.expr) -> Any:
+def _resolve_annotation(node: ast.expr) -> Any:
     """Resolve an annotation to a type. Raises TypeError, ValueError, SyntaxError."""
     match node:
         case ast.Constant(value=None):
             return None
         case ast.Constant(value=str(text)):
-            return _type_of(ast.parse(text, mode="eval").body)
+            return _resolve_annotation(ast.parse(text, mode="eval").body)
         case ast.Name(id=word) | ast.Attribute(attr=word) if word in TYPES:
             return TYPES[word]
         case ast.BinOp(left=left, op=ast.BitOr(), right=right):
-            return _type_of(left) | _type_of(right)
+            return _resolve_annotation(left) | _resolve_annotation(right)
         case ast.Subscript(value=ast.Name(id="Literal") | ast.Attribute(attr="Literal"), slice=choices):
             return Literal[ast.literal_eval(choices)]
         case ast.Subscript(value=ast.Name(id="Optional") | ast.Attribute(attr="Optional"), slice=inner):
-            return _type_of(inner) | None
+            return _resolve_annotation(inner) | None
         case ast.Subscript(value=ast.Name(id="list"), slice=inner):
-            return list[_type_of(inner)]  # type: ignore[misc]
+            return list[_resolve_annotation(inner)]  # type: ignore[misc]
         case ast.Subscript(value=ast.Name(id="tuple"), slice=ast.Tuple(elts=[inner, ast.Constant(value=end)])) if (
             end is ...
         ):
-            return tuple[_type_of(inner), ...]  # type: ignore[misc]
+            return tuple[_resolve_annotation(inner), ...]  # type: ignore[misc]
         case ast.Subscript(value=ast.Name(id="tuple"), slice=ast.Tuple(elts=inner)):
-            return tuple[tuple(map(_type_of, inner))]  # type: ignore[misc]
+            return tuple[tuple(map(_resolve_annotation, inner))]  # type: ignore[misc]
     raise TypeError(ast.unparse(node))
 
 
-def _default(one: ClassSource, line: ast.stmt, name: str, kind: Any, value: ast.expr) -> Any:
+def _parse_default(source: ClassSource, statement: ast.stmt, name: str, kind: Any, value: ast.expr) -> Any:
     """The default of a setting, validated like a value from a file. Raises UsageError."""
     try:
-        given = ast.literal_eval(value)
+        literal = ast.literal_eval(value)
     except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
         problem = f"its default is {ast.unparse(value)[:40]}; write a plain value, such as 0.5 or 'mean'"
-        raise one.error_at(line, problem, name) from None
-    alone = msgspec.defstruct("Alone", [(name, kind)])
+        raise source.error_at(statement, problem, name) from None
+    single_field_struct = msgspec.defstruct("Alone", [(name, kind)])
     try:
-        default = getattr(converted({name: given}, alone), name)
+        default = getattr(to_struct({name: literal}, single_field_struct), name)
     except SettingsError as error:
         place, _, problem = str(error).partition(": ")
-        raise one.error_at(line, problem, place) from None
+        raise source.error_at(statement, problem, place) from None
     return msgspec.field(default_factory=lambda: copy.copy(default)) if isinstance(default, list) else default

@@ -46,27 +46,30 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.settings.syntax_trees import CONTRACT, ClassSource
-from degan.settings.validation import field_types, one_of
+from degan.settings.syntax_trees import BASE_CLASSES_FILE, ClassSource
+from degan.settings.validation import choices_hint, field_types
 
-LIBRARY = syntax_trees.HOME / "degan" / "library"
-MODES = syntax_trees.HOME / "degan" / "modes"
+LIBRARY_DIR = syntax_trees.HOME / "degan" / "library"
+MODES_DIR = syntax_trees.HOME / "degan" / "modes"
 # The settings struct for each base class of `degan.algorithms`, and for each built-in mode.
-OF_CONTRACT: dict[str, type[ModeSettings]] = {
+SETTINGS_BY_BASE_CLASS: dict[str, type[ModeSettings]] = {
     "Algorithm": Local,
     "OnAll": PartialExchange,
     "OnGraph": Gossip,
     "OnRounds": Federated,
     "OnEnd": AtTheEnd,
 }
-OF_MODES: dict[str, type[ModeSettings]] = {struct.__name__: struct for struct in get_args(Mode)}
-BY_TAG = {str(struct.__struct_config__.tag): struct for struct in OF_MODES.values()}
+SETTINGS_BY_MODE: dict[str, type[ModeSettings]] = {struct.__name__: struct for struct in get_args(Mode)}
+BY_TAG = {str(struct.__struct_config__.tag): struct for struct in SETTINGS_BY_MODE.values()}
 # The base structs of custom algorithms.
-BASES = {str(struct.__struct_config__.tag): struct for struct in (*OF_MODES.values(), *OF_CONTRACT.values())}
+BASES = {
+    str(struct.__struct_config__.tag): struct
+    for struct in (*SETTINGS_BY_MODE.values(), *SETTINGS_BY_BASE_CLASS.values())
+}
 DERIVES_FROM = "derives_from"
 
 # The settings structs of custom algorithms, keyed by `mode.name`.
-Own = Mapping[str, type[ModeSettings]]
+CustomSettings = Mapping[str, type[ModeSettings]]
 
 
 def tag_of(name: str) -> str:
@@ -79,82 +82,86 @@ def plain(name: str) -> str:
     return name.replace("_", "").lower()
 
 
-def in_file(file: str | Path) -> dict[str, type[ModeSettings]]:
+def settings_in_file(file: str | Path) -> dict[str, type[ModeSettings]]:
     """The settings of the algorithms at the top level of a user's file, keyed by `mode.name`.
 
     Raises:
         UsageError: the file is not valid Python, or an algorithm has an invalid setting; the message names the line.
     """
     path = Path(file)
-    found = {
-        name: one for name in syntax_trees.names(path) if (one := syntax_trees.find(path, name)) and not one.is_of_degan
+    sources = {
+        name: source
+        for name in syntax_trees.names(path)
+        if (source := syntax_trees.find(path, name)) and not source.is_built_in
     }
-    bases = {base for one in found.values() for base in one.bases()}
+    bases = {base for source in sources.values() for base in source.bases()}
     settings: dict[str, type[ModeSettings]] = {}
-    for name, one in found.items():
+    for name, source in sources.items():
         # A class that is imported only as a base class is not a candidate for training.
-        struct = _checked(one, name, settings) if one.file == path or one not in bases else None
+        struct = _checked_settings(source, name, settings) if source.file == path or source not in bases else None
         if struct is not None:
             settings[tag_of(name)] = struct
-        elif one not in bases:
-            algorithm_checks.check_base(one)
+        elif source not in bases:
+            algorithm_checks.check_base(source)
     return settings
 
 
-def of_class(loaded: type) -> Own:
-    """Like `in_file`, but for a loaded class, which may be defined in a function or a notebook cell."""
-    if not isinstance(loaded, type):
-        raise UsageError(f"algorithm: expected a class of your own, not an object of {type(loaded).__name__}")
-    folder, _, tag = loaded.__module__.rpartition(".")
-    if folder in ("degan.modes", "degan.library"):
-        return {tag: BY_TAG.get(tag) or of_library(tag)}
-    one = syntax_trees.text_of(loaded)
-    if one is None:
+def class_settings(cls: type) -> CustomSettings:
+    """Like `settings_in_file`, but for a loaded class, which may be defined in a function or a notebook cell."""
+    if not isinstance(cls, type):
+        raise UsageError(f"algorithm: expected a class of your own, not an object of {type(cls).__name__}")
+    package, _, tag = cls.__module__.rpartition(".")
+    if package in ("degan.modes", "degan.library"):
+        return {tag: BY_TAG.get(tag) or library_settings(tag)}
+    source = syntax_trees.source_of(cls)
+    if source is None:
         # A notebook records the source cell of a method, but not that of a class.
         raise UsageError(
-            f"algorithm: the source of {loaded.__name__} cannot be found; add a method to it, or define it in a file"
+            f"algorithm: the source of {cls.__name__} cannot be found; add a method to it, or define it in a file"
         )
-    struct = _checked(one, loaded.__name__, ())
+    struct = _checked_settings(source, cls.__name__, ())
     if struct is None:
-        raise one.error_at(one.node, "must derive from a class of degan.algorithms, such as OnRounds")
-    return {tag_of(loaded.__name__): struct}
+        raise source.error_at(source.node, "must derive from a class of degan.algorithms, such as OnRounds")
+    return {tag_of(cls.__name__): struct}
 
 
-def _checked(one: ClassSource, name: str, others: Iterable[str]) -> type[ModeSettings] | None:
+def _checked_settings(source: ClassSource, name: str, others: Iterable[str]) -> type[ModeSettings] | None:
     """Run the static checks on a class and return its settings struct; None if it is not an algorithm."""
-    struct = _settings(one, name, tag_of(name), is_own=True)
+    struct = _build_settings(source, name, tag_of(name), is_own=True)
     if struct is not None:
-        _check_name(one, name, others)
-        algorithm_checks.check(one, set(field_types(struct)), set(field_types(struct.__base__)))
+        _check_name(source, name, others)
+        algorithm_checks.check(source, set(field_types(struct)), set(field_types(struct.__base__)))
     return struct
 
 
-def _check_name(one: ClassSource, name: str, others: Iterable[str]) -> None:
+def _check_name(source: ClassSource, name: str, others: Iterable[str]) -> None:
     """Refuse a class with the name of a mode or of another algorithm of its file. Raises UsageError."""
     if taken := {plain(tag): tag for tag in (*BY_TAG, *others)}.get(plain(name)):
-        raise one.error_at(one.node, f"the name {taken} is taken; choose another one")
-    same = [line for line in one.tree.body if isinstance(line, ast.ClassDef) and line.name == one.node.name]
-    if one.node in same and len(same) > 1:
-        raise one.error_at(one.node, f"another class has the same name, in line {same[0].lineno}; rename one of them")
+        raise source.error_at(source.node, f"the name {taken} is taken; choose another one")
+    same = [line for line in source.tree.body if isinstance(line, ast.ClassDef) and line.name == source.node.name]
+    if source.node in same and len(same) > 1:
+        raise source.error_at(
+            source.node, f"another class has the same name, in line {same[0].lineno}; rename one of them"
+        )
 
 
-def in_library() -> list[str]:
+def library_names() -> list[str]:
     """The names of the built-in algorithms."""
-    return sorted(file.stem for file in LIBRARY.glob(f"[!_]*{syntax_trees.ENDING}"))
+    return sorted(file.stem for file in LIBRARY_DIR.glob(f"[!_]*{syntax_trees.SUFFIX}"))
 
 
 @functools.cache
-def of_library(tag: str) -> type[ModeSettings]:
+def library_settings(tag: str) -> type[ModeSettings]:
     """The settings of a built-in algorithm."""
-    file = LIBRARY / f"{tag}{syntax_trees.ENDING}"
+    file = LIBRARY_DIR / f"{tag}{syntax_trees.SUFFIX}"
     name = next(name for name in syntax_trees.names(file) if plain(name) == plain(tag))
-    one = syntax_trees.find(file, name)
-    struct = _settings(one, name, tag) if one else None
+    source = syntax_trees.find(file, name)
+    struct = _build_settings(source, name, tag) if source else None
     assert struct is not None, f"{file} has an algorithm with the name of the file"
     return struct
 
 
-def stored(mode: Any) -> Own:
+def from_stored_mode(mode: Any) -> CustomSettings:
     """The settings of a custom algorithm, from a stored `mode` block. Without the source, any value is accepted."""
     base = BASES.get(str(mode.get(DERIVES_FROM))) if isinstance(mode, dict) else None
     if base is None:
@@ -162,16 +169,16 @@ def stored(mode: Any) -> Own:
     tag = str(mode.get("name"))
     # Skip the base's attributes: they are inherited settings, or names that a setting must not shadow.
     fields = [(key, Any) for key in mode if str(key).isidentifier() and not hasattr(base, key) and key != "name"]
-    return {tag: _struct(tag, tag, fields, base, is_own=True)}
+    return {tag: _define_struct(tag, tag, fields, base, is_own=True)}
 
 
-def spelled(name: Any, own: Own) -> Any:
+def canonical_name(name: Any, own: CustomSettings) -> Any:
     """The canonical name of a mode or an algorithm, for `DiLoCo`, `diloco` and `di_lo_co` alike."""
-    tags = {plain(tag): tag for tag in (*in_library(), *BY_TAG, *own)}
+    tags = {plain(tag): tag for tag in (*library_names(), *BY_TAG, *own)}
     return tags.get(plain(name), name) if isinstance(name, str) else name
 
 
-def experiment(name: Any, own: Own) -> type[Experiment]:
+def experiment(name: Any, own: CustomSettings) -> type[Experiment]:
     """The type of an experiment whose `mode` has this name.
 
     Args:
@@ -182,34 +189,34 @@ def experiment(name: Any, own: Own) -> type[Experiment]:
     """
     if not isinstance(name, str) or name in BY_TAG:
         return Experiment
-    known = [*BY_TAG, *in_library(), *own]
+    known = [*BY_TAG, *library_names(), *own]
     if name not in known:
         hint = "" if own else " (an algorithm of your own needs --code FILE)"
-        raise SettingsError(f"mode.name: unknown mode {name!r}{hint}{one_of(name, known)}")
-    kind = Mode | (own.get(name) or of_library(name))
+        raise SettingsError(f"mode.name: unknown mode {name!r}{hint}{choices_hint(name, known)}")
+    kind = Mode | (own.get(name) or library_settings(name))
     options: Any = {"bases": (Experiment,), "module": __name__, "frozen": True, "kw_only": True}
     return msgspec.defstruct("Experiment", [("mode", kind, PartialExchange())], **options)  # type: ignore[return-value]
 
 
-def settings_of(name: Any, own: Own) -> type[ModeSettings] | None:
+def settings_of(name: Any, own: CustomSettings) -> type[ModeSettings] | None:
     """The settings of the mode or the algorithm of this name; None if the name is unknown."""
     name = str(name)
-    return BY_TAG.get(name) or own.get(name) or (of_library(name) if name in in_library() else None)
+    return BY_TAG.get(name) or own.get(name) or (library_settings(name) if name in library_names() else None)
 
 
-def own_defaults(struct: type) -> set[str]:
+def overridden_defaults(struct: type) -> set[str]:
     """The settings whose default an algorithm, or one of its base algorithms, overrides."""
     overridden: set[str] = set()
-    for one in struct.__mro__:
-        if one.__base__ is not None and issubclass(one.__base__, ModeSettings):
-            overridden.update(name for name in one.__base__.__struct_fields__ if name in vars(one)["__annotations__"])
+    for cls in struct.__mro__:
+        if cls.__base__ is not None and issubclass(cls.__base__, ModeSettings):
+            overridden.update(name for name in cls.__base__.__struct_fields__ if name in vars(cls)["__annotations__"])
     return overridden
 
 
 def default_block(struct: Any, name: str) -> dict[str, Any]:
     """An algorithm's overriding default for a block of settings, as plain values; empty without one."""
     # For an unknown mode this is the union of all modes, not a struct.
-    if not isinstance(struct, type) or name not in own_defaults(struct):
+    if not isinstance(struct, type) or name not in overridden_defaults(struct):
         return {}
     (default,) = [field.default for field in msgspec.structs.fields(struct) if field.name == name]
     return dict(msgspec.to_builtins(default)) if isinstance(default, msgspec.Struct) else {}
@@ -218,24 +225,24 @@ def default_block(struct: Any, name: str) -> dict[str, Any]:
 # --- source of a class ------------------------------------------------------------------------------
 
 
-def _settings(one: ClassSource, name: str, tag: str, is_own: bool = False) -> type[ModeSettings] | None:
+def _build_settings(source: ClassSource, name: str, tag: str, is_own: bool = False) -> type[ModeSettings] | None:
     """Build a class's settings struct from its inherited and declared settings; None if it is not an algorithm."""
-    if one.file == CONTRACT:
-        return OF_CONTRACT.get(name)
-    if one.file.parent == MODES and name in OF_MODES:
-        return OF_MODES[name]
-    bases = (_settings(each, each.node.name, tag_of(each.node.name), is_own) for each in one.bases() if each)
+    if source.file == BASE_CLASSES_FILE:
+        return SETTINGS_BY_BASE_CLASS.get(name)
+    if source.file.parent == MODES_DIR and name in SETTINGS_BY_MODE:
+        return SETTINGS_BY_MODE[name]
+    bases = (_build_settings(each, each.node.name, tag_of(each.node.name), is_own) for each in source.bases() if each)
     parent = next(filter(None, bases), None)
     if parent is None:
         return None
-    fields: list[Any] = list(fields_of(one, parent))
+    fields: list[Any] = list(fields_of(source, parent))
     if is_own and parent in BASES.values():
         base_tag = str(parent.__struct_config__.tag)
         fields.append((DERIVES_FROM, Literal[base_tag], base_tag))
-    return _struct(name, tag, fields, parent, is_own, **declarations_of(one))
+    return _define_struct(name, tag, fields, parent, is_own, **declarations_of(source))
 
 
-def _struct(
+def _define_struct(
     name: str, tag: str, fields: list[Any], base: type[ModeSettings], is_own: bool, **declared: Any
 ) -> type[ModeSettings]:
     namespace = {"is_own": is_own, **declared}

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 from degan.errors import UsageError
 from degan.settings import algorithms, helper_names, script, syntax_trees
 from degan.settings.schema.experiment import Experiment
-from degan.settings.syntax_trees import ENDING
+from degan.settings.syntax_trees import SUFFIX
 
 HELP = (
     "a Python file with your own algorithm, networks, data or callback: a class of degan.algorithms, which trains "
@@ -37,56 +37,56 @@ HELP = (
 )
 GAN = ("generator", "discriminator")
 # Overrides that reset the GAN settings when a classifier replaces the GAN.
-NO_GAN = ("loss=non_saturating", "regularisation={}", "conditional=false")
+RESET_GAN_OVERRIDES = ("loss=non_saturating", "regularisation={}", "conditional=false")
 TASK = helper_names.TASK
-NAMES = (*GAN, "classifier", *TASK, "dataset", "at_sync")
+HOOKS = (*GAN, "classifier", *TASK, "dataset", "at_sync")
 ALGORITHM = "algorithm"
-SCRIPT = ":script"
+SCRIPT_SUFFIX = ":script"
 SCRIPT_HELP = "your own training script, whose loop over epochs is degan.rounds(...); words after -- are its arguments"
 
 
 def as_script(file: str) -> str:
     """The value that stands for `--script FILE`."""
-    return file + SCRIPT
+    return file + SCRIPT_SUFFIX
 
 
 def is_script(given: str | None) -> bool:
-    return given is not None and given.endswith(SCRIPT)
+    return given is not None and given.endswith(SCRIPT_SUFFIX)
 
 
-def words(given: str | None) -> list[str]:
+def to_args(given: str | None) -> list[str]:
     """The command-line arguments for this `--code` or `--script` value; empty for None."""
     if given is None:
         return []
-    return ["--script", given.removesuffix(SCRIPT)] if is_script(given) else ["--code", given]
+    return ["--script", given.removesuffix(SCRIPT_SUFFIX)] if is_script(given) else ["--code", given]
 
 
 def add_options(parser: argparse.ArgumentParser, text: str = HELP) -> None:
     """Add `--code` and `--script`, which both set `code`."""
-    either = parser.add_mutually_exclusive_group()
-    either.add_argument("--code", metavar="FILE", help=text)
-    either.add_argument("--script", dest="code", metavar="FILE", type=as_script, help=SCRIPT_HELP)
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument("--code", metavar="FILE", help=text)
+    group.add_argument("--script", dest="code", metavar="FILE", type=as_script, help=SCRIPT_HELP)
 
 
-def split_words(given: Sequence[str]) -> tuple[list[str], list[str]]:
+def split_script_args(given: Sequence[str]) -> tuple[list[str], list[str]]:
     """Split the arguments into the command's and, with `--script`, the script's (those after `--`)."""
-    own = list(itertools.takewhile(lambda word: word != "--", given))
-    has_script = any(word.partition("=")[0] == "--script" for word in own)
-    return (own, list(given[len(own) + 1 :])) if has_script else (list(given), [])
+    command_args = list(itertools.takewhile(lambda word: word != "--", given))
+    has_script = any(word.partition("=")[0] == "--script" for word in command_args)
+    return (command_args, list(given[len(command_args) + 1 :])) if has_script else (list(given), [])
 
 
-def parted(given: str) -> tuple[str, dict[str, str]]:
+def parse_option(given: str) -> tuple[str, dict[str, str]]:
     """Split a `--code` value into its file and a map from each hook to its name in that file."""
     if is_script(given):
-        return given.removesuffix(SCRIPT), {}
-    file, colon, listed = given.rpartition(f"{ENDING}:")
+        return given.removesuffix(SCRIPT_SUFFIX), {}
+    file, colon, pairs_text = given.rpartition(f"{SUFFIX}:")
     if not colon:
-        return given, {name: name for name in NAMES}
-    pairs = [pair.partition("=") for pair in listed.split(",")]
-    known = (*NAMES, ALGORITHM)
-    if wrong := [name for name, _, own in pairs if name not in known or not own.isidentifier()]:
+        return given, {name: name for name in HOOKS}
+    pairs = [pair.partition("=") for pair in pairs_text.split(",")]
+    known = (*HOOKS, ALGORITHM)
+    if wrong := [name for name, _, user_name in pairs if name not in known or not user_name.isidentifier()]:
         raise UsageError(f"--code {given}: expected PART=NAME with a PART of {', '.join(known)}, found {wrong[0]!r}")
-    return file + ENDING, {name: own for name, _, own in pairs}
+    return file + SUFFIX, {name: user_name for name, _, user_name in pairs}
 
 
 def overrides(given: str | None) -> list[str]:
@@ -97,22 +97,22 @@ def overrides(given: str | None) -> list[str]:
     """
     if given is None:
         return []
-    file, parts = parted(given)[0], names_in(given)
+    file, hooks = parse_option(given)[0], hooks_in(given)
     if is_script(given):
-        return ["classifier.name=script", "model=null", "data.name=own", *NO_GAN]
-    missing = [name for name in GAN if name not in parts]
-    if not parts and not algorithms_in(given):
+        return ["classifier.name=script", "model=null", "data.name=own", *RESET_GAN_OVERRIDES]
+    missing = [name for name in GAN if name not in hooks]
+    if not hooks and not algorithms_in(given):
         raise UsageError(
-            f"--code {file}: defines none of {', '.join(NAMES)}, and no class that derives from one of degan.algorithms"
+            f"--code {file}: defines none of {', '.join(HOOKS)}, and no class that derives from one of degan.algorithms"
         )
     if len(missing) == 1:
         raise UsageError(f"--code {file}: a GAN needs both networks, and the function {missing[0]} is missing")
-    if not missing and "classifier" in parts:
+    if not missing and "classifier" in hooks:
         raise UsageError(f"--code {file}: has a GAN and a classifier, and a run trains one of them; use two files")
     changes = ["model.name=own", "classifier=null"] if not missing else []
-    changes += ["classifier.name=own", "model=null", *NO_GAN] if "classifier" in parts else []
-    changes += ["classifier.name=task", "model=null", *NO_GAN] if is_task(parts) else []
-    return changes + (["data.name=own"] if "dataset" in parts else [])
+    changes += ["classifier.name=own", "model=null", *RESET_GAN_OVERRIDES] if "classifier" in hooks else []
+    changes += ["classifier.name=task", "model=null", *RESET_GAN_OVERRIDES] if is_task(hooks) else []
+    return changes + (["data.name=own"] if "dataset" in hooks else [])
 
 
 def is_task(names: Collection[str]) -> bool:
@@ -120,22 +120,22 @@ def is_task(names: Collection[str]) -> bool:
     return "model" in names and not any(name in names for name in (*GAN, "classifier"))
 
 
-def algorithms_in(given: str) -> algorithms.Own:
+def algorithms_in(given: str) -> algorithms.CustomSettings:
     """The settings of the algorithms in a `--code` file, by name; with a PART=NAME list, only the listed one.
 
     Raises:
-        UsageError: as `degan.settings.algorithms.in_file`.
+        UsageError: as `degan.settings.algorithms.settings_in_file`.
     """
-    file, names = parted(given)
-    own = algorithms.in_file(file)
+    file, names = parse_option(given)
+    custom = algorithms.settings_in_file(file)
     return (
-        own
+        custom
         if file == given or is_script(given)
-        else {tag: one for tag, one in own.items() if one.__name__ == names.get(ALGORITHM)}
+        else {tag: one for tag, one in custom.items() if one.__name__ == names.get(ALGORITHM)}
     )
 
 
-def chosen(given: str, own: algorithms.Own, mode: Any) -> list[str]:
+def algorithm_override(given: str, own: algorithms.CustomSettings, mode: Any) -> list[str]:
     """The `--set` override that selects the file's algorithm, if the user has not set a mode.
 
     Args:
@@ -157,9 +157,9 @@ def for_workers(given: str | None, experiment: Experiment) -> str | None:
     """The `--code` value for a run's workers. It omits the file's algorithms if the settings select none of them."""
     if given is None or is_script(given) or experiment.mode.is_own or not algorithms_in(given):
         return given
-    file, names = parted(given)
-    listed = ",".join(f"{name}={names[name]}" for name in sorted(names_in(given)) if name != ALGORITHM)
-    return f"{file}:{listed}" if listed else None
+    file, names = parse_option(given)
+    pairs_text = ",".join(f"{name}={names[name]}" for name in sorted(hooks_in(given)) if name != ALGORITHM)
+    return f"{file}:{pairs_text}" if pairs_text else None
 
 
 class PackedCode(NamedTuple):
@@ -175,16 +175,16 @@ class PackedCode(NamedTuple):
 
     def words(self, folder: str = "") -> list[str]:
         """The arguments for a worker that has the file in `folder`, or by default in its working directory."""
-        return words(f"{folder}/{self.given}" if folder else self.given) if self.files else []
+        return to_args(f"{folder}/{self.given}" if folder else self.given) if self.files else []
 
 
-def parcel(given: str | None, experiment: Experiment) -> PackedCode:
+def pack(given: str | None, experiment: Experiment) -> PackedCode:
     """Pack a `--code` file. Raises UsageError: it, or a file that it imports, cannot be read."""
     given = for_workers(given, experiment)
     if given is None:
         return PackedCode({})
     script.check_steps(experiment)
-    file = parted(given)[0]
+    file = parse_option(given)[0]
     return PackedCode(files_of(file), Path(file).name + given[len(file) :])
 
 
@@ -197,46 +197,54 @@ def files_of(file: str) -> dict[str, str]:
             files[path.name] = path.read_text(encoding="utf-8")
         except (OSError, UnicodeDecodeError) as error:
             raise UsageError(f"--code {path}: {error}") from None
-        siblings = [path.with_name(f"{name}{ENDING}") for name in sorted(_imported(syntax_trees.parsed(str(path))))]
+        siblings = [
+            path.with_name(f"{name}{SUFFIX}") for name in sorted(_imported_modules(syntax_trees.parse_file(str(path))))
+        ]
         paths += [other for other in siblings if other not in paths and other.is_file()]
     return files
 
 
 def packages_beside(file: str) -> list[str]:
     """The sibling packages that the files of `files_of` import; they are not sent to other machines."""
-    names = {name for one in files_of(file) for name in _imported(syntax_trees.parsed(str(Path(file).with_name(one))))}
-    return sorted(name for name in names - {"degan"} if any(Path(file).with_name(name).glob(f"*{ENDING}")))
+    names = {
+        name
+        for one in files_of(file)
+        for name in _imported_modules(syntax_trees.parse_file(str(Path(file).with_name(one))))
+    }
+    return sorted(name for name in names - {"degan"} if any(Path(file).with_name(name).glob(f"*{SUFFIX}")))
 
 
-def _imported(tree: ast.Module) -> set[str]:
+def _imported_modules(tree: ast.Module) -> set[str]:
     """The top-level names of the modules that a file imports."""
     names = [alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names]
     names += [node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.module]
     return {name.partition(".")[0] for name in names}
 
 
-def names_in(given: str) -> set[str]:
+def hooks_in(given: str) -> set[str]:
     """The hooks that a file defines, found without running it; with a PART=NAME list, the listed ones.
 
     Raises:
         UsageError: the file cannot be read, or is not valid Python.
     """
-    file, names = parted(given)
-    found = bound_in(file)
+    file, names = parse_option(given)
+    bound = bound_in(file)
     if file != given:
         return set(names)
-    if found.isdisjoint(TASK):
-        return found
-    return found - helper_names.helpers(file, found, [one.__name__ for one in algorithms.in_file(file).values()])
+    if bound.isdisjoint(TASK):
+        return bound
+    return bound - helper_names.helpers(
+        file, bound, [one.__name__ for one in algorithms.settings_in_file(file).values()]
+    )
 
 
 def bound_in(file: str) -> set[str]:
-    """The entries of `NAMES` that a file binds, as hooks or as helpers. Raises like `names_in`."""
+    """The entries of `HOOKS` that a file binds, as hooks or as helpers. Raises like `hooks_in`."""
     path = Path(file).resolve()
-    return set(_bound(syntax_trees.parsed(file), path.parent, [path])) & set(NAMES)
+    return set(_bound_names(syntax_trees.parse_file(file), path.parent, [path])) & set(HOOKS)
 
 
-def _bound(node: ast.AST, home: Path, files: list[Path]) -> Iterator[str]:
+def _bound_names(node: ast.AST, home: Path, files: list[Path]) -> Iterator[str]:
     """The names that a module binds at top level, including in `if` and `try` blocks, except by `import NAME`.
 
     Args:
@@ -253,12 +261,12 @@ def _bound(node: ast.AST, home: Path, files: list[Path]) -> Iterator[str]:
                 pass  # This block does not run when the file is imported.
             case ast.ImportFrom(module=str(module), names=[ast.alias(name="*")], level=level):
                 other = (files[-1].parents[level - 1] if level else home).joinpath(*module.split("."))
-                for file in (other.with_name(other.name + ENDING), other / f"__init__{ENDING}"):
+                for file in (other.with_name(other.name + SUFFIX), other / f"__init__{SUFFIX}"):
                     if file.is_file() and file not in files:
-                        yield from _bound(syntax_trees.parsed(str(file)), home, [*files, file])
+                        yield from _bound_names(syntax_trees.parse_file(str(file)), home, [*files, file])
             case ast.ImportFrom(names=names):
                 yield from (one.asname or one.name for one in names)
             case ast.Name(id=name, ctx=ast.Store()):
                 yield name
             case _:
-                yield from _bound(child, home, files)
+                yield from _bound_names(child, home, files)

@@ -8,7 +8,7 @@ from degan.settings.security import read_secrets
 from peers.bus.redis.tls import Access
 
 # Loopback hosts, for which traffic stays on the machine.
-LOCAL = ("localhost", "127.0.0.1", "::1")
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
 def access_of(settings: Experiment, worker: int) -> tuple[Access, bytes | None]:
@@ -20,7 +20,7 @@ def access_of(settings: Experiment, worker: int) -> tuple[Access, bytes | None]:
     secrets = read_secrets(settings.security.folder, worker)
     for url in settings.peers if secrets.ca is not None and isinstance(settings.peers, list) else ():
         node = redis_urls.parse(url, "peers")
-        if node.scheme == "redis" and node.host not in LOCAL:
+        if node.scheme == "redis" and node.host not in LOOPBACK_HOSTS:
             raise UsageError(
                 f"peers: redis://{node.host} is not encrypted, but {settings.security.folder} has passwords and a CA; "
                 "write rediss://, or use the experiment file that `launch secure` wrote"

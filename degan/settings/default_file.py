@@ -9,7 +9,7 @@ from degan.errors import UsageError
 from degan.settings import code_option
 from degan.settings.loading import FILE, find_experiment
 
-VARIABLE = "DEGAN_CONFIG"
+ENV_VARIABLE = "DEGAN_CONFIG"
 
 
 def chosen_file(given: str | None, environment: Mapping[str, str]) -> str:
@@ -24,24 +24,24 @@ def chosen_file(given: str | None, environment: Mapping[str, str]) -> str:
     """
     if given is not None:
         return given
-    named = environment.get(VARIABLE)
-    if named is not None:
-        if not named.strip():
-            raise UsageError(f"{VARIABLE} is empty; set it to an experiment file, or unset it")
+    from_environment = environment.get(ENV_VARIABLE)
+    if from_environment is not None:
+        if not from_environment.strip():
+            raise UsageError(f"{ENV_VARIABLE} is empty; set it to an experiment file, or unset it")
         try:
-            find_experiment(named)
+            find_experiment(from_environment)
         except UsageError as error:
-            raise UsageError(f"{VARIABLE}: {error}") from None
-        return named
+            raise UsageError(f"{ENV_VARIABLE}: {error}") from None
+        return from_environment
     if Path(FILE).exists():
         return FILE
     raise UsageError(
-        f"no experiment given, and there is no {FILE} in this folder; name a file, set {VARIABLE} to one, or "
+        f"no experiment given, and there is no {FILE} in this folder; name a file, set {ENV_VARIABLE} to one, or "
         "write one with: degan new"
     )
 
 
 def file_for(given: str | None, environment: Mapping[str, str], code: str | None) -> str | None:
     """Like `chosen_file`, but None for a script unless a file is specified: a script needs no experiment file."""
-    is_named = given is not None or VARIABLE in environment
-    return chosen_file(given, environment) if is_named or not code_option.is_script(code) else None
+    is_specified = given is not None or ENV_VARIABLE in environment
+    return chosen_file(given, environment) if is_specified or not code_option.is_script(code) else None

@@ -18,12 +18,12 @@ from peers.errors import GraphError
 from peers.vectors.edges import Edges
 from peers.vectors.graph import Graph
 from peers.vectors.graph import build as build_graph
-from peers.vectors.graph_file import edges_of
+from peers.vectors.graph_file import parse_edges
 
 log = logging.getLogger(__name__)
 
 # The adjacency list of a complete graph of 1,000 workers takes 4 MB.
-MOST_BYTES = 16 * 1024**2
+MAX_FILE_BYTES = 16 * 1024**2
 
 
 def kind_of(block: msgspec.Struct) -> str:
@@ -48,7 +48,7 @@ def graph_of(settings: Experiment) -> Graph:
             degree=block.degree if isinstance(block, Regular | SmallWorld | Epidemic) else None,
             p=block.p if isinstance(block, SmallWorld | ErdosRenyi) else None,
             seed=spawn_seed(settings.seed if seed is None else seed, "graph"),
-            listed=_read(block.path, settings.workers) if isinstance(block, File) else None,
+            listed=_read_edge_file(block.path, settings.workers) if isinstance(block, File) else None,
             shape=block.shape if isinstance(block, Torus) else None,
             is_dynamic=is_dynamic,
             weights=mode.weights,
@@ -57,20 +57,20 @@ def graph_of(settings: Experiment) -> Graph:
         raise UsageError(f"mode.{error}") from None
 
     if isinstance(mode.noise, Zip) and not mode.noise.own_noise:
-        lonely = [worker for worker in range(settings.workers) if graph.degree(worker) < 2]
-        if lonely or (is_dynamic and kind_of(block) != "regular"):
-            who = f"worker {lonely[0]} has" if lonely else "a worker may have"
+        low_degree_workers = [worker for worker in range(settings.workers) if graph.degree(worker) < 2]
+        if low_degree_workers or (is_dynamic and kind_of(block) != "regular"):
+            who = f"worker {low_degree_workers[0]} has" if low_degree_workers else "a worker may have"
             raise UsageError(
                 f"mode.noise.kind: zip needs at least two neighbours for its noise to cancel, but {who} only one; set "
                 "mode.noise.own_noise: true, or choose another graph"
             )
     if graph.is_large and mode.gossip == "chebyshev":
-        _warn_of_gap(settings.workers)
+        _warn_slow_spectral_gap(settings.workers)
     return graph
 
 
 @functools.lru_cache(maxsize=1)
-def _warn_of_gap(workers: int) -> None:
+def _warn_slow_spectral_gap(workers: int) -> None:
     """Cached, so that a worker warns once although it builds its graph several times."""
     fix = "mode.gossip: plain starts at once"
     log.warning(
@@ -78,15 +78,17 @@ def _warn_of_gap(workers: int) -> None:
     )
 
 
-def _read(path: str, workers: int) -> Edges:
-    return _edges(text_files.read(expand(path, "mode.graph.path"), f"mode.graph: {path}", MOST_BYTES), workers, path)
+def _read_edge_file(path: str, workers: int) -> Edges:
+    return _parse_edge_file(
+        text_files.read(expand(path, "mode.graph.path"), f"mode.graph: {path}", MAX_FILE_BYTES), workers, path
+    )
 
 
 @functools.lru_cache(maxsize=1)
-def _edges(content: str, workers: int, path: str) -> Edges:
+def _parse_edge_file(content: str, workers: int, path: str) -> Edges:
     """Parse the edges of a graph file; cached, so that a worker warns once."""
-    plain = re.sub("#.*", "", content)
-    listed = edges_of(text_files.rows(plain, f"mode.graph: {path}", "\t;, "), workers, path)
-    if listed.has_more:
+    without_comments = re.sub("#.*", "", content)
+    parsed = parse_edges(text_files.rows(without_comments, f"mode.graph: {path}", "\t;, "), workers, path)
+    if parsed.has_more:
         log.warning("mode.graph: %s: an edge is two workers; further columns, such as weights, are ignored", path)
-    return listed.edges
+    return parsed.edges

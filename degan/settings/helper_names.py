@@ -22,7 +22,17 @@ from degan.settings import syntax_trees
 TASK = ("model", "loss", "metrics", "optimiser", "collate_fn")
 NETWORKS = ("generator", "discriminator", "classifier")
 # Expressions that cannot evaluate to a function or a module.
-VALUES = ast.Constant, ast.JoinedStr, ast.List, ast.Tuple, ast.Dict, ast.BinOp, ast.UnaryOp, ast.ListComp, ast.DictComp
+NON_CALLABLE_NODES = (
+    ast.Constant,
+    ast.JoinedStr,
+    ast.List,
+    ast.Tuple,
+    ast.Dict,
+    ast.BinOp,
+    ast.UnaryOp,
+    ast.ListComp,
+    ast.DictComp,
+)
 
 
 def helpers(file: str, bound: Collection[str], algorithms: Collection[str]) -> set[str]:
@@ -32,39 +42,39 @@ def helpers(file: str, bound: Collection[str], algorithms: Collection[str]) -> s
         bound: the hook names that the file defines or imports.
         algorithms: the names of its algorithms' classes.
     """
-    statements = list(syntax_trees.statements(syntax_trees.parsed(file)))
+    statements = list(syntax_trees.top_level_statements(syntax_trees.parse_file(file)))
     others = [name for name in bound if name not in TASK] + list(algorithms)
     if not others:
         return set()
 
     loops = [node for node in statements if isinstance(node, ast.For | ast.While)]
-    of_parts = _reached(statements, others)
-    used = of_parts | _reached(statements, [name for loop in loops for name in _globals_in(loop)])
-    values = set(_values(statements))
-    if "model" in bound and "model" not in values and not any(name in bound for name in NETWORKS):
-        has_loss = "loss" in bound and "loss" not in used | values
-        if any(map(_is_loss_of_batch, statements)) or (has_loss and "model" not in of_parts):
+    used_by_hooks = _reachable_names(statements, others)
+    used = used_by_hooks | _reachable_names(statements, [name for loop in loops for name in _globals_in(loop)])
+    non_callables = set(_non_callable_names(statements))
+    if "model" in bound and "model" not in non_callables and not any(name in bound for name in NETWORKS):
+        has_loss = "loss" in bound and "loss" not in used | non_callables
+        if any(map(_is_batch_loss, statements)) or (has_loss and "model" not in used_by_hooks):
             return set()
-        if "model" not in of_parts and _has_training_step(Path(file).resolve(), set()):
+        if "model" not in used_by_hooks and _has_training_step(Path(file).resolve(), set()):
             return {"loss"} & set(bound)
     return {name for name in TASK if name in bound and (name == "model" or name in used)}
 
 
 def also_used(file: str, names: Collection[str]) -> list[str]:
     """The hooks in `names` that other code in the file also uses, such as its own training loop."""
-    others = [node for node in syntax_trees.parsed(file).body if set(_defined_by(node)).isdisjoint(names)]
+    others = [node for node in syntax_trees.parse_file(file).body if set(_defined_by(node)).isdisjoint(names)]
     used = {name for node in others for name in _globals_in(node)}
     return [name for name in names if name in used]
 
 
-def _reached(statements: list[ast.stmt], roots: list[str]) -> set[str]:
+def _reachable_names(statements: list[ast.stmt], roots: list[str]) -> set[str]:
     """The roots, and all top-level names that their definitions use, transitively."""
     reached, waiting = set(roots), list(roots)
     while waiting:
         name = waiting.pop()
-        found = {one for node in statements if name in _defined_by(node) for one in _globals_in(node)}
-        waiting += found - reached
-        reached |= found
+        referenced = {one for node in statements if name in _defined_by(node) for one in _globals_in(node)}
+        waiting += referenced - reached
+        reached |= referenced
     return reached
 
 
@@ -89,7 +99,7 @@ def _globals_in(node: ast.stmt) -> set[str]:
     }
 
 
-def _values(statements: list[ast.stmt]) -> Iterator[str]:
+def _non_callable_names(statements: list[ast.stmt]) -> Iterator[str]:
     """The names whose last definition is not callable, and the names that are used like a loss tensor."""
     last: dict[str, ast.expr | None] = {}
     for node in statements:
@@ -98,16 +108,16 @@ def _values(statements: list[ast.stmt]) -> Iterator[str]:
                 last.update(zip(_defined_by(node), values, strict=False))
             case _:
                 last.update(dict.fromkeys(_defined_by(node), getattr(node, "value", None)))
-    yield from (name for name, value in last.items() if isinstance(value, VALUES))
+    yield from (name for name, value in last.items() if isinstance(value, NON_CALLABLE_NODES))
 
     for node in statements:
-        for one in () if isinstance(node, ast.FunctionDef | ast.ClassDef) else ast.walk(node):
-            match one:
+        for child in () if isinstance(node, ast.FunctionDef | ast.ClassDef) else ast.walk(node):
+            match child:
                 case ast.Attribute(value=ast.Name(id=name), attr="backward" | "item"):
                     yield name
 
 
-def _is_loss_of_batch(node: ast.stmt) -> bool:
+def _is_batch_loss(node: ast.stmt) -> bool:
     match node:
         case ast.FunctionDef(name="loss", args=ast.arguments(args=[_, ast.arg(arg="batch"), *_])):
             return True
@@ -120,7 +130,7 @@ def _has_training_step(file: Path, seen: set[Path]) -> bool:
         return False
     seen.add(file)
     with contextlib.suppress(UsageError, IndexError):
-        for node in ast.walk(syntax_trees.parsed(file)):
+        for node in ast.walk(syntax_trees.parse_file(file)):
             if isinstance(node, ast.FunctionDef) and node.name == "training_step":
                 return True
             if isinstance(node, ast.Import | ast.ImportFrom):

@@ -23,12 +23,12 @@ from degan.settings import (
     secure_sum,
     yaml_text,
 )
-from degan.settings.renamed import renamed_blocks, renamed_override
+from degan.settings.renamed import migrate_blocks, migrate_override
 from degan.settings.schema.base import Added, Private
-from degan.settings.schema.data import OF_SITES, Data, Own
+from degan.settings.schema.data import SITE_DATASETS, Data, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.script import Script
-from degan.settings.validation import converted, field_types, marked, shown, tagged
+from degan.settings.validation import as_tagged_union, field_types, format_value, marked_settings, to_struct
 from degan.settings.yaml_text import parse
 from degan.utils import text_files
 
@@ -36,18 +36,18 @@ from degan.utils import text_files
 FILE = "experiment.yaml"
 EXPERIMENTS = Path(__file__).parents[2] / "config" / "experiments"
 
-NO_ALGORITHMS: algorithms.Own = MappingProxyType({})
+NO_ALGORITHMS: algorithms.CustomSettings = MappingProxyType({})
 
 # UTF-16 takes twice the bytes; `parse` checks the decoded length.
-MOST_BYTES = 2 * yaml_text.MAX_BYTES
+MAX_FILE_BYTES = 2 * yaml_text.MAX_BYTES
 
-PRIVATE = tuple(marked(Private))
+PRIVATE = tuple(marked_settings(Private))
 # `agreed` omits these settings at these values.
-ONLY_WHEN_SET = marked(Added)
+ONLY_WHEN_SET = marked_settings(Added)
 
 # Settings that only classifiers, or only GANs, read. Workers that train the other kind need not agree on them.
-OF_CLASSIFIERS = ("classifier", "optimiser.lr")
-OF_GANS = (
+CLASSIFIER_SETTINGS = ("classifier", "optimiser.lr")
+GAN_SETTINGS = (
     *("model", "loss", "regularisation", "conditional"),
     *("optimiser.generator_lr", "optimiser.discriminator_lr", "optimiser.ema_decay"),
 )
@@ -104,58 +104,58 @@ def load(
         UsageError: the file is missing or cannot be read.
     """
     file = Path() if path is None else find_experiment(path)
-    data = {} if path is None else parse(text_files.read(file, str(file), MOST_BYTES), str(file))
+    data = {} if path is None else parse(text_files.read(file, str(file), MAX_FILE_BYTES), str(file))
     if not isinstance(data, dict):
-        found = "nothing" if data is None else shown(data)
+        found = "nothing" if data is None else format_value(data)
         raise SettingsError(f"{file}: expected a block of settings, which begins with name: NAME, found {found}")
-    data = renamed_blocks(data, is_start)
+    data = migrate_blocks(data, is_start)
     if file.name == FILE:
         data = relative_paths.rebased(data, file.parent, is_start)
     if code and code_option.is_script(code):
-        data = script.begun(data, code_option.parted(code)[0])
-    own = code_option.algorithms_in(code) if code else algorithms.stored(data.get("mode"))
-    data = _spelled(data, own)
+        data = script.with_initial_defaults(data, code_option.parse_option(code)[0])
+    custom = code_option.algorithms_in(code) if code else algorithms.from_stored_mode(data.get("mode"))
+    data = _with_canonical_mode(data, custom)
     if code and is_start and not any(item.partition("=")[0].strip() in ("mode", "mode.name") for item in overrides):
-        overrides = [*code_option.chosen(code, own, _mode_of(data)), *overrides]
+        overrides = [*code_option.algorithm_override(code, custom, _mode_name(data)), *overrides]
     if "data.name=own" in code_option.overrides(code) and isinstance(block := data.get("data"), dict):
         # The user's `dataset` function replaces a built-in dataset, and must not inherit its `data.root`.
         data["data"] = {
-            key: value for key, value in block.items() if key != "root" or block.get("name", "own") in OF_SITES
+            key: value for key, value in block.items() if key != "root" or block.get("name", "own") in SITE_DATASETS
         }
-    assignments = [setting for item in [*code_option.overrides(code), *overrides] for setting in _given(item)]
-    for keys, value in sorted(assignments, key=_rank):
-        _override(data, keys, value, own)
+    assignments = [setting for item in [*code_option.overrides(code), *overrides] for setting in _parse_override(item)]
+    for keys, value in sorted(assignments, key=_override_order):
+        _apply_override(data, keys, value, custom)
     if code_option.is_script(code):
         sets_steps = any(
             keys == ["run", "steps"] or keys == ["run"] and isinstance(one, dict) and "steps" in one
             for keys, one in assignments
         )
-        script.complete(data, algorithms.settings_of(_mode_of(data), own), sets_steps)
-    experiment = build(data, is_start, own)
+        script.complete(data, algorithms.settings_of(_mode_name(data), custom), sets_steps)
+    experiment = build(data, is_start, custom)
     if is_start:
         script.check(experiment)
     is_stored = not is_start and file.name == FILE and any(file.parent.glob("w[0-9]*"))
     return experiment.of_run(file.parent) if is_stored else experiment
 
 
-def _given(item: str) -> Iterator[tuple[list[str], Any]]:
+def _parse_override(item: str) -> Iterator[tuple[list[str], Any]]:
     """Parse one `--set` into pairs of key path and value. Raises SettingsError."""
     key, equals, value = item.partition("=")
     if not equals or not key.strip():
         # The item may be a URL with a password.
         raise SettingsError("--set ...: expected a.b=value")
-    for name, setting in renamed_override(key.strip(), parse(value, f"--set {key}")).items():
+    for name, setting in migrate_override(key.strip(), parse(value, f"--set {key}")).items():
         yield name.split("."), setting
 
 
-def _rank(override: tuple[list[str], Any]) -> tuple[bool, int]:
+def _override_order(override: tuple[list[str], Any]) -> tuple[bool, int]:
     """Sort key: tags and whole blocks first, outer before inner, because they decide which other keys exist."""
     keys, value = override
     decides = keys[-1] in ("name", "kind") or isinstance(value, dict)
     return not decides, len(keys) if decides else 0
 
 
-def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_ALGORITHMS) -> Experiment:
+def build(data: dict[str, Any], is_start: bool = True, own: algorithms.CustomSettings = NO_ALGORITHMS) -> Experiment:
     """Build an `Experiment` from plain values; see `load`.
 
     Args:
@@ -164,20 +164,22 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
     Raises:
         SettingsError: as `load`.
     """
-    own = own or algorithms.stored(data.get("mode"))
-    data = private_defaults.filled(pretrained_defaults.filled(_spelled(renamed_blocks(data, is_start), own)))
-    data |= {"peers": seats.listed(data["peers"])} if "peers" in data else {}
-    experiment = Experiment(**msgspec.structs.asdict(converted(data, algorithms.experiment(_mode_of(data), own))))
+    own = own or algorithms.from_stored_mode(data.get("mode"))
+    data = private_defaults.with_defaults(
+        pretrained_defaults.with_defaults(_with_canonical_mode(migrate_blocks(data, is_start), own))
+    )
+    data |= {"peers": seats.expand_relay(data["peers"])} if "peers" in data else {}
+    experiment = Experiment(**msgspec.structs.asdict(to_struct(data, algorithms.experiment(_mode_name(data), own))))
     if experiment.data.site_roots and "baseline" not in data.get("run", {}):
         # Several sites on one machine simulate a study, and the verdict is the result of interest.
         experiment = msgspec.structs.replace(experiment, run=msgspec.structs.replace(experiment.run, baseline=True))
     if isinstance(experiment.peers, list):
-        peers = [redis_urls.checked(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
+        peers = [redis_urls.normalise_url(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
         experiment = msgspec.structs.replace(experiment, peers=peers)
-    experiment = across_sites.filled(experiment)
+    experiment = across_sites.with_defaults(experiment)
     if is_start:
         across_sites.check(experiment)
-        experiment = secure_sum.filled(experiment, data)
+        experiment = secure_sum.with_defaults(experiment, data)
         secure_sum.check(experiment)
         script.check_algorithm(experiment)
         private_defaults.check(experiment)
@@ -190,24 +192,26 @@ def build(data: dict[str, Any], is_start: bool = True, own: algorithms.Own = NO_
 def dump(experiment: Experiment) -> str:
     """The resolved settings as YAML; `load` of that file gives the same `Experiment`."""
     absent = "model" if experiment.model is None else "classifier"
-    data = {key: value for key, value in _plain(experiment).items() if key != absent}
+    data = {key: value for key, value in _to_dict(experiment).items() if key != absent}
     if experiment.script == Script():
         del data["script"]
     if experiment.is_script:
         # A script trains by itself, so these blocks have no effect.
-        data = {key: value for key, value in data.items() if key not in (*OF_GANS, "optimiser", "class_statistics")}
+        data = {
+            key: value for key, value in data.items() if key not in (*GAN_SETTINGS, "optimiser", "class_statistics")
+        }
     return yaml_text.dump(data)
 
 
 def changed(experiment: Experiment, **values: Any) -> Experiment:
     """Return a copy with whole blocks or top-level settings, such as `peers`, replaced. Raises like `build`."""
     mode = experiment.mode
-    own = {str(mode.__struct_config__.tag): type(mode)} if mode.is_own else {}
-    plain = {**yaml_text.parse(dump(experiment), "the settings"), **values}
-    if experiment.run.test_sites and "#" not in str(seats.listed(plain["peers"])):
+    custom = {str(mode.__struct_config__.tag): type(mode)} if mode.is_own else {}
+    settings_dict = {**yaml_text.parse(dump(experiment), "the settings"), **values}
+    if experiment.run.test_sites and "#" not in str(seats.expand_relay(settings_dict["peers"])):
         # The new peers have no names.
-        plain["run"] = plain["run"] | {"test_sites": experiment.test_workers}
-    return build(plain, own=own)
+        settings_dict["run"] = settings_dict["run"] | {"test_sites": experiment.test_workers}
+    return build(settings_dict, own=custom)
 
 
 def for_sites(experiment: Experiment) -> Experiment:
@@ -223,9 +227,9 @@ def for_sites(experiment: Experiment) -> Experiment:
 
 def agreed(experiment: Experiment) -> dict[str, Any]:
     """The settings on which all workers must agree: `{"mode.slack": 2, ...}`."""
-    flat = _flatten(_plain(experiment))
-    unread = OF_CLASSIFIERS if experiment.classifier is None else OF_GANS
-    shared = {key: value for key, value in flat.items() if key not in PRIVATE and not key.startswith(unread)}
+    flat = _flatten(_to_dict(experiment))
+    unused_prefixes = CLASSIFIER_SETTINGS if experiment.classifier is None else GAN_SETTINGS
+    shared = {key: value for key, value in flat.items() if key not in PRIVATE and not key.startswith(unused_prefixes)}
     shared = {key: value for key, value in shared.items() if (key, value) not in ONLY_WHEN_SET.items()}
     shared["peers (how many)"] = experiment.workers
     return shared
@@ -239,11 +243,11 @@ def between_workers(experiment: Experiment) -> dict[str, Any]:
     return shared
 
 
-def _plain(experiment: Experiment) -> dict[str, Any]:
+def _to_dict(experiment: Experiment) -> dict[str, Any]:
     """The settings as plain values, without what `Experiment.of_run` adds."""
-    plain: dict[str, Any] = msgspec.to_builtins(experiment)
-    data = {key: plain["data"][key] for key in Data.__struct_fields__}
-    return plain | {"data": data | {"root": experiment.data.site_roots or experiment.data.root}}
+    settings_dict: dict[str, Any] = msgspec.to_builtins(experiment)
+    data = {key: settings_dict["data"][key] for key in Data.__struct_fields__}
+    return settings_dict | {"data": data | {"root": experiment.data.site_roots or experiment.data.root}}
 
 
 def _flatten(data: Any, path: str = "") -> dict[str, Any]:
@@ -255,28 +259,28 @@ def _flatten(data: Any, path: str = "") -> dict[str, Any]:
     return flat
 
 
-def _mode_of(data: dict[str, Any]) -> Any:
+def _mode_name(data: dict[str, Any]) -> Any:
     """The name of the mode in an experiment file's blocks; partial exchange by default."""
     mode = data.get("mode", {"name": "partial_exchange"})
     return mode.get("name") if isinstance(mode, dict) else None
 
 
-def _spelled(data: dict[str, Any], own: algorithms.Own) -> dict[str, Any]:
+def _with_canonical_mode(data: dict[str, Any], own: algorithms.CustomSettings) -> dict[str, Any]:
     """An experiment file's blocks, with the canonical name of the mode."""
     mode = data.get("mode")
     if not isinstance(mode, dict) or "name" not in mode:
         return data
-    return {**data, "mode": {**mode, "name": algorithms.spelled(mode["name"], own)}}
+    return {**data, "mode": {**mode, "name": algorithms.canonical_name(mode["name"], own)}}
 
 
-def _override(data: dict[str, Any], keys: list[str], value: Any, own: algorithms.Own) -> None:
+def _apply_override(data: dict[str, Any], keys: list[str], value: Any, own: algorithms.CustomSettings) -> None:
     is_mode = keys == ["mode", "name"]
-    value = algorithms.spelled(value, own) if is_mode else value
+    value = algorithms.canonical_name(value, own) if is_mode else value
     # A top-level override does not look up the mode, so that it can replace the block of an unknown mode.
-    kind: Any = Experiment if len(keys) == 1 else algorithms.experiment(value if is_mode else _mode_of(data), own)
+    kind: Any = Experiment if len(keys) == 1 else algorithms.experiment(value if is_mode else _mode_name(data), own)
     block: dict[str, Any] = data
     for depth, key in enumerate(keys[:-1]):
-        union = tagged(kind)
+        union = as_tagged_union(kind)
         chosen = union[1].get(str(block.get(union[0])), kind) if union else kind
         inner = block.setdefault(key, algorithms.default_block(chosen, key) if block is data.get("mode") else {})
         if not isinstance(inner, dict):
@@ -284,13 +288,13 @@ def _override(data: dict[str, Any], keys: list[str], value: Any, own: algorithms
         kind = field_types(chosen).get(key)
         block = inner
     last = keys[-1]
-    union = tagged(kind)
+    union = as_tagged_union(kind)
     if union and last == union[0] and isinstance(value, str) and value in union[1]:
         chosen = union[1][value]
         allowed = set(field_types(chosen))
         if is_mode and block.get(last) != value:
             # Some defaults define the algorithm, such as the graph of Epidemic Learning.
-            allowed -= algorithms.own_defaults(chosen)
+            allowed -= algorithms.overridden_defaults(chosen)
         for key in [key for key in block if key not in allowed]:
             del block[key]
     block[last] = value

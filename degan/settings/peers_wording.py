@@ -47,13 +47,13 @@ SITE_FIXES = {
 # `degan join` always resumes, and has no option for it.
 SITE_TERMS = TERMS | {"resume": "`degan join`"}
 # The Redis of a study's organiser is its relay.
-LEADER_FIXES = {"refused": "start the relay there with `degan relay`, or correct peers.relay"}
+ORGANISER_FIXES = {"refused": "start the relay there with `degan relay`, or correct peers.relay"}
 
 
 @contextlib.contextmanager
-def in_degans_words(is_site: bool = False, is_leader: bool = False) -> Iterator[None]:
+def degan_wording(is_site: bool = False, is_leader: bool = False) -> Iterator[None]:
     """A context in which the messages of `peers` use degan's terms, and the fixes for the user's role."""
     is_site = is_site or INVITED in os.environ
-    fixes = SITE_FIXES if is_site else LEADER_FIXES if is_leader else {}
+    fixes = SITE_FIXES if is_site else ORGANISER_FIXES if is_leader else {}
     with wording.using(wording.Wording(SITE_TERMS if is_site else TERMS, fixes)):
         yield

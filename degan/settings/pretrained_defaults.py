@@ -9,10 +9,10 @@ FINE_TUNING_LR = 1e-5
 # A worker connects to its peers only after it has extracted its features.
 CONNECT_TIMEOUT_S = 600
 # The validation fraction that `degan new` sets for a task, for selecting its personal model.
-VALIDATION = 0.2
+VALIDATION_FRACTION = 0.2
 
 
-def filled(data: dict[str, Any]) -> dict[str, Any]:
+def with_defaults(data: dict[str, Any]) -> dict[str, Any]:
     """Add the defaults to an experiment file's blocks: one round of all workers, or a fine-tuning learning rate."""
     classifier = data.get("classifier")
     if not isinstance(classifier, dict) or classifier.get("name") != "pretrained":

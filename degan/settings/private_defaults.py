@@ -23,14 +23,19 @@ ROUNDS = {"classifier": 61, "model": 5}
 SPARE_ROUNDS = 4
 # An adaptive deadline would reveal how long the sites compute.
 DEADLINE_S = 300.0
-MODE: dict[str, Any] = {"fraction": 1.0, "weighting": "uniform", "quorum": 1.0, "share_histograms": False}
-FREE_OF_MODE = ("leaders", "standby", "deadline")
-DATA = ("folder", "digits", "mnist", "fashion-mnist", "cifar10", "femnist")
+REQUIRED_MODE_SETTINGS: dict[str, Any] = {
+    "fraction": 1.0,
+    "weighting": "uniform",
+    "quorum": 1.0,
+    "share_histograms": False,
+}
+FREE_MODE_SETTINGS = ("leaders", "standby", "deadline")
+SUPPORTED_DATASETS = ("folder", "digits", "mnist", "fashion-mnist", "cifar10", "femnist")
 # The splits that give each sample to one worker, and drop none because of another sample.
-SPLITS = Own | Iid | Classes | Dirichlet | Mixed | People
+SUPPORTED_SPLITS = Own | Iid | Classes | Dirichlet | Mixed | People
 
 
-def filled(data: dict[str, Any]) -> dict[str, Any]:
+def with_defaults(data: dict[str, Any]) -> dict[str, Any]:
     """Add the defaults of the private recipe to an experiment file's blocks."""
     names = [key for key in ROUNDS if isinstance(data.get(key), dict) and data[key].get("name") == "private"]
     if not names:
@@ -40,7 +45,11 @@ def filled(data: dict[str, Any]) -> dict[str, Any]:
     defaults: dict[str, dict[str, Any]] = {"run": run, "bus": {"on_isolation": "wait"}}
     mode = data.get("mode", {})
     if isinstance(mode, dict) and mode.get("name", "federated") == "federated":
-        defaults["mode"] = {"name": "federated", **MODE, "deadline": {"floor_s": DEADLINE_S, "ceiling_s": DEADLINE_S}}
+        defaults["mode"] = {
+            "name": "federated",
+            **REQUIRED_MODE_SETTINGS,
+            "deadline": {"floor_s": DEADLINE_S, "ceiling_s": DEADLINE_S},
+        }
     top: dict[str, Any] = {"connect_timeout_s": CONNECT_TIMEOUT_S}
     if names[0] == "model":
         defaults["optimiser"], top["conditional"] = {"ema_decay": 0.0}, True
@@ -74,9 +83,9 @@ def check(settings: Experiment) -> None:
             "mode.name: federated, also for one worker"
         )
     _check_data(settings)
-    for key, (value, needed) in _fixed(settings, settings.mode).items():
-        if value != needed:
-            shown = msgspec.json.encode(needed).decode()
+    for key, (value, required) in _required_values(settings, settings.mode).items():
+        if value != required:
+            shown = msgspec.json.encode(required).decode()
             raise SettingsError(f"{key}: with privacy.epsilon it must be {shown}; leave it out")
     if settings.mode.deadline.floor_s != settings.mode.deadline.ceiling_s:
         raise SettingsError(
@@ -87,9 +96,9 @@ def check(settings: Experiment) -> None:
 
 
 def _check_noise(privacy: Privacy, workers: int) -> None:
-    given, defaults = msgspec.structs.asdict(privacy), msgspec.structs.asdict(Privacy())
+    actual, defaults = msgspec.structs.asdict(privacy), msgspec.structs.asdict(Privacy())
     for name in ("delta", "budget", "colluders", "tick_s"):
-        if privacy.epsilon is None and given[name] != defaults[name]:
+        if privacy.epsilon is None and actual[name] != defaults[name]:
             raise SettingsError(f"privacy.{name}: has no effect without privacy.epsilon; set that, or leave it out")
     if privacy.colluders is not None and not privacy.has_secure_sum:
         raise SettingsError("privacy.colluders: sites share the noise only with privacy.secure_sum; set that too")
@@ -99,19 +108,19 @@ def _check_noise(privacy: Privacy, workers: int) -> None:
             "would reveal something about a sum that has only part of the noise; leave it out"
         )
     if privacy.noise_sites(workers) < 1:
-        least = privacy.least_sites(workers)
+        min_sites = privacy.min_sites(workers)
         raise SettingsError(
-            f"privacy.colluders: must be less than {least}, the minimum number of sites in a sum; lower it"
+            f"privacy.colluders: must be less than {min_sites}, the minimum number of sites in a sum; lower it"
         )
 
 
 def _check_data(settings: Experiment) -> None:
     data = settings.data
-    if data.name not in DATA:
+    if data.name not in SUPPORTED_DATASETS:
         raise SettingsError(
             f"privacy.epsilon: degan cannot account for data.name: {data.name}; use images in a folder or an .npz file"
         )
-    if not isinstance(data.split, SPLITS):
+    if not isinstance(data.split, SUPPORTED_SPLITS):
         raise SettingsError(
             f"data.split.kind: {data.split.__struct_config__.tag} repeats or drops samples, which privacy.epsilon does "
             "not account for; use own, iid, classes or dirichlet"
@@ -121,7 +130,7 @@ def _check_data(settings: Experiment) -> None:
             raise SettingsError(f"data.{key}: with privacy.epsilon it must not be inferred from the data; declare it")
 
 
-def _fixed(settings: Experiment, mode: Federated) -> dict[str, tuple[object, object]]:
+def _required_values(settings: Experiment, mode: Federated) -> dict[str, tuple[object, object]]:
     """The settings that differential privacy fixes: key -> (given value, required value)."""
     is_generator, run = settings.classifier is None, settings.run
     fixed: dict[str, tuple[object, object]] = {
@@ -140,17 +149,17 @@ def _fixed(settings: Experiment, mode: Federated) -> dict[str, tuple[object, obj
         "run.share_classes": (run.share_classes, False),
         "bus.on_isolation": (settings.bus.on_isolation, "wait"),
     }
-    if settings.privacy.has_secure_sum or settings.deals_samples or settings.bus.begin_with == 1:
+    if settings.privacy.has_secure_sum or settings.splits_one_dataset or settings.bus.begin_with == 1:
         # Only sites that add the full noise to sums of their own data can do without the others.
         fixed["bus.begin_with"] = settings.bus.begin_with, None
     blocks: dict[str, tuple[msgspec.Struct, msgspec.Struct]] = {
-        "mode": (mode, Federated(**MODE)),
+        "mode": (mode, Federated(**REQUIRED_MODE_SETTINGS)),
         "optimiser": (settings.optimiser, Optimiser(ema_decay=0.0) if is_generator else Optimiser()),
         "regularisation": (settings.regularisation, Regularisation()),
     }
-    for name, (given, needed) in blocks.items():
-        values = msgspec.structs.asdict(given)
-        for key, value in msgspec.structs.asdict(needed).items():
-            if key not in FREE_OF_MODE:
+    for name, (actual, required) in blocks.items():
+        values = msgspec.structs.asdict(actual)
+        for key, value in msgspec.structs.asdict(required).items():
+            if key not in FREE_MODE_SETTINGS:
                 fixed[f"{name}.{key}"] = values[key], value
     return fixed

@@ -13,17 +13,17 @@ from degan.errors import SettingsError
 
 log = logging.getLogger(__name__)
 
-KEYS = {"mode.carry": "mode.exchange", "mode.hostile": "mode.byzantine", "bus.strikes": "bus.offences"}
-VALUES = {"mode.own": {"fresh": "immediate", "published": "delayed"}}
-GONE = {"mode.remote": "lump", "bus.minority": "pause"}
+RENAMED_KEYS = {"mode.carry": "mode.exchange", "mode.hostile": "mode.byzantine", "bus.strikes": "bus.offences"}
+RENAMED_VALUES = {"mode.own": {"fresh": "immediate", "published": "delayed"}}
+REMOVED_KEYS = {"mode.remote": "lump", "bus.minority": "pause"}
 # For each removed key and its discontinued value: the replacement settings, and a description of their effect.
-REPLACED: dict[tuple[str, str], tuple[dict[str, Any], str]] = {
+REMOVED_VALUES: dict[tuple[str, str], tuple[dict[str, Any], str]] = {
     ("mode.remote", "hold"): ({}, "the peers' gradients are applied at once"),
     ("bus.minority", "alone"): ({"bus.min_peers": 0}, "bus.min_peers is 0, so that a worker trains on alone"),
 }
 
 
-def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
+def migrate_settings(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
     """Translate settings, given by dotted key, to their current names.
 
     Args:
@@ -37,26 +37,26 @@ def renamed(flat: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
         _warn(is_start, "mode.updates: alternating now needs mode.exchange: parameters; the updates are simultaneous")
         replaced["mode.updates"] = "simultaneous"
     for key, value in flat.items():
-        if (key, str(value)) in REPLACED:
-            settings, effect = REPLACED[key, value]
+        if (key, str(value)) in REMOVED_VALUES:
+            settings, effect = REMOVED_VALUES[key, value]
             _warn(is_start, f"{key}: there is no {value!r} any more; {effect}")
             replaced |= settings
             continue
-        if key in GONE:
-            if is_start and value != GONE[key]:
+        if key in REMOVED_KEYS:
+            if is_start and value != REMOVED_KEYS[key]:
                 raise SettingsError(
-                    f"{key}: unknown value {value!r}; this setting is now always {GONE[key]!r}, so remove it"
+                    f"{key}: unknown value {value!r}; this setting is now always {REMOVED_KEYS[key]!r}, so remove it"
                 )
-            _warn(is_start, f"{key}: it is always {GONE[key]} now; remove it")
+            _warn(is_start, f"{key}: it is always {REMOVED_KEYS[key]} now; remove it")
             continue
-        if key in KEYS and KEYS[key] in flat:
-            raise SettingsError(f"{key}: the old name of {KEYS[key]}, which is given too; remove one")
-        if key in KEYS:
-            _warn(is_start, f"{key}: the old name of {KEYS[key]}")
-        if isinstance(value, str) and value in VALUES.get(key, {}):
-            _warn(is_start, f"{key}: {value} is the old name of {VALUES[key][value]}")
-            value = VALUES[key][value]
-        current[KEYS.get(key, key)] = value
+        if key in RENAMED_KEYS and RENAMED_KEYS[key] in flat:
+            raise SettingsError(f"{key}: the old name of {RENAMED_KEYS[key]}, which is given too; remove one")
+        if key in RENAMED_KEYS:
+            _warn(is_start, f"{key}: the old name of {RENAMED_KEYS[key]}")
+        if isinstance(value, str) and value in RENAMED_VALUES.get(key, {}):
+            _warn(is_start, f"{key}: {value} is the old name of {RENAMED_VALUES[key][value]}")
+            value = RENAMED_VALUES[key][value]
+        current[RENAMED_KEYS.get(key, key)] = value
     return current | replaced
 
 
@@ -65,20 +65,20 @@ def _warn(is_start: bool, text: str) -> None:
         log.warning("%s", text)
 
 
-def renamed_blocks(data: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
-    """Apply `renamed` to an experiment file's blocks; the rest of the file stays as it is.
+def migrate_blocks(data: dict[str, Any], is_start: bool = True) -> dict[str, Any]:
+    """Apply `migrate_settings` to an experiment file's blocks; the rest of the file stays as it is.
 
     Raises:
-        SettingsError: as `renamed`.
+        SettingsError: as `migrate_settings`.
     """
-    found = dict(data)
+    migrated = dict(data)
     for block in ("mode", "bus"):
         if isinstance(data.get(block), dict):
-            flat = renamed({f"{block}.{key}": value for key, value in data[block].items()}, is_start)
-            found[block] = {key.partition(".")[2]: value for key, value in flat.items()}
-    return found
+            flat = migrate_settings({f"{block}.{key}": value for key, value in data[block].items()}, is_start)
+            migrated[block] = {key.partition(".")[2]: value for key, value in flat.items()}
+    return migrated
 
 
-def renamed_override(key: str, value: Any) -> dict[str, Any]:
-    """Apply `renamed` to a setting or a whole block from the command line. Raises SettingsError."""
-    return renamed_blocks({key: value}) if isinstance(value, dict) else renamed({key: value})
+def migrate_override(key: str, value: Any) -> dict[str, Any]:
+    """Apply `migrate_settings` to a setting or a whole block from the command line. Raises SettingsError."""
+    return migrate_blocks({key: value}) if isinstance(value, dict) else migrate_settings({key: value})

@@ -19,19 +19,19 @@ from degan.errors import SettingsError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
-from degan.settings.schema.modes import InRounds
+from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.federated import Federated
-from degan.settings.schema.modes.optional import optional
+from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.schema.script import Script
 
 # How long a live worker may take for one pass.
-LONGEST_PASS_S = 7 * 86_400.0
+MAX_PASS_S = 7 * 86_400.0
 # How long workers wait for a script that has not reached its loop: in general, and under `degan local`, where they can
 # see that it is running.
-START_S, LOCAL_START_S = 600.0, 15.0
+START_TIMEOUT_S, LOCAL_START_TIMEOUT_S = 600.0, 15.0
 # The built-in algorithms that cannot train a script, which provides only its weights; each with the reason.
-NEEDS = {
+UNSUPPORTED_ALGORITHMS = {
     "fedprox": "corrects each gradient",
     "scaffold": "corrects each gradient",
     "gradient_tracking": "exchanges each gradient",
@@ -41,9 +41,9 @@ NEEDS = {
     "cellular": "takes each step of a GAN itself",
     "one_shot": "distils degan's own classifiers",
 }
-AVERAGING = "federated, fedadam, diloco, slowmo, gossip or partial_exchange"
+SUPPORTED_ALGORITHMS_TEXT = "federated, fedadam, diloco, slowmo, gossip or partial_exchange"
 RUN = {"log_every": 1, "checkpoint_every": 1, "evaluate_every": 0, "snapshot_every": 0, "keep_best": False}
-BUS = {"stall_timeout_s": LONGEST_PASS_S, "finish_timeout_s": LONGEST_PASS_S, "norm_gate": 0.0}
+BUS_DEFAULTS = {"stall_timeout_s": MAX_PASS_S, "finish_timeout_s": MAX_PASS_S, "norm_gate": 0.0}
 
 
 def arguments_override(words: Sequence[str]) -> str:
@@ -51,7 +51,7 @@ def arguments_override(words: Sequence[str]) -> str:
     return f"script.arguments={json.dumps(list(words), ensure_ascii=False)}"
 
 
-def begun(data: dict[str, Any], file: str) -> dict[str, Any]:
+def with_initial_defaults(data: dict[str, Any], file: str) -> dict[str, Any]:
     """Check the script's syntax, and add a default name and mode to the blocks. Runs before the overrides.
 
     Raises:
@@ -75,36 +75,38 @@ def complete(data: dict[str, Any], mode: type[ModeSettings] | None, sets_steps: 
         mode: the settings of the chosen mode; None for an unknown one.
         sets_steps: whether an override has set `run.steps`.
     """
-    run, bus, script, block = (_block(data, key) for key in ("run", "bus", "script", "data"))
+    run, bus, script, block = (_ensure_block(data, key) for key in ("run", "bus", "script", "data"))
     if sets_steps or "steps" not in run:
         script["sets_steps"] = not sets_steps
     run.setdefault("steps", 1)
-    _add(run, RUN)
-    _add(bus, BUS)
-    _add(block, {"split": {"kind": "own"}})
+    _set_defaults(run, RUN)
+    _set_defaults(bus, BUS_DEFAULTS)
+    _set_defaults(block, {"split": {"kind": "own"}})
 
     roots = block.get("root")
-    _add(data, {"peers": len(roots) if isinstance(roots, list) and roots else 2, "connect_timeout_s": START_S})
+    _set_defaults(
+        data, {"peers": len(roots) if isinstance(roots, list) and roots else 2, "connect_timeout_s": START_TIMEOUT_S}
+    )
     if isinstance(data["peers"], int) and data["peers"] > 1:
         # Locally launched workers start without any worker whose script has failed.
         bus.setdefault("begin_with", 1)
 
     if mode is not None and "local_steps" in mode.__struct_fields__:
-        _add(_block(data, "mode"), {"local_steps": 1})
+        _set_defaults(_ensure_block(data, "mode"), {"local_steps": 1})
     if mode is not None and issubclass(mode, Federated):
-        _add(_block(data, "mode"), {"fraction": 1.0})
-        deadline = _block(_block(data, "mode"), "deadline")
-        deadline.setdefault("ceiling_s", LONGEST_PASS_S)
+        _set_defaults(_ensure_block(data, "mode"), {"fraction": 1.0})
+        deadline = _ensure_block(_ensure_block(data, "mode"), "deadline")
+        deadline.setdefault("ceiling_s", MAX_PASS_S)
         deadline.setdefault("floor_s", deadline["ceiling_s"])
 
 
-def _block(data: dict[str, Any], key: str) -> dict[str, Any]:
+def _ensure_block(data: dict[str, Any], key: str) -> dict[str, Any]:
     """Return a block, creating it if it is missing. A value that is not a block is kept, and refused later."""
-    found = data.setdefault(key, {})
-    return found if isinstance(found, dict) else {}
+    block = data.setdefault(key, {})
+    return block if isinstance(block, dict) else {}
 
 
-def _add(block: dict[str, Any], defaults: dict[str, Any]) -> None:
+def _set_defaults(block: dict[str, Any], defaults: dict[str, Any]) -> None:
     block.update(defaults | block)
 
 
@@ -112,10 +114,14 @@ def check_algorithm(settings: Experiment) -> None:
     """Refuse a built-in algorithm that needs more than a script's weights. Raises SettingsError."""
     mode = settings.mode
     for kind in type(mode).__mro__ if settings.is_script else ():
-        if issubclass(kind, ModeSettings) and not kind.is_own and (need := NEEDS.get(str(kind.__struct_config__.tag))):
+        if (
+            issubclass(kind, ModeSettings)
+            and not kind.is_own
+            and (reason := UNSUPPORTED_ALGORITHMS.get(str(kind.__struct_config__.tag)))
+        ):
             raise SettingsError(
-                f"mode.name: {mode.__struct_config__.tag} {need}, and a script gives only its weights after each "
-                f"pass; choose one that averages: {AVERAGING}"
+                f"mode.name: {mode.__struct_config__.tag} {reason}, and a script gives only its weights after each "
+                f"pass; choose one that averages: {SUPPORTED_ALGORITHMS_TEXT}"
             )
 
 
@@ -130,12 +136,12 @@ def check(settings: Experiment) -> None:
             raise SettingsError("script: belongs to a run of your own script; add --script FILE, or leave it out")
         return
 
-    for key, why in _unusable(settings):
+    for key, why in _unsupported_settings(settings):
         raise SettingsError(f"{key}: {why}; leave it out")
 
 
-def _unusable(settings: Experiment) -> Iterator[tuple[str, str]]:
-    mode, run, options = settings.mode, settings.run, optional(settings.mode)
+def _unsupported_settings(settings: Experiment) -> Iterator[tuple[str, str]]:
+    mode, run, options = settings.mode, settings.run, optional_settings(settings.mode)
     one_pass = "a round is one pass of the script's loop"
     if mode.traits.exchanges_gradients:
         yield "mode.exchange", "gradients needs each gradient, and a script gives only its weights after each pass"
@@ -153,9 +159,9 @@ def _unusable(settings: Experiment) -> Iterator[tuple[str, str]]:
         if mode.sampling == "balanced" or mode.weighting == "kl":
             yield "mode.weighting" if mode.weighting == "kl" else "mode.sampling", "degan sees no labels of a script"
 
-    for key in _changed(settings.optimiser, Optimiser()):
+    for key in _non_default_keys(settings.optimiser, Optimiser()):
         yield f"optimiser.{key}", "the optimiser is the script's own"
-    for key in _changed(settings.data, Data(name="own", split=Own()), but="root"):
+    for key in _non_default_keys(settings.data, Data(name="own", split=Own()), but="root"):
         yield f"data.{key}", "a script reads its data itself, and gets only data.root, from degan.data_root()"
     if settings.init_from:
         yield "init_from", "a script loads its initial weights itself, for example by degan.load(RUN, model)"
@@ -166,8 +172,8 @@ def _unusable(settings: Experiment) -> Iterator[tuple[str, str]]:
             yield f"run.{key}", "degan does not evaluate a script's model; the script does, by degan.score"
 
 
-def _changed(given: msgspec.Struct, default: msgspec.Struct, but: str = "") -> list[str]:
-    values = msgspec.structs.asdict(given)
+def _non_default_keys(actual: msgspec.Struct, default: msgspec.Struct, but: str = "") -> list[str]:
+    values = msgspec.structs.asdict(actual)
     return [key for key, value in msgspec.structs.asdict(default).items() if key != but and values[key] != value]
 
 
@@ -179,10 +185,10 @@ def check_steps(settings: Experiment) -> None:
         )
 
 
-def on_one_machine(settings: Experiment) -> Experiment:
+def with_local_timeout(settings: Experiment) -> Experiment:
     """The settings for `degan local`: a script's default connect timeout is shortened."""
-    is_default = settings.is_script and settings.connect_timeout_s == START_S
-    return msgspec.structs.replace(settings, connect_timeout_s=LOCAL_START_S) if is_default else settings
+    is_default = settings.is_script and settings.connect_timeout_s == START_TIMEOUT_S
+    return msgspec.structs.replace(settings, connect_timeout_s=LOCAL_START_TIMEOUT_S) if is_default else settings
 
 
 def holds_rounds_open(settings: Experiment) -> bool:
@@ -190,11 +196,11 @@ def holds_rounds_open(settings: Experiment) -> bool:
 
     Otherwise the other workers' passes, which may have taken hours, would be lost.
     """
-    has_deadline = not isinstance(settings.mode, InRounds) or settings.mode.deadline.floor_s < LONGEST_PASS_S
+    has_deadline = not isinstance(settings.mode, RoundSettings) or settings.mode.deadline.floor_s < MAX_PASS_S
     return settings.is_script and bool(settings.bus.min_peers) and not (has_deadline or settings.privacy.has_secure_sum)
 
 
-def cost_of_verdict(settings: Experiment) -> list[str]:
+def verdict_notice(settings: Experiment) -> list[str]:
     """The start-up notice that the script runs again for the verdict; empty if it does not."""
     if not settings.is_script or not settings.run.has_verdict or settings.workers == 1:
         return []

@@ -12,12 +12,12 @@ from typing import Any
 
 from degan.errors import SettingsError
 
-MOST = 100_000
+MAX_SEATS = 100_000
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _WORKERS = re.compile(r"\bworkers? (\d+(?:, \d+)*(?: (?:and|or) \d+)?)\b")
 
 
-def listed(peers: Any) -> Any:
+def expand_relay(peers: Any) -> Any:
     """Expand a `{relay, seats}` block to one URL per worker. Any other value is returned unchanged.
 
     Raises:
@@ -30,10 +30,12 @@ def listed(peers: Any) -> Any:
     url, seats = peers.get("relay"), peers.get("seats")
     if not isinstance(url, str):
         raise SettingsError("peers.relay: expected the URL of the Redis that all workers reach, as rediss://host:6379")
-    if isinstance(seats, int) and not isinstance(seats, bool) and 1 <= seats <= MOST:
+    if isinstance(seats, int) and not isinstance(seats, bool) and 1 <= seats <= MAX_SEATS:
         return [url] * seats
     if not isinstance(seats, list) or not seats or not all(isinstance(seat, str) for seat in seats):
-        raise SettingsError(f"peers.seats: expected the number of seats, or a list of their names, from 1 to {MOST:,}")
+        raise SettingsError(
+            f"peers.seats: expected the number of seats, or a list of their names, from 1 to {MAX_SEATS:,}"
+        )
     for index, seat in enumerate(seats):
         if not NAME.fullmatch(seat):
             raise SettingsError(
@@ -45,13 +47,13 @@ def listed(peers: Any) -> Any:
     return [f"{url}#{seat}" for seat in seats]
 
 
-def named(text: str, seats: list[str]) -> str:
+def with_seat_names(text: str, seats: list[str]) -> str:
     """Replace `worker 2` and `workers 0, 1` in a message by the names of their seats."""
 
-    def name(found: re.Match[str]) -> str:
-        numbers = [int(number) for number in re.findall(r"\d+", found[1])]
+    def name(match: re.Match[str]) -> str:
+        numbers = [int(number) for number in re.findall(r"\d+", match[1])]
         if any(number >= len(seats) for number in numbers):
-            return found[0]
-        return (" or " if " or " in found[1] else ", ").join(seats[number] for number in numbers)
+            return match[0]
+        return (" or " if " or " in match[1] else ", ").join(seats[number] for number in numbers)
 
     return _WORKERS.sub(name, text) if seats else text

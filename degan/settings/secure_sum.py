@@ -16,7 +16,7 @@ from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.privacy import MAX_SITES, Privacy
 
 
-def filled(experiment: Experiment, given: Mapping[str, Any]) -> Experiment:
+def with_defaults(experiment: Experiment, given: Mapping[str, Any]) -> Experiment:
     """Apply the defaults of a secure sum: all workers in each round, and waiting if they are too few.
 
     `bus.begin_with` is raised to the minimum number of sites in a sum, since no round can begin with fewer.
@@ -29,8 +29,8 @@ def filled(experiment: Experiment, given: Mapping[str, Any]) -> Experiment:
     if "on_isolation" not in given.get("bus", {}):
         bus = replace(bus, on_isolation="wait")
     if bus.begin_with is not None:
-        least = min(experiment.workers, experiment.privacy.least_sites(experiment.workers))
-        bus = replace(bus, begin_with=max(bus.begin_with, least))
+        min_sites = min(experiment.workers, experiment.privacy.min_sites(experiment.workers))
+        bus = replace(bus, begin_with=max(bus.begin_with, min_sites))
     return replace(experiment, mode=mode, bus=bus)
 
 
@@ -56,17 +56,17 @@ def check(experiment: Experiment) -> None:
 
 
 def _check_sites(privacy: Privacy, mode: Federated, workers: int) -> None:
-    least, training = privacy.least_sites(workers), workers - (not mode.leader_trains)
-    if least > training:
+    min_sites, training = privacy.min_sites(workers), workers - (not mode.leader_trains)
+    if min_sites > training:
         available = f"there are only {workers}" + ("" if mode.leader_trains else ", and the leader does not train")
-        raise SettingsError(f"privacy.secure_sum: a sum needs {least} sites, but {available}; add sites")
+        raise SettingsError(f"privacy.secure_sum: a sum needs {min_sites} sites, but {available}; add sites")
     if workers > MAX_SITES:
         raise SettingsError(f"privacy.secure_sum: supports at most {MAX_SITES} sites, but there are {workers}")
 
 
 def _conflicts(experiment: Experiment, mode: Federated) -> Iterator[tuple[str, object, str, str]]:
     """Yield the key, value, cause and fix of each conflict."""
-    run, without = experiment.run, "leave it out"
+    run, removal_fix = experiment.run, "leave it out"
     if mode.algorithm == "SCAFFOLD" and not mode.is_own:
         yield "mode.name", "scaffold", "its leader keeps each site's control", "choose fedprox or fedavg"
     if mode.reduce != "mean":
@@ -78,20 +78,20 @@ def _conflicts(experiment: Experiment, mode: Federated) -> Iterator[tuple[str, o
     if mode.weighting == "kl":
         yield "mode.weighting", "kl", "it needs each site's class counts", "set it to size or uniform"
 
-    changing = "the difference between the sums of two cohorts shows single sites"
+    cohort_reason = "the difference between the sums of two cohorts shows single sites"
     if mode.cohort is not None:
-        yield "mode.cohort", mode.cohort, changing, without
+        yield "mode.cohort", mode.cohort, cohort_reason, removal_fix
     if mode.fraction != 1:
-        yield "mode.fraction", mode.fraction, changing, "set it to 1"
+        yield "mode.fraction", mode.fraction, cohort_reason, "set it to 1"
     if mode.optimiser_state == "average":
         yield "mode.optimiser_state", "average", "Adam's moments vanish in fixed point", "set it to keep or reset"
     if experiment.bus.on_isolation != "wait":
         yield "bus.on_isolation", experiment.bus.on_isolation, "too few sites must save and wait", "set it to wait"
     if run.patience:
-        yield "run.patience", run.patience, "no validation figure leaves a site", without
+        yield "run.patience", run.patience, "no validation figure leaves a site", removal_fix
     if run.share_verdict:
-        yield "run.share_verdict", "true", "no metric leaves a site", without
+        yield "run.share_verdict", "true", "no metric leaves a site", removal_fix
     if run.share_curves:
-        yield "run.share_curves", "true", "no metric leaves a site", without
+        yield "run.share_curves", "true", "no metric leaves a site", removal_fix
     if run.share_classes:
-        yield "run.share_classes", "true", "no metric leaves a site", without
+        yield "run.share_classes", "true", "no metric leaves a site", removal_fix

@@ -26,7 +26,7 @@ CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY = "ca.crt", "worker.crt", "worker.key", 
 USER = "user"
 SECRETS = (KEY, PASSWORD, RUN_KEY)
 # Prefix of the identity given to a study that predates study identities; its older checkpoints name no study.
-STORED_STUDY = "stored-"
+LEGACY_STUDY_PREFIX = "stored-"
 MAX_FILE_BYTES = 64 * 1024
 
 
@@ -77,17 +77,17 @@ def read_secrets(folder: str | None, worker: int) -> Secrets:
     if (CERTIFICATE in files) != (KEY in files):
         raise UsageError(f"security.folder: {path} has only one of {CERTIFICATE} and {KEY}; both are needed")
     return Secrets(
-        user=_password(files[USER]) if USER in files else user_of(worker),
-        password=_password(files[PASSWORD]) if PASSWORD in files else None,
-        ca=_name(files, CA),
-        certificate=_name(files, CERTIFICATE),
-        key=_name(files, KEY),
-        run_key=_run_key(files[RUN_KEY]) if RUN_KEY in files else None,
+        user=_read_credential(files[USER]) if USER in files else user_of(worker),
+        password=_read_credential(files[PASSWORD]) if PASSWORD in files else None,
+        ca=_path_or_none(files, CA),
+        certificate=_path_or_none(files, CERTIFICATE),
+        key=_path_or_none(files, KEY),
+        run_key=_read_run_key(files[RUN_KEY]) if RUN_KEY in files else None,
     )
 
 
-def _name(found: dict[str, Path], name: str) -> str | None:
-    return str(found[name]) if name in found else None
+def _path_or_none(files: dict[str, Path], name: str) -> str | None:
+    return str(files[name]) if name in files else None
 
 
 def _check_private(path: Path) -> None:
@@ -95,14 +95,14 @@ def _check_private(path: Path) -> None:
         raise UsageError(f"security.folder: others can read {path}; chmod 600 {path}")
 
 
-def _password(path: Path) -> str:
+def _read_credential(path: Path) -> str:
     password = text_files.read(path, f"security.folder: {path}", MAX_FILE_BYTES).strip()
     if not password or not password.isprintable() or not password.isascii():
         raise UsageError(f"security.folder: {path} has no password in it; expected one line of printable ASCII")
     return password
 
 
-def _run_key(path: Path) -> bytes:
+def _read_run_key(path: Path) -> bytes:
     key = text_files.read(path, f"security.folder: {path}", MAX_FILE_BYTES).strip()
     if not re.fullmatch("[0-9a-fA-F]{64}", key):
         raise UsageError(f"security.folder: {path} is not a run key; expected 64 hexadecimal digits")

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 from degan.errors import UsageError
 
-ENDING = ".py"
+SUFFIX = ".py"
 # The folder that has degan's packages.
 HOME = Path(__file__).resolve().parents[2]
-CONTRACT = HOME / "degan" / "algorithms.py"
+BASE_CLASSES_FILE = HOME / "degan" / "algorithms.py"
 
 
 class ClassSource(NamedTuple):
@@ -32,14 +32,14 @@ class ClassSource(NamedTuple):
     loaded: type | None = None
 
     @property
-    def is_of_degan(self) -> bool:
+    def is_built_in(self) -> bool:
         """Whether the class is built in."""
         return HOME / "degan" in self.file.parents
 
     def bases(self) -> Iterator[ClassSource | None]:
         """The classes that this one derives from; None for one whose source is not found."""
         if self.loaded:
-            yield from (text_of(base) for base in self.loaded.__bases__ if base is not object)
+            yield from (source_of(base) for base in self.loaded.__bases__ if base is not object)
             return
         for base in self.node.bases:
             # The class itself may have the name of its base.
@@ -62,7 +62,7 @@ class ClassSource(NamedTuple):
 
     def contract(self) -> set[str]:
         """The names that the class inherits from `degan.algorithms`."""
-        classes = [each for each in self.family() if each and each.file == CONTRACT]
+        classes = [each for each in self.family() if each and each.file == BASE_CLASSES_FILE]
         return {name for each in classes for name, _ in each.members()}
 
     def error_at(self, line: ast.stmt | ast.expr, problem: str, member: str = "") -> UsageError:
@@ -71,38 +71,38 @@ class ClassSource(NamedTuple):
         return UsageError(f"{self.file}, line {line.lineno}: {name}: {problem}")
 
 
-def where(loaded: type) -> tuple[Path, str, int]:
+def locate_class(loaded: type) -> tuple[Path, str, int]:
     """The file or notebook cell that defines a loaded class, its source, and a line number within the class.
 
     Raises:
         OSError, TypeError: the source is not available.
     """
-    own = (one for one in vars(loaded).values() if getattr(one, "__qualname__", "").startswith(loaded.__qualname__))
+    members = (one for one in vars(loaded).values() if getattr(one, "__qualname__", "").startswith(loaded.__qualname__))
     # A method records its notebook cell; a class does not.
-    known: Any = next(filter(inspect.isfunction, own), loaded)
-    lines, index = inspect.findsource(known)
-    file = Path(inspect.getfile(known))
+    anchor: Any = next(filter(inspect.isfunction, members), loaded)
+    lines, index = inspect.findsource(anchor)
+    file = Path(inspect.getfile(anchor))
     return file.resolve() if file.exists() else file, "".join(lines), index + 1
 
 
-def text_of(loaded: type) -> ClassSource | None:
+def source_of(loaded: type) -> ClassSource | None:
     """The source of a loaded class; None if it is not available."""
     try:
-        file, text, line = where(loaded)
+        file, text, line = locate_class(loaded)
     except (OSError, TypeError):
         return None
     tree = ast.parse(text)
     nodes = [node for node in ast.walk(tree) if isinstance(node, ast.ClassDef) and node.name == loaded.__name__]
-    around = [node for node in nodes if node.lineno <= line <= (node.end_lineno or 0)]
+    enclosing = [node for node in nodes if node.lineno <= line <= (node.end_lineno or 0)]
     # The line may be that of a decorator, which precedes the class.
-    node = around[-1] if around else min((one for one in nodes if one.lineno > line), key=lambda one: one.lineno)
+    node = enclosing[-1] if enclosing else min((one for one in nodes if one.lineno > line), key=lambda one: one.lineno)
     return ClassSource(file, tree, node, loaded)
 
 
-def parsed(file: str | Path) -> ast.Module:
+def parse_file(file: str | Path) -> ast.Module:
     """The syntax tree of a file. Raises UsageError: it cannot be read, or is not valid Python."""
     try:
-        return _tree(Path(file).read_bytes(), str(file))
+        return _parse_cached(Path(file).read_bytes(), str(file))
     except OSError as error:
         raise UsageError(f"--code {file}: {error.strerror or error}") from None
     except (SyntaxError, ValueError) as error:
@@ -111,19 +111,19 @@ def parsed(file: str | Path) -> ast.Module:
 
 
 @functools.lru_cache(maxsize=64)
-def _tree(content: bytes, file: str) -> ast.Module:
+def _parse_cached(content: bytes, file: str) -> ast.Module:
     """The syntax tree of a file's content; callers must not modify it."""
     return ast.parse(content, file)
 
 
-def statements(tree: ast.AST) -> Iterator[ast.stmt]:
+def top_level_statements(tree: ast.AST) -> Iterator[ast.stmt]:
     """The top-level statements of a module, including those inside blocks such as `if` and `try`."""
     for node in ast.iter_child_nodes(tree):
         match node:
             case ast.If(test=ast.Compare(left=ast.Name(id="__name__"))):
                 pass  # This block does not run when the file is imported.
             case ast.If() | ast.Try() | ast.With() | ast.ExceptHandler():
-                yield from statements(node)
+                yield from top_level_statements(node)
             case ast.stmt():
                 yield node
 
@@ -132,10 +132,10 @@ def names(file: Path, importers: tuple[Path, ...] = ()) -> Iterator[str]:
     """The top-level names of a file that may refer to classes. `importers` breaks import cycles."""
     if file in importers:
         return
-    for node in statements(parsed(file)):
+    for node in top_level_statements(parse_file(file)):
         if isinstance(node, ast.ClassDef):
             yield node.name
-        for name, target in _imported(node):
+        for name, target in _imported_names(node):
             other = module_file(file, target, node) if name == "*" else None
             yield from names(other, (*importers, file)) if other else (name,)
 
@@ -157,10 +157,10 @@ def find(
         return None
     asked = (*asked, (file, name))
     first, dot, rest = name.partition(".")
-    for node in reversed([one for one in statements(parsed(file)) if one.lineno < before]):
+    for node in reversed([one for one in top_level_statements(parse_file(file)) if one.lineno < before]):
         if isinstance(node, ast.ClassDef) and node.name == name:
-            return ClassSource(file, parsed(file), node)
-        for imported, target in _imported(node):
+            return ClassSource(file, parse_file(file), node)
+        for imported, target in _imported_names(node):
             if imported == first:
                 module, _, last = f"{target}{dot}{rest}".rpartition(".")
                 other = module_file(file, module, node)
@@ -171,7 +171,7 @@ def find(
     return None
 
 
-def _imported(node: ast.stmt) -> Iterator[tuple[str, str]]:
+def _imported_names(node: ast.stmt) -> Iterator[tuple[str, str]]:
     """The names that a statement imports, each with its dotted target; `*` is paired with the module."""
     match node:
         case ast.Import(names=aliases):
@@ -198,8 +198,8 @@ def module_file(importer: Path, module: str, node: ast.stmt) -> Path | None:
         folders = [HOME]
     else:
         # A module inside a package can also import the modules next to that package.
-        is_package = (importer.parent / f"__init__{ENDING}").is_file()
+        is_package = (importer.parent / f"__init__{SUFFIX}").is_file()
         folders = [importer.parent, *([importer.parent.parent] if is_package else [])]
     paths = [folder.joinpath(*module.split(".")) for folder in folders if module]
-    files = (file for path in paths for file in (path.with_name(path.name + ENDING), path / f"__init__{ENDING}"))
+    files = (file for path in paths for file in (path.with_name(path.name + SUFFIX), path / f"__init__{SUFFIX}"))
     return next((file for file in files if file.is_file()), None)

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Set
 from pathlib import Path
 
 from degan.settings import syntax_trees
-from degan.settings.code_option import TASK, algorithms_in, parted
+from degan.settings.code_option import TASK, algorithms_in, parse_option
 
 # The names that each hook has in tutorials and other frameworks.
 SYNONYMS = {
@@ -23,7 +23,7 @@ SYNONYMS = {
     "at_sync": (),
 }
 SCHEDULERS = "scheduler", "lr_scheduler"
-SIMILAR = 0.8
+MIN_SIMILARITY = 0.8
 
 
 def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterator[str]:
@@ -33,39 +33,39 @@ def warnings(given: str, parts: Set[str], left_out: Mapping[str, str]) -> Iterat
         parts: the hooks that the file provides.
         left_out: hook names that the file binds to something else, each mapped to its fix or to "".
     """
-    file, names = parted(given)
+    file, names = parse_option(given)
     yield from (f"{Path(file).name}: {name} is not used; {fix}" for name, fix in left_out.items() if fix)
 
     is_gan = "generator" in parts
-    roots = {names[part] for part in parts if not (is_gan and part in TASK)}
+    roots = {names[hook] for hook in parts if not (is_gan and hook in TASK)}
     roots |= {one.__name__ for one in algorithms_in(given).values()}
-    for name in _unused(syntax_trees.parsed(file), roots, is_script=file != given):
-        part = _intended_part(name)
+    for name in _unused_names(syntax_trees.parse_file(file), roots, is_script=file != given):
+        hook = _intended_hook(name)
         if name in SCHEDULERS:
             fix = "set optimiser.schedule and optimiser.warm_up instead"
-        elif part is None or left_out.get(name):
+        elif hook is None or left_out.get(name):
             continue
-        elif is_gan and part in TASK:
+        elif is_gan and hook in TASK:
             fix = "a GAN takes its loss, metrics and optimiser from the settings"
-        elif part in parts:
-            fix = f"your {part} is {names[part]}"
+        elif hook in parts:
+            fix = f"your {hook} is {names[hook]}"
         elif file != given and name not in left_out:
-            fix = f"give it as {part}={name}"
+            fix = f"give it as {hook}={name}"
         else:
-            fix = "make it a function" if name == part else f"name it {part}"
+            fix = "make it a function" if name == hook else f"name it {hook}"
         yield f"{Path(file).name}: {name} is not used; {fix}"
 
 
-def _intended_part(name: str) -> str | None:
-    by_word = {word: part for part, words in SYNONYMS.items() for word in (part, *words)}
-    if name in by_word:
-        return by_word[name]
+def _intended_hook(name: str) -> str | None:
+    hook_by_name = {word: hook for hook, words in SYNONYMS.items() for word in (hook, *words)}
+    if name in hook_by_name:
+        return hook_by_name[name]
     # Classes and constants, such as `Dataset` and `METRICS`, are not mistyped functions.
-    close = difflib.get_close_matches(name, [*SYNONYMS, "optimizer"], 1, SIMILAR) if name.islower() else []
-    return by_word[close[0]] if close else None
+    close = difflib.get_close_matches(name, [*SYNONYMS, "optimizer"], 1, MIN_SIMILARITY) if name.islower() else []
+    return hook_by_name[close[0]] if close else None
 
 
-def _unused(tree: ast.Module, roots: Set[str], is_script: bool) -> list[str]:
+def _unused_names(tree: ast.Module, roots: Set[str], is_script: bool) -> list[str]:
     """The top-level functions, classes and variables that are not reachable from `roots`."""
     reads: dict[str, set[str]] = {}
     used = list(roots)

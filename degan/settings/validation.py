@@ -18,7 +18,7 @@ import msgspec
 
 from degan.errors import SettingsError, without_passwords
 from degan.settings.schema.experiment import Experiment
-from degan.utils.spelling import near
+from degan.utils.spelling import closest_match
 
 # The block whose values may have a password: a message does not quote them.
 # How to name the members of a union beside its literals.
@@ -28,8 +28,8 @@ _OTHER_VALUES: dict[Any, tuple[str, ...]] = {
     **dict.fromkeys((list, tuple), ("a list",)),
     dict: ("a mapping",),
 }
-_SECRET = "peers"
-_WORDS = {
+_SECRET_BLOCK = "peers"
+_YAML_TYPE_NAMES = {
     "int": "whole number",
     "float": "number",
     "str": "text",
@@ -41,7 +41,7 @@ _WORDS = {
 
 
 # The tag field of a union of structs, and the structs by tag.
-Union = tuple[str, dict[str, type[msgspec.Struct]]]
+TaggedUnion = tuple[str, dict[str, type[msgspec.Struct]]]
 Block = TypeVar("Block", bound=msgspec.Struct)
 
 
@@ -52,13 +52,13 @@ class SettingPath(NamedTuple):
     kind: str
 
 
-def converted(data: Any, struct: type[Block]) -> Block:
+def to_struct(data: Any, struct: type[Block]) -> Block:
     """Convert plain values to a struct. Raises SettingsError: names the key, and suggests a correction."""
     check_keys(struct, data)
     try:
         return msgspec.convert(data, struct, strict=True)
     except msgspec.ValidationError as error:
-        raise SettingsError(readable(str(error), data, struct)) from None
+        raise SettingsError(reword_error(str(error), data, struct)) from None
 
 
 def check_keys(kind: Any, data: Any, path: str = "") -> None:
@@ -72,81 +72,83 @@ def check_keys(kind: Any, data: Any, path: str = "") -> None:
         SettingsError: suggests the closest match, or the block where the key belongs.
     """
     structs = structs_of(kind)
-    union = tagged(kind)
+    union = as_tagged_union(kind)
     if union and isinstance(data, str) and data in union[1]:
         raise SettingsError(f"{path}: expected block; write {path}: {{{union[0]}: {data}}}")
     if not structs or not isinstance(data, dict):
         return
     struct, allowed = structs[0], set()
     if union:
-        struct, allowed = _by_tag(union, data, path), {union[0]}
+        struct, allowed = _select_variant(union, data, path), {union[0]}
     fields = _types_of(struct)
     allowed |= fields.keys()
     for key, value in data.items():
-        inner = f"{path}.{key}" if path else str(key)
+        key_path = f"{path}.{key}" if path else str(key)
         if key not in allowed:
-            raise SettingsError(f"{inner}: unknown key{_key_hint(inner, str(key), allowed)}")
+            raise SettingsError(f"{key_path}: unknown key{_key_hint(key_path, str(key), allowed)}")
         if key in fields:
-            check_keys(fields[key], value, inner)
-            _check_choice(fields[key], value, inner)
+            check_keys(fields[key], value, key_path)
+            _check_choice(fields[key], value, key_path)
 
 
-def _by_tag(union: Union, data: dict[str, Any], path: str) -> type[msgspec.Struct]:
+def _select_variant(union: TaggedUnion, data: dict[str, Any], path: str) -> type[msgspec.Struct]:
     field, by_tag = union
     if field not in data:
         raise SettingsError(f"{path}.{field}: missing; one of {', '.join(by_tag)}")
     tag = data[field]
     if not isinstance(tag, str) or tag not in by_tag:
-        raise SettingsError(f"{path}.{field}: unknown {path.rpartition('.')[2]} {tag!r}{one_of(tag, by_tag)}")
+        raise SettingsError(f"{path}.{field}: unknown {path.rpartition('.')[2]} {tag!r}{choices_hint(tag, by_tag)}")
     return by_tag[tag]
 
 
 def _check_choice(kind: Any, value: Any, path: str) -> None:
     """Refuse a value that is not among the type's literals; msgspec checks the other members of the union."""
-    parts = list(_parts(kind))
-    choices = [choice for part in parts if get_origin(part) is Literal for choice in get_args(part)]
-    if value is None and type(None) in parts:
+    members = list(_union_members(kind))
+    choices = [choice for member in members if get_origin(member) is Literal for choice in get_args(member)]
+    if value is None and type(None) in members:
         return
-    is_only = all(get_origin(part) is Literal or part is type(None) for part in parts)
-    if not choices or isinstance(value, list | dict) or not (is_only or isinstance(value, str)):
+    has_only_literals = all(get_origin(member) is Literal or member is type(None) for member in members)
+    if not choices or isinstance(value, list | dict) or not (has_only_literals or isinstance(value, str)):
         return
     if not any(value == choice and type(value) is type(choice) for choice in choices):
-        others = (_OTHER_VALUES.get(get_origin(part) or part, ()) for part in parts)
+        others = (_OTHER_VALUES.get(get_origin(member) or member, ()) for member in members)
         known = list(dict.fromkeys([*choices, *(text for texts in others for text in texts)]))
-        raise SettingsError(f"{path}: unknown value {shown(value).removeprefix('text ')}{one_of(value, known)}")
+        raise SettingsError(
+            f"{path}: unknown value {format_value(value).removeprefix('text ')}{choices_hint(value, known)}"
+        )
 
 
-def _key_hint(inner: str, key: str, allowed: set[str]) -> str:
-    """A hint at what the user may have meant by the unknown `key` at the path `inner`."""
-    places = _places()
-    if "." in key and any(key == place.path for place in places.get(key.rpartition(".")[2], ())):
+def _key_hint(key_path: str, key: str, allowed: set[str]) -> str:
+    """A hint at what the user may have meant by the unknown `key` at the path `key_path`."""
+    locations = _paths_by_key()
+    if "." in key and any(key == location.path for location in locations.get(key.rpartition(".")[2], ())):
         *blocks, last = key.split(".")
         return f"; write it as a block: {': {'.join([*blocks, last])}: ...{'}' * len(blocks)}"
-    if key in places:
-        return f"; it is {_listed(places[key], inner)}"
-    if right := near(key, allowed):
-        return f"; did you mean {right!r}?"
-    if right := near(key, places, 0.75):
-        return f"; did you mean {_listed(places[right], inner)}?"
+    if key in locations:
+        return f"; it is {_describe_paths(locations[key], key_path)}"
+    if suggestion := closest_match(key, allowed):
+        return f"; did you mean {suggestion!r}?"
+    if suggestion := closest_match(key, locations, 0.75):
+        return f"; did you mean {_describe_paths(locations[suggestion], key_path)}?"
     return f"; known: {', '.join(sorted(allowed))}"
 
 
-def _listed(places: tuple[SettingPath, ...], inner: str) -> str:
-    """Describe where a setting belongs. If its path is `inner`, only the tag of its block is wrong."""
+def _describe_paths(locations: tuple[SettingPath, ...], key_path: str) -> str:
+    """Describe where a setting belongs. If its path is `key_path`, only the tag of its block is wrong."""
     texts = []
-    for path in dict.fromkeys(place.path for place in places):
-        kinds = [place.kind for place in places if place.path == path and place.kind]
+    for path in dict.fromkeys(location.path for location in locations):
+        kinds = [location.kind for location in locations if location.path == path and location.kind]
         of = f" of {' or '.join(kinds)}" if kinds else ""
         name = path if "." in path else f"{path} at the top level"
-        texts.append(f"a setting{of}" if path == inner else f"{name}{of}")
+        texts.append(f"a setting{of}" if path == key_path else f"{name}{of}")
     return " or ".join(texts)
 
 
-def one_of(word: Any, known: Iterable[Any]) -> str:
+def choices_hint(value: Any, known: Iterable[Any]) -> str:
     """The end of a message about an unknown value: the closest match, and all valid values."""
     texts = [str(one) for one in known]
-    right = near(word, texts) if isinstance(word, str) else ""
-    return f"; {f'did you mean {right!r}? ' if right else ''}known: {', '.join(texts)}"
+    suggestion = closest_match(value, texts) if isinstance(value, str) else ""
+    return f"; {f'did you mean {suggestion!r}? ' if suggestion else ''}known: {', '.join(texts)}"
 
 
 # --- the structs ------------------------------------------------------------------------------------
@@ -154,10 +156,12 @@ def one_of(word: Any, known: Iterable[Any]) -> str:
 
 def structs_of(kind: Any) -> list[type[msgspec.Struct]]:
     """The structs of a type, which may be a union."""
-    return [part for part in _parts(kind) if isinstance(part, type) and issubclass(part, msgspec.Struct)]
+    return [
+        member for member in _union_members(kind) if isinstance(member, type) and issubclass(member, msgspec.Struct)
+    ]
 
 
-def tagged(kind: Any) -> Union | None:
+def as_tagged_union(kind: Any) -> TaggedUnion | None:
     """The tag field and the structs by tag, if `kind` is a tagged union."""
     by_tag = {str(s.__struct_config__.tag): s for s in structs_of(kind) if s.__struct_config__.tag is not None}
     fields = {str(s.__struct_config__.tag_field) for s in by_tag.values()}
@@ -170,7 +174,7 @@ def field_types(kind: Any) -> dict[str, Any]:
     return _types_of(structs[0]) if len(structs) == 1 else {}
 
 
-def marked(marker: Any, kind: Any = Experiment, prefix: str = "") -> dict[str, Any]:
+def marked_settings(marker: Any, kind: Any = Experiment, prefix: str = "") -> dict[str, Any]:
     """The settings whose field has `marker` (`Private` or `Added`): dotted path -> default as a plain value."""
     defaults: dict[str, Any] = {}
     for struct in structs_of(kind):
@@ -178,7 +182,7 @@ def marked(marker: Any, kind: Any = Experiment, prefix: str = "") -> dict[str, A
             if marker.__metadata__[0] in getattr(field_type, "__metadata__", ()):
                 default = next(field.default for field in msgspec.structs.fields(struct) if field.name == name)
                 defaults[prefix + name] = list(default) if isinstance(default, tuple) else default
-            defaults |= marked(marker, field_type, f"{prefix}{name}.")
+            defaults |= marked_settings(marker, field_type, f"{prefix}{name}.")
     return defaults
 
 
@@ -188,45 +192,45 @@ def _types_of(struct: type) -> dict[str, Any]:
     return get_type_hints(struct, include_extras=True)
 
 
-def _parts(kind: Any) -> Iterator[Any]:
+def _union_members(kind: Any) -> Iterator[Any]:
     """The member types of a union, without their `Annotated` constraints."""
     if get_origin(kind) is Annotated:
-        yield from _parts(get_args(kind)[0])
+        yield from _union_members(get_args(kind)[0])
     elif isinstance(kind, types.UnionType) or get_origin(kind) is typing.Union:
-        for part in get_args(kind):
-            yield from _parts(part)
+        for member in get_args(kind):
+            yield from _union_members(member)
     else:
         yield kind
 
 
 @functools.cache
-def _places() -> dict[str, tuple[SettingPath, ...]]:
+def _paths_by_key() -> dict[str, tuple[SettingPath, ...]]:
     """The paths of all settings and blocks, keyed by their last component."""
-    found: dict[str, tuple[SettingPath, ...]] = {}
-    for place in _walk(Experiment, "", ""):
-        last = place.path.rpartition(".")[2]
-        found[last] = (*found.get(last, ()), place)
-    return found
+    paths: dict[str, tuple[SettingPath, ...]] = {}
+    for location in _walk(Experiment, "", ""):
+        last = location.path.rpartition(".")[2]
+        paths[last] = (*paths.get(last, ()), location)
+    return paths
 
 
 def _walk(kind: Any, path: str, tag: str) -> Iterator[SettingPath]:
-    structs, union = structs_of(kind), tagged(kind)
+    structs, union = structs_of(kind), as_tagged_union(kind)
     if union:
         yield SettingPath(f"{path}.{union[0]}", "")
     names = [set(_types_of(struct)) for struct in structs]
     for struct in structs:
         struct_tag = str(struct.__struct_config__.tag) if union else tag
-        for name, inner in _types_of(struct).items():
+        for name, field_type in _types_of(struct).items():
             # A setting that every variant has needs no tag.
             required_tag = "" if all(name in some for some in names) and not tag else struct_tag
             yield SettingPath(f"{path}.{name}" if path else name, required_tag)
-            yield from _walk(inner, f"{path}.{name}" if path else name, required_tag)
+            yield from _walk(field_type, f"{path}.{name}" if path else name, required_tag)
 
 
 # --- msgspec's messages -----------------------------------------------------------------------------
 
 
-def readable(message: str, data: Any, struct: type[msgspec.Struct]) -> str:
+def reword_error(message: str, data: Any, struct: type[msgspec.Struct]) -> str:
     """Reword a msgspec validation error.
 
     "Expected `int` >= 1 - at `$.mode.parts`" becomes "mode.parts: expected whole number >= 1, got 0".
@@ -246,13 +250,19 @@ def readable(message: str, data: Any, struct: type[msgspec.Struct]) -> str:
         problem = f"Expected {dict(_patterns(struct)).get(pattern, 'text in a different format')}"
     if problem == "Integer value out of range":
         problem = "Expected whole number of less than 64 bits"
-    problem = re.sub("`([^`]*)`", lambda kinds: " or ".join(_WORDS.get(w, w) for w in kinds[1].split(" | ")), problem)
-    value = shown(_at(data, path)) if path and not path.startswith(_SECRET) else _WORDS.get(found.strip("`"), "")
+    problem = re.sub(
+        "`([^`]*)`", lambda kinds: " or ".join(_YAML_TYPE_NAMES.get(w, w) for w in kinds[1].split(" | ")), problem
+    )
+    value = (
+        format_value(_value_at(data, path))
+        if path and not path.startswith(_SECRET_BLOCK)
+        else _YAML_TYPE_NAMES.get(found.strip("`"), "")
+    )
     got = f", got {value}" if value and ", got " not in problem else ""
-    if got and problem.startswith("Expected text") and isinstance(_at(data, path), bool):
+    if got and problem.startswith("Expected text") and isinstance(_value_at(data, path), bool):
         got += " (yes, no, on and off are true or false; quote a text)"
     numeric = re.match("Expected (whole )?number", problem)
-    if numeric and (number := _number_of(_at(data, path), is_whole=bool(numeric[1]))):
+    if numeric and (number := _intended_number(_value_at(data, path), is_whole=bool(numeric[1]))):
         got += f"; write {number}"
     return f"{path or 'settings'}: {problem[:1].lower()}{problem[1:]}{got}"
 
@@ -266,7 +276,7 @@ def _patterns(kind: Any) -> Iterator[tuple[str, str]]:
         yield from _patterns(inner)
 
 
-def _number_of(value: Any, is_whole: bool) -> str:
+def _intended_number(value: Any, is_whole: bool) -> str:
     """The number that a string probably means, if it is quoted or has a comma; else ""."""
     text = value.strip() if isinstance(value, str) else ""
     if re.fullmatch(r"[1-9][0-9]{0,2}([,.][0-9]{3})+", text) and is_whole:
@@ -277,7 +287,7 @@ def _number_of(value: Any, is_whole: bool) -> str:
     return text if re.fullmatch(r"[-+]?[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?", text, re.ASCII) else ""
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     """A value in YAML notation, truncated if it is long."""
     if value is None:
         return "null"
@@ -295,7 +305,7 @@ def shown(value: Any) -> str:
     return f"a {type(value).__name__}"
 
 
-def _at(data: Any, path: str) -> Any:
+def _value_at(data: Any, path: str) -> Any:
     """The value at a path such as `optimiser.betas[1]`."""
     for name, index in re.findall(r"([^.\[\]]+)|\[([0-9]+)\]", path):
         try:

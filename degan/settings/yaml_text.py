@@ -25,7 +25,7 @@ import yaml
 from degan.errors import SettingsError
 
 MAX_BYTES = 256 * 1024
-_YAML = "tag:yaml.org,2002:"
+_TAG_PREFIX = "tag:yaml.org,2002:"
 _OCTAL, _SEXAGESIMAL, _EXPONENT = "degan:octal", "degan:sexagesimal", "degan:exponent"
 
 
@@ -54,18 +54,18 @@ class _Loader(yaml.SafeLoader):
             return super().construct_object(node, deep)
         except (ValueError, IndexError, KeyError, AttributeError, TypeError, OverflowError):
             # PyYAML does not catch the errors of its own constructors: `!!int ""` is an IndexError.
-            raise _UnsupportedYamlError(f"not a value of the kind {node.tag.removeprefix(_YAML)}", node) from None
+            raise _UnsupportedYamlError(f"not a value of the kind {node.tag.removeprefix(_TAG_PREFIX)}", node) from None
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Hashable, Any]:
         first: dict[Any, yaml.Node] = {}
         for key, _ in node.value:
-            if key.tag == f"{_YAML}merge":
+            if key.tag == f"{_TAG_PREFIX}merge":
                 raise _UnsupportedYamlError("merge keys (<<) are not allowed; write the keys themselves", key)
             value = self.construct_object(key, deep=True)
             if isinstance(value, Hashable) and first.setdefault(value, key) is not key:
-                before = first[value].start_mark.line + 1
+                first_line = first[value].start_mark.line + 1
                 raise _UnsupportedYamlError(
-                    f"the key {key.value!r} is given twice, first in line {before}; remove one", key
+                    f"the key {key.value!r} is given twice, first in line {first_line}; remove one", key
                 )
         return super().construct_mapping(node, deep)
 
@@ -95,25 +95,31 @@ class _Dumper(yaml.SafeDumper):
 
 
 # Matches a quoted string, or wide and non-breaking spaces where YAML needs plain ones. Those within a word are kept.
-_HARD = "[\u00a0\u2007\u202f\u3000]+"
-_HARD_SPACES = re.compile(rf"""("[^"\n]*"|'[^'\n]*')|(?<![^ \t\n:,\[{{-]){_HARD}|{_HARD}(?=[ \t]*(?:#|\n|\Z))""")
+_UNICODE_SPACES = "[\u00a0\u2007\u202f\u3000]+"
+_SPACES_TO_REPLACE = re.compile(
+    rf"""("[^"\n]*"|'[^'\n]*')|(?<![^ \t\n:,\[{{-]){_UNICODE_SPACES}|{_UNICODE_SPACES}(?=[ \t]*(?:#|\n|\Z))"""
+)
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*\"""")
-_NUMBER = "-+0123456789"
+_NUMBER_START = "-+0123456789"
 # Tag, pattern and possible first characters of each kind of plain scalar; the first match wins.
 _RULES = (
-    (f"{_YAML}bool", "yes|Yes|YES|no|No|NO|true|True|TRUE|false|False|FALSE|on|On|ON|off|Off|OFF", "yYnNtTfFoO"),
-    (f"{_YAML}null", "~|null|Null|NULL", "~nN"),
-    (f"{_YAML}merge", "<<", "<"),
-    (_OCTAL, "[-+]?0[oO]?[0-9_]*[0-9]", _NUMBER),
-    (_SEXAGESIMAL, r"[-+]?[0-9][0-9_]*(:[0-9]+)+(\.[0-9_]*)?", _NUMBER),
-    (f"{_YAML}int", "[-+]?(0|[1-9][0-9_]*|0b[01_]+|0x[0-9a-fA-F_]+)", _NUMBER),
-    (_EXPONENT, r"[-+]?([0-9][0-9_]*\.?[0-9_]*|\.[0-9][0-9_]*)[eE][-+]?[0-9]+", f"{_NUMBER}."),
-    (f"{_YAML}float", r"[-+]?([0-9][0-9_]*\.[0-9_]*|\.[0-9][0-9_]*|\.(inf|Inf|INF))|\.(nan|NaN|NAN)", f"{_NUMBER}."),
+    (f"{_TAG_PREFIX}bool", "yes|Yes|YES|no|No|NO|true|True|TRUE|false|False|FALSE|on|On|ON|off|Off|OFF", "yYnNtTfFoO"),
+    (f"{_TAG_PREFIX}null", "~|null|Null|NULL", "~nN"),
+    (f"{_TAG_PREFIX}merge", "<<", "<"),
+    (_OCTAL, "[-+]?0[oO]?[0-9_]*[0-9]", _NUMBER_START),
+    (_SEXAGESIMAL, r"[-+]?[0-9][0-9_]*(:[0-9]+)+(\.[0-9_]*)?", _NUMBER_START),
+    (f"{_TAG_PREFIX}int", "[-+]?(0|[1-9][0-9_]*|0b[01_]+|0x[0-9a-fA-F_]+)", _NUMBER_START),
+    (_EXPONENT, r"[-+]?([0-9][0-9_]*\.?[0-9_]*|\.[0-9][0-9_]*)[eE][-+]?[0-9]+", f"{_NUMBER_START}."),
+    (
+        f"{_TAG_PREFIX}float",
+        r"[-+]?([0-9][0-9_]*\.[0-9_]*|\.[0-9][0-9_]*|\.(inf|Inf|INF))|\.(nan|NaN|NAN)",
+        f"{_NUMBER_START}.",
+    ),
 )
 for _tag, _pattern, _first in _RULES:
     for _class in (_Loader, _Dumper):
         _class.add_implicit_resolver(_tag, re.compile(rf"(?:{_pattern})\Z"), list(_first))
-_Loader.add_implicit_resolver(f"{_YAML}null", re.compile(r"\Z"), [""])
+_Loader.add_implicit_resolver(f"{_TAG_PREFIX}null", re.compile(r"\Z"), [""])
 _Loader.add_constructor(_OCTAL, _Loader.refuse_octal)
 _Loader.add_constructor(_SEXAGESIMAL, _Loader.refuse_sexagesimal)
 _Loader.add_constructor(_EXPONENT, _Loader.construct_number)
@@ -131,14 +137,14 @@ def parse(text: str, where: str = "settings") -> Any:
     """
     if len(text.encode("utf-8", "surrogatepass")) > MAX_BYTES:
         raise SettingsError(f"{where}: larger than {MAX_BYTES} bytes; this is not an experiment file")
-    text = _HARD_SPACES.sub(lambda found: found[1] or " " * len(found[0]), text)
+    text = _SPACES_TO_REPLACE.sub(lambda found: found[1] or " " * len(found[0]), text)
     loader = None
     try:
         # The loader is a subclass of SafeLoader: plain values only, no objects.
         loader = _Loader(text)
         return loader.get_single_data()
     except (yaml.YAMLError, RecursionError) as error:
-        line, problem = _shown(error, text)
+        line, problem = _describe_error(error, text)
         raise SettingsError(f"{where}: {f'line {line}: ' if chr(10) in text else ''}{problem}") from None
     finally:
         if loader is not None:
@@ -150,7 +156,7 @@ def dump(data: dict[str, Any]) -> str:
     return yaml.dump(data, Dumper=_Dumper, sort_keys=False, default_flow_style=None)
 
 
-def _shown(error: Exception, text: str) -> tuple[int, str]:
+def _describe_error(error: Exception, text: str) -> tuple[int, str]:
     """Return an error's 1-based line number, and a description that quotes nothing from the file."""
     if isinstance(error, yaml.reader.ReaderError):
         line = text.count("\n", 0, error.position) + 1

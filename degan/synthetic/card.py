@@ -74,14 +74,14 @@ class DatasetCard:
     def text(self, dataset: Path) -> str:
         """Render the card as Markdown; `dataset` is the folder with all other files."""
         header = [_HEADER]
-        sections = {"Classes": self._classes(), "How it was made": self._making()}
-        maker = "a private generator" if self.sampler.settings.has_epsilon else "a GAN"
+        sections = {"Classes": self._classes(), "How it was made": self._provenance()}
+        source = "a private generator" if self.sampler.settings.has_epsilon else "a GAN"
         if self.guarantee is not None:
             header.append(self.guarantee.header_line(dataset))
-            promise = f"**{self.guarantee.statement}**"
+            statement = f"**{self.guarantee.statement}**"
             sections["The guarantee"] = self._guarantee(self.guarantee)
         else:
-            promise = _NO_GUARANTEE
+            statement = _NO_GUARANTEE
             sections |= {
                 "Utility": self._utility(),
                 "Copy check": self._copies(),
@@ -93,8 +93,8 @@ class DatasetCard:
         blocks = [
             "\n".join([*header, "---"]),
             "# Synthetic images",
-            f"{self.counts.total():,} {kind} images of {width} x {height} pixels, drawn from {maker}.",
-            promise,
+            f"{self.counts.total():,} {kind} images of {width} x {height} pixels, drawn from {source}.",
+            statement,
         ]
         for title, paragraphs in sections.items():
             blocks += [f"## {title}", *paragraphs]
@@ -106,8 +106,8 @@ class DatasetCard:
         lines = [f"{name}: {next(paragraphs).replace('**', '')}" for name, paragraphs in checks.items()]
         if self.guarantee is None:
             return lines
-        promise = f"guarantee: {self.guarantee.statement}"
-        return [promise, _NOT_ON_CARD, *lines] if self.sampler.settings.has_epsilon else [promise, INHERITED]
+        statement = f"guarantee: {self.guarantee.statement}"
+        return [statement, _NOT_ON_CARD, *lines] if self.sampler.settings.has_epsilon else [statement, INHERITED]
 
     def _classes(self) -> Iterator[str]:
         names = self.sampler.classes or self.folders
@@ -120,7 +120,7 @@ class DatasetCard:
             "torchvision's `ImageFolder` and Hugging Face `datasets` number the folders in the order of this table."
         )
 
-    def _making(self) -> Iterator[str]:
+    def _provenance(self) -> Iterator[str]:
         settings = self.sampler.settings
         model = settings.gan.__struct_config__.tag
         workers = f"{settings.workers} worker{'s' * (settings.workers > 1)}"
@@ -159,8 +159,8 @@ class DatasetCard:
     def _utility(self) -> Iterator[str]:
         result = self.utility
         if result is None:
-            needs = "It needs two or more classes, and real images of them."
-            yield f"**Not measured.** {_NO_DATA if self.reals is None else needs}"
+            requirement = "It needs two or more classes, and real images of them."
+            yield f"**Not measured.** {_NO_DATA if self.reals is None else requirement}"
             return
 
         yield (
@@ -185,7 +185,7 @@ class DatasetCard:
             yield f"**Not checked.** {_NO_DATA} The set may contain copies of training images."
             return
 
-        yield copies_found(check, self.is_filtered)
+        yield describe_copies(check, self.is_filtered)
         if memorised := sorted(check.memorised):
             yield (
                 f"**The generator has memorised {', '.join(_code(self.folders[label]) for label in memorised)}.** Most "
@@ -208,8 +208,10 @@ class DatasetCard:
     def _membership(self) -> Iterator[str]:
         result = self.membership
         if result is None:
-            needs = f"It needs {MIN_PAIRS} or more held-out patients (or images that name none) of trained classes."
-            yield f"**Not tested.** {_NO_DATA if self.reals is None else needs}"
+            requirement = (
+                f"It needs {MIN_PAIRS} or more held-out patients (or images that name none) of trained classes."
+            )
+            yield f"**Not tested.** {_NO_DATA if self.reals is None else requirement}"
             return
 
         verdict = "This test finds no sign of which images were trained on."
@@ -245,7 +247,7 @@ class DatasetCard:
         yield "\n".join(f"* {item}" for item in items)
 
 
-def copies_found(check: CopyCheck, is_filtered: bool) -> str:
+def describe_copies(check: CopyCheck, is_filtered: bool) -> str:
     """Describe the result of the copy check in one sentence."""
     flagged, checked = check.flagged.total(), check.checked.total()
     found = f"{flagged:,} of {checked:,} samples ({flagged / checked:.1%}) are near-copies of training images"
@@ -255,7 +257,7 @@ def copies_found(check: CopyCheck, is_filtered: bool) -> str:
 
 
 def _interval(is_right: np.ndarray, patients: np.ndarray) -> str:
-    bounds = intervals.of_mean(is_right.astype(np.float64), patients)
+    bounds = intervals.mean_interval(is_right.astype(np.float64), patients)
     return "too few patients for an interval" if bounds is None else "95% interval {:.1%} to {:.1%}".format(*bounds)
 
 

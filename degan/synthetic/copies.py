@@ -27,21 +27,21 @@ from degan.synthetic.nearest import CANDIDATES, NearestIndex
 from degan.synthetic.reals import RealImages
 from degan.utils.seeds import spawn_seed
 
-FALSE_ALARMS, STRICT_FALSE_ALARMS = 0.01, 0.25
+FALSE_ALARM_RATE, STRICT_FALSE_ALARM_RATE = 0.01, 0.25
 # A class counts as memorised once this fraction of its samples, and at least this many, are near-copies.
-_MOSTLY, _MIN_COPIES = 2 / 3, 5
+_MEMORISED_FRACTION, _MIN_COPIES = 2 / 3, 5
 MAX_CALIBRATION_IMAGES = 500
 # A lower score is always a copy. Held-out images below it are duplicates of training images, and calibrate nothing.
-SURE = 0.4
+MIN_THRESHOLD = 0.4
 # A few held-out images have no reliable first percentile, so the threshold is at most this fraction of their median
 # score.
-_BELOW_MEDIAN = 0.8
+_MAX_MEDIAN_FRACTION = 0.8
 # Images closer than this (under three grey levels) count as duplicates.
 _SAME_DISTANCE = 0.02
 
 # A class is given up if less than this fraction of its replacements passes, after at least this many tries.
-MIN_NEW, TRIES = 0.01, 512
-_REPLACEMENTS = 64
+MIN_PASS_RATE, MIN_TRIES = 0.01, 512
+_REPLACEMENT_BATCH_SIZE = 64
 
 
 class CopyCheck:
@@ -66,28 +66,30 @@ class CopyCheck:
         held_out = reals.held_out.samples[:MAX_CALIBRATION_IMAGES]
         distances = self._distances(held_out) if len(held_out) else torch.zeros(0, 1)
         # If the training data has an image eight times, the eighth nearest is no farther than the nearest.
-        usual = distances[distances[:, 0] > _SAME_DISTANCE, -1]
-        self._least_divisor = float(usual.median()) / 2 if len(usual) else _SAME_DISTANCE
+        typical = distances[distances[:, 0] > _SAME_DISTANCE, -1]
+        self._min_divisor = float(typical.median()) / 2 if len(typical) else _SAME_DISTANCE
         scores = self._scores(distances)
 
-        self.threshold = self.strict_threshold = SURE
-        if len(new := scores[scores >= SURE]):
-            self.threshold = max(SURE, min(float(new.quantile(FALSE_ALARMS)), _BELOW_MEDIAN * float(new.median())))
-            self.strict_threshold = float(new.quantile(STRICT_FALSE_ALARMS))
+        self.threshold = self.strict_threshold = MIN_THRESHOLD
+        if len(new := scores[scores >= MIN_THRESHOLD]):
+            self.threshold = max(
+                MIN_THRESHOLD, min(float(new.quantile(FALSE_ALARM_RATE)), _MAX_MEDIAN_FRACTION * float(new.median()))
+            )
+            self.strict_threshold = float(new.quantile(STRICT_FALSE_ALARM_RATE))
         self.held_out, self.held_out_flagged = len(scores), int((scores < self.threshold).sum())
 
     def _distances(self, images: torch.Tensor) -> torch.Tensor:
         return self._index.distances(images)[:, : self.rank]
 
     def _scores(self, distances: torch.Tensor) -> torch.Tensor:
-        return distances[:, 0] / distances[:, -1].clamp(min=self._least_divisor)
+        return distances[:, 0] / distances[:, -1].clamp(min=self._min_divisor)
 
     def flag(self, batch: Batch) -> torch.Tensor:
         """Check and count samples, and return which are near-copies, bool (batch,)."""
         scores, labels = self._scores(self._distances(batch.samples)), batch.labels.tolist()
         self.checked.update(labels)
         for label, count in Counter(batch.labels[scores < self.threshold].tolist()).items():
-            if self.flagged[label] + count >= max(_MIN_COPIES, _MOSTLY * self.checked[label]):
+            if self.flagged[label] + count >= max(_MIN_COPIES, _MEMORISED_FRACTION * self.checked[label]):
                 self.memorised.add(label)
 
         is_copy = scores < torch.tensor(
@@ -118,39 +120,41 @@ class Replacer:
 
     def __init__(self, check: CopyCheck, sampler: StoredGenerator, labels: Sequence[int], seed: int) -> None:
         self._check, self._sampler, self._seed = check, sampler, seed
-        self._supplies = {label: self._new_samples(label) for label in labels}
-        self._turn = itertools.cycle(labels)
+        self._sample_streams = {label: self._new_samples(label) for label in labels}
+        self._label_cycle = itertools.cycle(labels)
         self.given_up: list[int] = []
 
-    def replacing(self, batches: Iterable[Batch]) -> Iterator[Batch]:
+    def replace_copies(self, batches: Iterable[Batch]) -> Iterator[Batch]:
         """Yield the batches with near-copies replaced. Raises UsageError if every class yields only copies."""
         for batch in batches:
             samples, labels = batch.samples.clone(), batch.labels.clone()
-            for place in self._check.flag(batch).nonzero().flatten().tolist():
-                samples[place], labels[place] = self._replacement(int(labels[place]))
+            for index in self._check.flag(batch).nonzero().flatten().tolist():
+                samples[index], labels[index] = self._replacement(int(labels[index]))
             yield Batch(samples, labels)
 
     def _replacement(self, label: int) -> tuple[torch.Tensor, int]:
-        while (sample := next(self._supplies[label], None)) is None:
-            if len(self.given_up) == len(self._supplies):
+        while (sample := next(self._sample_streams[label], None)) is None:
+            if len(self.given_up) == len(self._sample_streams):
                 flagged, checked = self._check.flagged.total(), self._check.checked.total()
                 raise UsageError(
                     f"--drop-copies: {flagged:,} of {checked:,} samples are near-copies of training images, so nothing "
                     "is written; train with more images or regularisation.augment, or use an earlier checkpoint"
                 )
-            label = next(self._turn)
+            label = next(self._label_cycle)
         return sample, label
 
     def _new_samples(self, label: int) -> Iterator[torch.Tensor]:
         """Yield samples of a class that pass the check, until the class is given up."""
-        tried = new = 0
-        while tried < TRIES or new >= MIN_NEW * tried:
+        tried = passed = 0
+        while tried < MIN_TRIES or passed >= MIN_PASS_RATE * tried:
             seed = spawn_seed(self._seed, "replacements", label, tried)
-            samples = torch.cat([batch.samples for batch in self._sampler.batches(_REPLACEMENTS, seed, [label])])
+            samples = torch.cat(
+                [batch.samples for batch in self._sampler.batches(_REPLACEMENT_BATCH_SIZE, seed, [label])]
+            )
             # Shuffle, because a mixture's samples are ordered by member.
-            for place in torch.randperm(_REPLACEMENTS, generator=torch.Generator().manual_seed(seed)):
+            for index in torch.randperm(_REPLACEMENT_BATCH_SIZE, generator=torch.Generator().manual_seed(seed)):
                 tried += 1
-                if not self._check.flag(Batch(samples[place][None], torch.tensor([label]))):
-                    new += 1
-                    yield samples[place]
+                if not self._check.flag(Batch(samples[index][None], torch.tensor([label]))):
+                    passed += 1
+                    yield samples[index]
         self.given_up.append(label)

@@ -14,12 +14,12 @@ from degan.data.names import few, normal, shown
 from degan.errors import UsageError
 from degan.models.private_generator import Generator as PrivateGenerator
 from degan.settings import Experiment
-from degan.storage.artifacts.class_names import portable
-from degan.storage.artifacts.rebuilding import generated
+from degan.storage.artifacts.class_names import safe_folder_names
+from degan.storage.artifacts.rebuilding import run_generator
 from degan.storage.artifacts.saved import Saved
 from degan.storage.runs import named_classes
 from degan.storage.runs.model_names import Name
-from degan.training.device import for_command
+from degan.training.device import pick_for_command
 from degan.training.random_generators import CPU
 
 # Maps latents, and their labels if the generator is conditional, to samples.
@@ -54,7 +54,7 @@ class StoredGenerator:
     def load(
         cls, run: Path, worker: int | None, model: Name | None = None, device: str | None = None
     ) -> StoredGenerator:
-        """Load a run's generator; see `Saved.load`, and `for_command` for the device. Raises UsageError."""
+        """Load a run's generator; see `Saved.load`, and `pick_for_command` for the device. Raises UsageError."""
         saved = Saved.load(run, worker, model)
         if saved.settings.model is None:
             raise UsageError(
@@ -65,8 +65,8 @@ class StoredGenerator:
                 f"the private generator of worker {saved.worker} is incomplete after step {saved.step}, and would draw "
                 "no usable images; resume the run until it finishes"
             )
-        place = for_command(device, saved.settings.device)
-        saved.move_to(place)
+        target_device = pick_for_command(device, saved.settings.device)
+        saved.move_to(target_device)
         mixture = saved.mixture
         is_conditional = saved.settings.conditional
         owner = saved.worker if mixture is None else mixture.cell
@@ -74,8 +74,11 @@ class StoredGenerator:
 
         def passes(count: int, random: torch.Generator) -> Iterator[tuple[Generate, torch.Tensor]]:
             if mixture is None:
-                return ((saved.generate, some) for some in saved.latents(count, random))
-            return ((functools.partial(generated, network), some) for network, some in mixture.passes(count, random))
+                return ((saved.generate, latents) for latents in saved.latents(count, random))
+            return (
+                (functools.partial(run_generator, network), latents)
+                for network, latents in mixture.passes(count, random)
+            )
 
         origin = f"of worker {saved.worker} after {saved.settings.unit} {saved.step}"
         if mixture is not None:
@@ -89,7 +92,7 @@ class StoredGenerator:
             drawn=tuple(saved.drawn_classes) if is_conditional else (0,),
             data_digest=saved.data_digest,
             passes=passes,
-            device=place,
+            device=target_device,
         )
 
     @torch.no_grad()
@@ -100,14 +103,14 @@ class StoredGenerator:
             balanced: whether the cycle continues from batch to batch. Without `--dataset` it restarts in each, so that
                 a seed gives the same samples as in earlier releases.
         """
-        turn = torch.tensor(labels)
+        cycle = torch.tensor(labels)
         done = 0
         for generate, latents in self.passes(count, torch.Generator().manual_seed(seed)):
-            chosen = turn[(torch.arange(len(latents)) + (done if balanced else 0)) % len(turn)]
-            yield Batch(generate(latents, chosen if self.classes else None), chosen)
+            batch_labels = cycle[(torch.arange(len(latents)) + (done if balanced else 0)) % len(cycle)]
+            yield Batch(generate(latents, batch_labels if self.classes else None), batch_labels)
             done += len(latents)
 
-    def label_of(self, word: str, note: Callable[[str], None]) -> int:
+    def label_of(self, text: str, note: Callable[[str], None]) -> int:
         """Resolve `--class` to a label, given the class's index, its name, or the name of its folder.
 
         Args:
@@ -116,19 +119,19 @@ class StoredGenerator:
         Raises:
             UsageError: there is no such class, or the generator has not been trained on it.
         """
-        where = f"--class {shown(word)}"
+        where = f"--class {shown(text)}"
         if not self.classes:
             raise UsageError(f"{where}: the generator has no classes, because the run is not conditional; leave it out")
 
         indices = range(len(self.classes))
-        named = self._named(word)
-        label = _integer(word)
+        named = self._find_by_name(text)
+        label = _parse_int(text)
         if label is not None and label in indices:
             if named not in (None, label):
-                note(f"{where} is the index of the class {self.classes[label]}; the class {word} is --class {named}")
+                note(f"{where} is the index of the class {self.classes[label]}; the class {text} is --class {named}")
         elif named is None:
             raise UsageError(f"{where}: the generator's classes are 0 to {indices[-1]}, or by name {few(self.classes)}")
-        elif label is not None and any(_integer(self.classes[one]) in set(indices) - {one} for one in indices):
+        elif label is not None and any(_parse_int(self.classes[one]) in set(indices) - {one} for one in indices):
             # With the names 1, 2, 3 a loop over them would get the classes 2, 3, 3.
             raise UsageError(f"{where}: a number is an index, from 0 to {indices[-1]}; this class is --class {named}")
         else:
@@ -139,23 +142,25 @@ class StoredGenerator:
             raise UsageError(f"{where}: no site has trained on {self.classes[label]}; choose one of {known}")
         return label
 
-    def _named(self, word: str) -> int | None:
+    def _find_by_name(self, text: str) -> int | None:
         """Return the class with this name or folder; case matters only if it distinguishes two classes."""
-        for names in (self.classes, portable(self.classes)):
-            if same := [label for label, name in enumerate(names) if normal(name) == normal(word)]:
+        for names in (self.classes, safe_folder_names(self.classes)):
+            if same := [label for label, name in enumerate(names) if normal(name) == normal(text)]:
                 return same[0]
-        alike = [label for label, name in enumerate(self.classes) if normal(name.casefold()) == normal(word.casefold())]
-        return alike[0] if len(alike) == 1 else None
+        matches = [
+            label for label, name in enumerate(self.classes) if normal(name.casefold()) == normal(text.casefold())
+        ]
+        return matches[0] if len(matches) == 1 else None
 
 
 def _class_names(run: Path, home: Path, saved: Saved) -> tuple[str, ...]:
     """Return the class names from the run's records or an export, without reading data; else the indices."""
-    names = named_classes.of_records(run, home, saved.classes) if run.is_dir() else saved.class_names
+    names = named_classes.from_records(run, home, saved.classes) if run.is_dir() else saved.class_names
     return tuple(map(shown, names)) or tuple(map(str, range(saved.classes)))
 
 
-def _integer(word: str) -> int | None:
+def _parse_int(text: str) -> int | None:
     try:
-        return int(word)
+        return int(text)
     except ValueError:
         return None

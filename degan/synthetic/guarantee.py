@@ -22,7 +22,7 @@ from degan.settings.schema.base import Positive
 from degan.settings.schema.data import Data
 from degan.settings.schema.models import AnyOwn
 from degan.settings.schema.privacy import Epsilon, Privacy
-from degan.storage.artifacts.samples import CARD
+from degan.storage.artifacts.samples import CARD_FILE
 from degan.storage.runs import protection
 from degan.utils.paths import expand
 
@@ -81,7 +81,7 @@ class _Record(msgspec.Struct):
     sha256: str
 
 
-def inherited(run: Path, settings: Experiment, data: Data, data_digest: str | None) -> Guarantee | None:
+def inherited_guarantee(run: Path, settings: Experiment, data: Data, data_digest: str | None) -> Guarantee | None:
     """Return the guarantee that a model inherits from its training data; None if the data has none or is absent.
 
     Args:
@@ -96,7 +96,7 @@ def inherited(run: Path, settings: Experiment, data: Data, data_digest: str | No
         return None
     try:
         dataset = expand(data.root, "data.root")
-        line = re.search(rf"^{KEY}: (.*)$", (dataset / CARD).read_text(encoding="utf-8"), re.MULTILINE)
+        line = re.search(rf"^{KEY}: (.*)$", (dataset / CARD_FILE).read_text(encoding="utf-8"), re.MULTILINE)
     except (OSError, ValueError, UsageError):
         return None
     if line is None:
@@ -104,7 +104,8 @@ def inherited(run: Path, settings: Experiment, data: Data, data_digest: str | No
 
     other_sources = {
         "the run starts from the weights of another run (init_from)": bool(settings.init_from),
-        "the sites have their own data (data.split.kind: own)": settings.workers > 1 and not settings.deals_samples,
+        "the sites have their own data (data.split.kind: own)": settings.workers > 1
+        and not settings.splits_one_dataset,
         "the run has custom code": settings.mode.is_own or isinstance(settings.classifier or settings.model, AnyOwn),
     }
     for reason, applies in other_sources.items():
@@ -115,7 +116,7 @@ def inherited(run: Path, settings: Experiment, data: Data, data_digest: str | No
         record = msgspec.json.decode(line[1], type=_Record)
         if record.sha256 != _digest(dataset):
             raise NotInheritedError("files of the dataset were added, changed or removed after it was written")
-        histories = [history.of_home(home) for home in run.glob("w[0-9]*")]
+        histories = [history.load_for_worker(home) for home in run.glob("w[0-9]*")]
         digests = {data_digest, prepare(data).digest}
     except (OSError, UsageError, msgspec.MsgspecError) as error:
         raise NotInheritedError(f"the dataset or its card cannot be read ({error})") from None
@@ -130,7 +131,7 @@ def _digest(dataset: Path) -> str:
     """Hash a dataset's file names and contents, except its card and hidden files, which degan never reads."""
     digest = hashlib.sha256()
     for parts in sorted(path.relative_to(dataset).parts for path in dataset.rglob("*")):
-        if parts != (CARD,) and not any(part.startswith(".") for part in parts):
+        if parts != (CARD_FILE,) and not any(part.startswith(".") for part in parts):
             path = dataset.joinpath(*parts)
             digest.update("/".join(parts).encode(errors="surrogateescape") + b"\0")
             digest.update(hashlib.sha256(path.read_bytes() if path.is_file() else b"").digest())

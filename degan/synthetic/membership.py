@@ -55,9 +55,9 @@ def measure(sampler: StoredGenerator, reals: RealImages, seed: int) -> Membershi
     parts = reals.training.labels.numpy(), reals.held_out.labels.numpy()
     patients = reals.patients or [np.arange(len(labels)) for labels in parts]
     # The images are in random order.
-    trained, held_out = (np.sort(np.unique(of_part, return_index=True)[1]) for of_part in patients)
-    places, other_places = _matched(parts[0][trained], parts[1][held_out])
-    members, others = trained[places], held_out[other_places]
+    trained, held_out = (np.sort(np.unique(part_patients, return_index=True)[1]) for part_patients in patients)
+    member_indices, other_indices = _pair_by_label(parts[0][trained], parts[1][held_out])
+    members, others = trained[member_indices], held_out[other_indices]
     if len(members) < MIN_PAIRS:
         return None
 
@@ -75,8 +75,8 @@ def measure(sampler: StoredGenerator, reals: RealImages, seed: int) -> Membershi
     return Membership(auc.value, auc.low, auc.high, len(members), count)
 
 
-def _matched(training: np.ndarray, held_out: np.ndarray) -> tuple[list[int], list[int]]:
+def _pair_by_label(training: np.ndarray, held_out: np.ndarray) -> tuple[list[int], list[int]]:
     """Pair up equal labels from two shuffled label arrays, and return the indices into each."""
-    waiting = {label: np.flatnonzero(training == label).tolist() for label in np.unique(held_out)}
-    pairs = [(waiting[label].pop(), place) for place, label in enumerate(held_out) if waiting[label]][:_MAX_PAIRS]
+    unpaired = {label: np.flatnonzero(training == label).tolist() for label in np.unique(held_out)}
+    pairs = [(unpaired[label].pop(), index) for index, label in enumerate(held_out) if unpaired[label]][:_MAX_PAIRS]
     return [member for member, _ in pairs], [other for _, other in pairs]

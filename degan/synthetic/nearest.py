@@ -18,7 +18,7 @@ from degan.metrics.classifier import reduce
 
 CANDIDATES = 8
 # The largest shift is a side divided by this, as in the augmentation `translation`.
-_REACH = 8
+_SHIFT_DIVISOR = 8
 # The first pass keeps this many principal components of a coarse window.
 _COMPONENTS = 32
 # The first pass takes this many images at once, so that their distances stay in the CPU cache.
@@ -39,21 +39,21 @@ class NearestIndex:
 
     def __init__(self, images: torch.Tensor) -> None:
         images = small(images)
-        self._margin = margin = min(images.shape[2:]) // _REACH
-        images = _smoothed(images)
+        self._margin = margin = min(images.shape[2:]) // _SHIFT_DIVISOR
+        images = _smooth(images)
         height, width = images.shape[2:]
         self._size = height - 2 * margin, width - 2 * margin
-        self._centres = _centred(images[:, :, margin : height - margin, margin : width - margin].flatten(1))
+        self._centres = _centre(images[:, :, margin : height - margin, margin : width - margin].flatten(1))
 
         self._cell = max(1, margin)
-        coarse = _centred(F.avg_pool2d(self._centres.view(len(images), -1, *self._size), self._cell).flatten(1))
+        coarse = _centre(F.avg_pool2d(self._centres.view(len(images), -1, *self._size), self._cell).flatten(1))
         self._components = torch.linalg.eigh((coarse.T @ coarse).double()).eigenvectors[:, -_COMPONENTS:].float()
         self._coarse = coarse @ self._components
         self._coarse_squares = self._coarse.square().sum(dim=1)
 
     def distances(self, queries: torch.Tensor) -> torch.Tensor:
         """Return each query's distances to its nearest images, ascending: float32 (queries, at most `CANDIDATES`)."""
-        return torch.stack([self._query_distances(_orientations(query)) for query in _smoothed(small(queries))])
+        return torch.stack([self._query_distances(_orientations(query)) for query in _smooth(small(queries))])
 
     def _query_distances(self, views: torch.Tensor) -> torch.Tensor:
         centres = self._centres[self._candidates(views)]
@@ -72,16 +72,16 @@ class NearestIndex:
         rows, columns = (side // cell for side in self._size)
         cells = F.avg_pool2d(views[:, :, : rows * cell + shifts, : columns * cell + shifts], cell, stride=1)
         windows = F.unfold(cells, (rows, columns), dilation=cell).transpose(1, 2).flatten(0, 1)
-        windows = _centred(windows) @ self._components
+        windows = _centre(windows) @ self._components
 
         squares = windows.square().sum(dim=1, keepdim=True)
         blocks = [torch.addmm(squares, windows, block.T, alpha=-2).amin(dim=0) for block in self._coarse.split(_BLOCK)]
         nearest = torch.cat(blocks) + self._coarse_squares
-        found: torch.Tensor = nearest.topk(min(CANDIDATES, len(nearest)), largest=False).indices
-        return found
+        indices: torch.Tensor = nearest.topk(min(CANDIDATES, len(nearest)), largest=False).indices
+        return indices
 
 
-def _smoothed(images: torch.Tensor) -> torch.Tensor:
+def _smooth(images: torch.Tensor) -> torch.Tensor:
     """Apply a 2 x 2 box blur; tiny images are left as they are."""
     return F.avg_pool2d(images, 2, stride=1) if min(images.shape[2:]) >= 16 else images
 
@@ -97,5 +97,5 @@ def _window_means(views: torch.Tensor, size: tuple[int, int]) -> torch.Tensor:
     return rows.unfold(3, size[1], 1).mean(dim=-1)
 
 
-def _centred(rows: torch.Tensor) -> torch.Tensor:
+def _centre(rows: torch.Tensor) -> torch.Tensor:
     return rows - rows.mean(dim=1, keepdim=True)

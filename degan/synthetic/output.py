@@ -15,7 +15,7 @@ from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.samples import SampleStream
 from degan.synthetic import guarantee, membership, usefulness
-from degan.synthetic.card import DatasetCard, copies_found
+from degan.synthetic.card import DatasetCard, describe_copies
 from degan.synthetic.copies import CopyCheck, Replacer
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import small
@@ -23,7 +23,7 @@ from degan.synthetic.reals import RealImages
 
 _WRITERS = {"png": samples.write_grid, "npz": samples.write_array, "folder": samples.write_folder}
 # The utility classifier draws about this many samples in its whole training.
-_MAX_KEPT = 20_000
+_MAX_UTILITY_SAMPLES = 20_000
 
 Note = Callable[[str], None]
 
@@ -75,11 +75,13 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     card.guarantee = _guarantee(sampler, request, note) if is_dataset else None
     # Synthetic training data needs no protection, and is no measure of utility.
     is_inherited = card.guarantee is not None and not sampler.settings.has_epsilon
-    if (is_dataset and not is_inherited or request.drop_copies) and (reals := _reals(sampler, request, note)):
+    if (is_dataset and not is_inherited or request.drop_copies) and (
+        reals := _load_real_images(sampler, request, note)
+    ):
         card.reals, card.copies = reals, CopyCheck(reals)
         if request.drop_copies:
             replacer = Replacer(card.copies, sampler, request.labels, request.seed)
-            stream, given_up = replace(stream, batches=replacer.replacing(batches)), replacer.given_up
+            stream, given_up = replace(stream, batches=replacer.replace_copies(batches)), replacer.given_up
         else:
             stream = replace(stream, batches=card.copies.counting(batches))
 
@@ -92,7 +94,7 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
         note(text)
     if is_dataset:
         return card.summary()
-    return [] if card.copies is None else [f"copy check: {copies_found(card.copies, is_filtered=True)}"]
+    return [] if card.copies is None else [f"copy check: {describe_copies(card.copies, is_filtered=True)}"]
 
 
 def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> guarantee.Guarantee | None:
@@ -101,13 +103,13 @@ def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> 
     if settings.has_epsilon:
         return guarantee.Guarantee.of(settings)
     try:
-        return guarantee.inherited(request.run, settings, request.data or settings.data, sampler.data_digest)
+        return guarantee.inherited_guarantee(request.run, settings, request.data or settings.data, sampler.data_digest)
     except guarantee.NotInheritedError as error:
         note(str(error))
         return None
 
 
-def _reals(sampler: StoredGenerator, request: SampleRequest, note: Note) -> RealImages | None:
+def _load_real_images(sampler: StoredGenerator, request: SampleRequest, note: Note) -> RealImages | None:
     """Load the real images; None if they are missing and not required. Raises UsageError."""
     try:
         return RealImages.load(sampler, request.data or sampler.settings.data)
@@ -120,10 +122,10 @@ def _reals(sampler: StoredGenerator, request: SampleRequest, note: Note) -> Real
         return None
 
 
-def _notes(request: SampleRequest, made: SampleStream, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
+def _notes(request: SampleRequest, stream: SampleStream, card: DatasetCard, given_up: list[int]) -> Iterator[str]:
     """Yield warnings about the written samples."""
-    names = made.classes or made.folders
-    if request.labels == card.sampler.drawn and len(request.labels) < len(made.classes):
+    names = stream.classes or stream.folders
+    if request.labels == card.sampler.drawn and len(request.labels) < len(stream.classes):
         absent = [name for label, name in enumerate(names) if label not in request.labels]
         yield f"there are no samples of {few(absent)}, on which no site has trained; add images, or train longer"
     if given_up:
@@ -138,12 +140,15 @@ def _notes(request: SampleRequest, made: SampleStream, card: DatasetCard, given_
     if card.reals is not None and card.reals.other_sites:
         yield "only this site's images were checked; the samples may contain copies of other sites' images"
 
-    if not made.classes or request.kind in ("png", "npz"):
+    if not stream.classes or request.kind in ("png", "npz"):
         return
-    if request.kind == "folder" and samples.has_other_labels(request.path):
-        yield f"{request.path / samples.LABELS} holds other labels and is kept; choose another --out to get the labels"
+    if request.kind == "folder" and samples.has_user_labels(request.path):
+        yield (
+            f"{request.path / samples.LABELS_FILE} holds other labels and is kept; "
+            "choose another --out to get the labels"
+        )
         return
-    pairs = zip(made.classes, made.folders, strict=True)
+    pairs = zip(stream.classes, stream.folders, strict=True)
     changed = [
         f"{name} as {folder}"
         for label, (name, folder) in enumerate(pairs)
@@ -153,13 +158,13 @@ def _notes(request: SampleRequest, made: SampleStream, card: DatasetCard, given_
         yield f"some readers would misread class names, so the labels have {few(changed)}"
 
 
-def _write_dataset(path: Path, made: SampleStream, card: DatasetCard) -> None:
+def _write_dataset(path: Path, stream: SampleStream, card: DatasetCard) -> None:
     """Write the dataset, and complete `card` with its counts and measurements."""
     kept: list[Batch] = []
 
     def noting() -> Iterator[Batch]:
-        for batch in made.batches:
-            if card.reals is not None and card.counts.total() < _MAX_KEPT:
+        for batch in stream.batches:
+            if card.reals is not None and card.counts.total() < _MAX_UTILITY_SAMPLES:
                 kept.append(Batch(small(batch.samples), batch.labels))
             card.counts.update(batch.labels.tolist())
             yield batch
@@ -167,8 +172,8 @@ def _write_dataset(path: Path, made: SampleStream, card: DatasetCard) -> None:
     def text(dataset: Path) -> str:
         if card.reals is not None:
             written = Batch(*(torch.cat(parts) for parts in zip(*kept, strict=True)))
-            card.utility = usefulness.measure(written, card.reals, len(made.classes), card.sampler.device)
+            card.utility = usefulness.measure(written, card.reals, len(stream.classes), card.sampler.device)
             card.membership = membership.measure(card.sampler, card.reals, card.seed)
         return card.text(dataset)
 
-    samples.write_dataset(path, replace(made, batches=noting()), text)
+    samples.write_dataset(path, replace(stream, batches=noting()), text)

@@ -54,12 +54,12 @@ class RealImages:
             UsageError: the data is not here, or is not the run's.
         """
         settings, data = sampler.settings, msgspec.structs.replace(data, download=False)
-        found = prepare(data)
+        summary = prepare(data)
         train, test = load(data, settings.image_size, "train"), load(data, settings.image_size, "test")
         has_other_classes = len(sampler.classes) not in (0, len(train.classes))
-        has_other_digest = sampler.data_digest not in (None, found.digest)
+        has_other_digest = sampler.data_digest not in (None, summary.digest)
         if has_other_digest or has_other_classes or train.sample_shape != sampler.sample_shape:
-            raise UsageError(f"the generator {sampler.origin} was trained on other data than {found.summary()}")
+            raise UsageError(f"the generator {sampler.origin} was trained on other data than {summary.summary()}")
 
         shards = split(settings.data.split, train.labels, settings.workers, settings.seed, train.people)
         is_alone = settings.mode.traits.trains_alone
@@ -72,7 +72,7 @@ class RealImages:
         return cls(
             training=_read(train, trained),
             held_out=_read(test, held_out),
-            other_sites=0 if is_alone or settings.deals_samples else settings.workers - 1,
+            other_sites=0 if is_alone or settings.splits_one_dataset else settings.workers - 1,
             is_verified=sampler.data_digest is not None,
             patients=(Cases(train, trained).patients, Cases(test, held_out).patients),
         )

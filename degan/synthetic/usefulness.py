@@ -34,7 +34,7 @@ class Utility:
 
 def measure(samples: Batch, reals: RealImages, classes: int, device: torch.device = CPU) -> Utility | None:
     """Train and test both classifiers; None unless there are two classes, and real images of the samples' classes."""
-    held_out, training = (_of_classes(part, samples.labels.unique()) for part in (reals.held_out, reals.training))
+    held_out, training = (_filter_classes(part, samples.labels.unique()) for part in (reals.held_out, reals.training))
     if len(samples.labels.unique()) < 2 or not len(held_out.labels) or not len(training.labels):
         return None
 
@@ -48,6 +48,6 @@ def measure(samples: Batch, reals: RealImages, classes: int, device: torch.devic
     return Utility(labels, synthetic, real, len(samples.labels), len(training.labels), patients)
 
 
-def _of_classes(batch: Batch, labels: torch.Tensor) -> Batch:
-    chosen = torch.isin(batch.labels, labels)
-    return Batch(batch.samples[chosen], batch.labels[chosen])
+def _filter_classes(batch: Batch, labels: torch.Tensor) -> Batch:
+    mask = torch.isin(batch.labels, labels)
+    return Batch(batch.samples[mask], batch.labels[mask])

@@ -20,19 +20,21 @@ class Batches(Batch):
     @classmethod
     def of(cls, pieces: Sequence[Batch], is_raw: bool) -> Batches:
         samples, labels = zip(*pieces, strict=True)
-        whole = cls(list(samples) if is_raw else torch.cat(samples), torch.cat(labels))  # type: ignore[arg-type]
-        whole.pieces = pieces
-        return whole
+        combined = cls(list(samples) if is_raw else torch.cat(samples), torch.cat(labels))  # type: ignore[arg-type]
+        combined.pieces = pieces
+        return combined
 
 
-def accumulating(next_batch: Callable[[], Batch] | None, count: int, is_raw: bool) -> Callable[[], Batch] | None:
+def with_accumulation(next_batch: Callable[[], Batch] | None, count: int, is_raw: bool) -> Callable[[], Batch] | None:
     """Wrap `next_batch` so that each call returns `count` batches."""
     if next_batch is None or count == 1:
         return next_batch
     return lambda: Batches.of([next_batch() for _ in range(count)], is_raw)
 
 
-def mean_over(pieces: Sequence[Batch], flats: Sequence[Flat], compute: Callable[[Batch], StepMetrics]) -> StepMetrics:
+def mean_gradient(
+    pieces: Sequence[Batch], flats: Sequence[Flat], compute: Callable[[Batch], StepMetrics]
+) -> StepMetrics:
     """Write the batches' mean gradient into the networks' gradient buffers; returns the mean losses.
 
     Args:
@@ -41,15 +43,15 @@ def mean_over(pieces: Sequence[Batch], flats: Sequence[Flat], compute: Callable[
     gradients = [gradient for flat in flats for gradient in flat.gradients]
     # Separate buffers, because user code may zero the gradients in each pass.
     sums = [torch.zeros_like(one) for one in gradients]
-    found = []
-    for piece in pieces:
-        if figures := compute(piece):
-            found.append(figures)
+    batch_metrics = []
+    for batch in pieces:
+        if metrics := compute(batch):
+            batch_metrics.append(metrics)
             for total, gradient in zip(sums, gradients, strict=True):
                 total.add_(gradient)
-    if not found:
+    if not batch_metrics:
         return {}
 
     for total, gradient in zip(sums, gradients, strict=True):
-        torch.div(total, len(found), out=gradient)
-    return {name: torch.stack([one[name] for one in found]).mean() for name in found[0]}
+        torch.div(total, len(batch_metrics), out=gradient)
+    return {name: torch.stack([one[name] for one in batch_metrics]).mean() for name in batch_metrics[0]}

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 
 import torch
 
-REACH = 1 / 8
+MAX_SHIFT_FRACTION = 1 / 8
 
 
 def augment(images: torch.Tensor, policies: Sequence[str], random: torch.Generator) -> torch.Tensor:
@@ -48,14 +48,14 @@ def _translation(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
     shifted = images
     for axis in (2, 3):
         side = images.shape[axis]
-        most = round(side * REACH)
-        shifts = _drawn(-most, most + 1, images, random)
-        places = torch.arange(side, device=images.device) - shifts
+        max_shift = round(side * MAX_SHIFT_FRACTION)
+        shifts = _randint(-max_shift, max_shift + 1, images, random)
+        positions = torch.arange(side, device=images.device) - shifts
         shape = [len(images), 1, 1, 1]
         shape[axis] = side
-        is_inside = ((places >= 0) & (places < side)).view(shape)
-        chosen = places.clamp(0, side - 1).view(shape).expand_as(shifted)
-        shifted = shifted.gather(axis, chosen) * is_inside
+        is_inside = ((positions >= 0) & (positions < side)).view(shape)
+        index = positions.clamp(0, side - 1).view(shape).expand_as(shifted)
+        shifted = shifted.gather(axis, index) * is_inside
     return shifted
 
 
@@ -65,11 +65,11 @@ def _cutout(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
         side = images.shape[axis]
         size = side // 2
         # The square may cross the border, as long as its centre is inside.
-        middles = _drawn(0, side + (1 - size % 2), images, random)
-        places = torch.arange(side, device=images.device) - (middles - size // 2)
+        centres = _randint(0, side + (1 - size % 2), images, random)
+        positions = torch.arange(side, device=images.device) - (centres - size // 2)
         shape = [len(images), 1, 1, 1]
         shape[axis] = side
-        is_cut = is_cut & ((places >= 0) & (places < size)).view(shape)
+        is_cut = is_cut & ((positions >= 0) & (positions < size)).view(shape)
     return images * ~is_cut
 
 
@@ -78,7 +78,7 @@ def _uniform(count: int, random: torch.Generator, device: torch.device) -> torch
     return torch.rand(count, 1, 1, 1, generator=random, device=random.device).to(device, non_blocking=True)
 
 
-def _drawn(low: int, high: int, images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
+def _randint(low: int, high: int, images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
     """A random integer in [low, high) for each image, int64 (count, 1)."""
     drawn = torch.randint(low, high, (len(images), 1), generator=random, device=random.device)
     return drawn.to(images.device, non_blocking=True)

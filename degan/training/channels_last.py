@@ -26,20 +26,20 @@ class ChannelsLast:
 
     def __init__(self, networks: Iterable[nn.Module]):
         parameters = [one for network in networks for one in network.parameters() if one.requires_grad]
-        self._memories = {
+        self._buffers = {
             one: (torch.empty_like(one.data), torch.empty_like(one.data))
             for one in parameters
             if _is_channels_last(one)
         }
 
     def __bool__(self) -> bool:
-        return bool(self._memories)
+        return bool(self._buffers)
 
     @contextlib.contextmanager
     def in_use(self) -> Iterator[None]:
         """A context in which these weights and their gradients are channels-last. Writes to them persist."""
-        views = {parameter: (parameter.data, parameter.grad) for parameter in self._memories}
-        for parameter, (values, gradient) in self._memories.items():
+        views = {parameter: (parameter.data, parameter.grad) for parameter in self._buffers}
+        for parameter, (values, gradient) in self._buffers.items():
             parameter.data = values.copy_(parameter.data)
             if parameter.grad is not None:
                 parameter.grad = gradient.copy_(parameter.grad).detach()
@@ -49,9 +49,9 @@ class ChannelsLast:
             for parameter, (values, view) in views.items():
                 # If the shape has changed, `Flat` raises an error later.
                 if parameter.shape == values.shape:
-                    found, parameter.grad = parameter.grad, None
+                    new_grad, parameter.grad = parameter.grad, None
                     parameter.data = values.copy_(parameter.data)
-                    parameter.grad = found if found is None or view is None else view.copy_(found.detach())
+                    parameter.grad = new_grad if new_grad is None or view is None else view.copy_(new_grad.detach())
 
 
 def _is_channels_last(weight: torch.Tensor) -> bool:

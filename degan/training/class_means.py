@@ -27,9 +27,9 @@ from degan.data.shard import Shard
 
 MIN_PATIENTS = 10
 # The standard deviation of the noise on the sum over the patients; a pixel is in [-1, 1].
-NOISE = 1.0
+NOISE_STD = 1.0
 # The maximum number of images read per class, and the batch size for reading them.
-ESTIMATED_ON, READ_AT_ONCE = 512, 64
+MAX_IMAGES_PER_CLASS, READ_BATCH_SIZE = 512, 64
 # Checkpoint keys.
 IMAGES, IS_KNOWN = "class_means.images", "class_means.is_known"
 
@@ -51,8 +51,8 @@ class ClassMeans(NamedTuple):
         images, is_known = torch.zeros(like.shape), torch.zeros(len(like), dtype=torch.bool)
         labels, groups = shard.labels, shard.groups
         for label in np.unique(labels).tolist():
-            numbers = _chosen(np.flatnonzero(labels == label), groups)
-            mean = _noised_mean(_read(shard, numbers, (like.shape[2], like.shape[3])), groups[numbers])
+            indices = _subsample(np.flatnonzero(labels == label), groups)
+            mean = _noised_mean(_read(shard, indices, (like.shape[2], like.shape[3])), groups[indices])
             if mean is not None:
                 images[label] = mean
                 is_known[label] = True
@@ -70,21 +70,21 @@ class ClassMeans(NamedTuple):
         return ClassMeans(torch.where(is_known[:, None, None, None], images, self.images), is_known | self.is_known)
 
 
-def _chosen(numbers: np.ndarray, groups: np.ndarray) -> np.ndarray:
-    """Choose at most `ESTIMATED_ON` of these images, from as many patients as possible."""
-    numbers = numbers[np.argsort(groups[numbers], kind="stable")]
-    patients = np.split(numbers, np.flatnonzero(np.diff(groups[numbers])) + 1)
-    patients = patients[:: -(-len(patients) // ESTIMATED_ON)]
-    each = ESTIMATED_ON // len(patients)
+def _subsample(indices: np.ndarray, groups: np.ndarray) -> np.ndarray:
+    """Choose at most `MAX_IMAGES_PER_CLASS` of these images, from as many patients as possible."""
+    indices = indices[np.argsort(groups[indices], kind="stable")]
+    patients = np.split(indices, np.flatnonzero(np.diff(groups[indices])) + 1)
+    patients = patients[:: -(-len(patients) // MAX_IMAGES_PER_CLASS)]
+    per_patient = MAX_IMAGES_PER_CLASS // len(patients)
     # Sample the centres of equal intervals: the first slice of a volume is not typical of it.
-    strides = [-(-len(own) // each) for own in patients]
-    return np.concatenate([own[stride // 2 :: stride] for own, stride in zip(patients, strides, strict=True)])
+    strides = [-(-len(group) // per_patient) for group in patients]
+    return np.concatenate([group[stride // 2 :: stride] for group, stride in zip(patients, strides, strict=True)])
 
 
-def _read(shard: Shard, numbers: np.ndarray, size: tuple[int, int]) -> torch.Tensor:
+def _read(shard: Shard, indices: np.ndarray, size: tuple[int, int]) -> torch.Tensor:
     """Read these images of the shard at a lower resolution, (images, channels, *size)."""
-    count = batch_size_for(READ_AT_ONCE, shard.source.sample_shape)
-    pieces = np.split(numbers, range(count, len(numbers), count))
+    count = batch_size_for(READ_BATCH_SIZE, shard.source.sample_shape)
+    pieces = np.split(indices, range(count, len(indices), count))
     return torch.cat([F.adaptive_avg_pool2d(shard.take(piece).samples.cpu(), size) for piece in pieces])
 
 
@@ -100,7 +100,9 @@ def _noised_mean(images: torch.Tensor, groups: np.ndarray) -> torch.Tensor | Non
         return None
 
     # Sorted by content, so that the mean depends on neither the order of the files nor the patients' numbers.
-    held = sorted(patients.values())
-    total = torch.stack([images[[distinct[digest] for digest in own]].mean(dim=0) for own in held]).sum(dim=0)
-    random = np.random.default_rng(int(sha256_of([repr(held).encode()]), 16))
-    return (total + NOISE * torch.from_numpy(random.standard_normal(total.shape, np.float32))) / len(patients)
+    patient_digests = sorted(patients.values())
+    total = torch.stack([images[[distinct[digest] for digest in group]].mean(dim=0) for group in patient_digests]).sum(
+        dim=0
+    )
+    random = np.random.default_rng(int(sha256_of([repr(patient_digests).encode()]), 16))
+    return (total + NOISE_STD * torch.from_numpy(random.standard_normal(total.shape, np.float32))) / len(patients)

@@ -70,7 +70,7 @@ def _ignores_labels(learner: GradientLearner, settings: Experiment, source: Sour
         return True
     with seeded(0):
         items = source.items(np.linspace(0, len(source) - 1, settings.data.batch_size).astype(int))
-    key = raw_labels.key_of(items[0], settings.data.label_column)
+    key = raw_labels.find_label_key(items[0], settings.data.label_column)
     labels = [raw_labels.label_at(item, key) for item in items]
     if not all(isinstance(label, int) for label in labels):
         # A class name means the same at every site; the numbers in a mask do not.
@@ -81,16 +81,16 @@ def _ignores_labels(learner: GradientLearner, settings: Experiment, source: Sour
         raw_labels.with_label(one, key, (int(label or 0) + 1) % count) for one, label in zip(items, labels, strict=True)
     ]
     gradients = []
-    for some in (items, shifted):
-        bring_back = learner.put_aside()
+    for variant in (items, shifted):
+        restore = learner.stash_state()
         try:
-            with seeded(0, learner.device), libraries_seeded(0), learner.passes.on_trial():
-                batch = Batch(source.collate(some), torch.zeros(len(some), dtype=torch.int64))
+            with seeded(0, learner.device), libraries_seeded(0), learner.passes.trial_mode():
+                batch = Batch(source.collate(variant), torch.zeros(len(variant), dtype=torch.int64))
                 gradients.append(torch.as_tensor(learner.gradients((0, learner.size), batch)[0]).clone())
         except UsageError:
             return False
         finally:
-            bring_back()
+            restore()
     return not learner.has_skipped and bool(gradients[0].any()) and torch.allclose(gradients[0], gradients[1])
 
 
@@ -99,28 +99,30 @@ def class_axes(learner: GradientLearner, settings: Experiment) -> Axes | None:
     networks = learner.trained_modules
     with seeded(0, learner.device):
         if settings.classifier is None:
-            return _of_pair(settings, networks, learner.sample_shape, learner.classes)
+            return _gan_class_axes(settings, networks, learner.sample_shape, learner.classes)
         if not has_classes(settings, learner.sample_shape):
             return None
         samples = trial_samples(networks[CLASSIFIER], 2, learner.sample_shape).to(learner.device)
-        return _of_head(networks[CLASSIFIER], samples, learner.classes)
+        return _head_class_axes(networks[CLASSIFIER], samples, learner.classes)
 
 
-def matched(
+def remap_classes(
     saved: torch.Tensor, fresh: torch.Tensor, axes: tuple[int, ...], labels: Sequence[int | None], classes_before: int
 ) -> torch.Tensor | None:
     """`fresh` with the entries of each known class from `saved`; None if they differ in more than their classes."""
     if saved.shape != tuple(classes_before if axis in axes else size for axis, size in enumerate(fresh.shape)):
         return None
     index = torch.tensor([label or 0 for label in labels])
-    is_known, is_taken = torch.tensor([label is not None for label in labels]), torch.tensor(True)
+    is_known, keep_saved = torch.tensor([label is not None for label in labels]), torch.tensor(True)
     for axis in axes:
         saved = saved.index_select(axis, index)
-        is_taken = is_taken & is_known.reshape(-1, *[1] * (fresh.dim() - axis - 1))
-    return torch.where(is_taken, saved, fresh.cpu())
+        keep_saved = keep_saved & is_known.reshape(-1, *[1] * (fresh.dim() - axis - 1))
+    return torch.where(keep_saved, saved, fresh.cpu())
 
 
-def _of_pair(settings: Experiment, networks: dict[str, nn.Module], shape: tuple[int, ...], classes: int) -> Axes | None:
+def _gan_class_axes(
+    settings: Experiment, networks: dict[str, nn.Module], shape: tuple[int, ...], classes: int
+) -> Axes | None:
     if any(vars(network).get("encoding") for network in networks.values()):
         return None  # A custom network takes the labels itself.
     axes = {}
@@ -133,7 +135,7 @@ def _of_pair(settings: Experiment, networks: dict[str, nn.Module], shape: tuple[
 
 
 @torch.no_grad()
-def _of_head(network: nn.Module, samples: torch.Tensor, classes: int) -> Axes | None:
+def _head_class_axes(network: nn.Module, samples: torch.Tensor, classes: int) -> Axes | None:
     """Find the smallest set of final layers whose tensors have one row per class."""
     tensors = {
         name: tensor
@@ -147,25 +149,27 @@ def _of_head(network: nn.Module, samples: torch.Tensor, classes: int) -> Axes | 
     # A normalisation may follow the head, and the head need not be registered last.
     candidates = [sum(layers[:count], []) for count in range(1, len(layers) + 1)] + layers[1:]
 
-    kept = {name: tensor.clone() for name, tensor in tensors.items()}
+    original = {name: tensor.clone() for name, tensor in tensors.items()}
     # Random values, because a head may start at zero. Vectors are positive, because they may be variances.
-    drawn = {
+    random_values = {
         name: torch.rand_like(one) if one.dim() == 1 else torch.randn_like(one) / math.sqrt(one[0].numel())
         for name, one in tensors.items()
     }
 
     def logits_with(rolled: list[str]) -> torch.Tensor:
-        network.load_state_dict({name: one.roll(int(name in rolled), 0) for name, one in drawn.items()}, strict=False)
+        network.load_state_dict(
+            {name: one.roll(int(name in rolled), 0) for name, one in random_values.items()}, strict=False
+        )
         logits: torch.Tensor = network(samples)
         return logits
 
     try:
         with evaluating(network):
-            plain = logits_with([])
+            baseline = logits_with([])
             for names in candidates:
                 permuted = logits_with(names)
-                if (permuted - plain.roll(1, 1)).abs().max() < 0.01 * (permuted - plain).abs().max():
+                if (permuted - baseline.roll(1, 1)).abs().max() < 0.01 * (permuted - baseline).abs().max():
                     return {f"{CLASSIFIER}.{name}": (0,) for name in names}
     finally:
-        network.load_state_dict(kept, strict=False)
+        network.load_state_dict(original, strict=False)
     return None

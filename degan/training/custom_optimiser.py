@@ -31,14 +31,14 @@ from degan.training.custom_schedule import CustomSchedule
 from degan.training.flat import Flat
 from degan.training.names import CUSTOM_STATE
 from degan.training.optimisers import Descent
-from degan.training.task import MODELS
+from degan.training.task import MODEL_PARAMETER_NAMES
 
-RATE = "lr"
+LR_KEY = "lr"
 # The options other than the learning rate that torch's schedulers change.
-MOMENTA = "momentum", "betas"
+MOMENTUM_KEYS = "momentum", "betas"
 # The gradient of the trial step.
-TRIED = 1e-3
-_AS_THEY_ARE = contextlib.nullcontext()
+TRIAL_GRADIENT = 1e-3
+_NO_CONTEXT = contextlib.nullcontext()
 
 
 class _StateField(NamedTuple):
@@ -90,36 +90,38 @@ class CustomOptimiser(Descent):
     ):
         self._make, self._flat, self._backward = make, flat, backward
         self._base_rate = self.rate = rate
-        self._parameters = list(dict.fromkeys(place.parameter for place in flat.places))
-        self._local = list(dict.fromkeys(place.parameter for place in flat.local.places))
+        self._parameters = list(dict.fromkeys(slot.parameter for slot in flat.places))
+        self._local = list(dict.fromkeys(slot.parameter for slot in flat.local.places))
         self._begin()
         closure = inspect.signature(self._inner.step).parameters.get("closure")
         self.needs_closure = closure is not None and closure.default is closure.empty
         self.needs_backward = isinstance(before, CustomOptimiser) and before.needs_backward
-        self._own_gradient: torch.Tensor | None = None
-        self._layout: list[_StateField] = before._layout if isinstance(before, CustomOptimiser) else self._try()
+        self._backward_gradient: torch.Tensor | None = None
+        self._layout: list[_StateField] = (
+            before._layout if isinstance(before, CustomOptimiser) else self._probe_state_layout()
+        )
         if isinstance(before, CustomOptimiser):
             self.taken, self.epoch_steps = before.taken, before.epoch_steps
             # Workers that share a learner all begin with the same `before`, and each needs its own schedule.
             self._schedule = before._schedule if before.taken else self._schedule
 
     def _begin(self) -> None:
-        make = functools.partial(_made, self._make, self._flat.module, self._base_rate)
+        make = functools.partial(_build_optimiser, self._make, self._flat.module, self._base_rate)
         self._inner, schedulers = make()
         self._schedule = CustomSchedule(make) if schedulers else None
         self.taken, self.epoch_steps = 0, 1
         self._share = 1.0
         self._is_sparse = isinstance(self._inner, torch.optim.SparseAdam)
-        self._rates = [copy.deepcopy(group.get(RATE)) for group in self._inner.param_groups]
+        self._rates = [copy.deepcopy(group.get(LR_KEY)) for group in self._inner.param_groups]
 
-    def _try(self) -> list[_StateField]:
+    def _probe_state_layout(self) -> list[_StateField]:
         """Take a step and undo it; returns the layout of the state."""
         if self.needs_closure:
             return []
         groups = self._flat, self._flat.local
         weights = [group.values.data.clone() for group in groups]
         for group in groups:
-            group.gradient.fill_(TRIED)
+            group.gradient.fill_(TRIAL_GRADIENT)
         self._flat.has_gradient = True
         try:
             self.step()
@@ -137,8 +139,8 @@ class CustomOptimiser(Descent):
         ]
 
         self._flat.has_gradient = False
-        for group, kept in zip(groups, weights, strict=True):
-            group.values.data.copy_(kept)
+        for group, saved in zip(groups, weights, strict=True):
+            group.values.data.copy_(saved)
             group.gradient.zero_()
         self._begin()
         return layout
@@ -148,54 +150,54 @@ class CustomOptimiser(Descent):
     @property
     def lr(self) -> float:
         """The learning rate of the first parameter group."""
-        self._follow_schedule()
+        self._apply_schedule()
         return self.rate if self._rates[0] is None else float(self._rates[0]) * self.rate / self._base_rate
 
-    def _follow_schedule(self) -> None:
+    def _apply_schedule(self) -> None:
         """Apply the schedulers' options for the next step; they may change the momentum too."""
         if self._schedule is not None:
             groups = self._schedule.groups(self.taken, self.epoch_steps)
-            self._rates = [group.get(RATE) for group in groups]
-            for mine, group in zip(self._inner.param_groups, groups, strict=True):
-                mine.update({key: group[key] for key in MOMENTA if key in group})
+            self._rates = [group.get(LR_KEY) for group in groups]
+            for inner_group, group in zip(self._inner.param_groups, groups, strict=True):
+                inner_group.update({key: group[key] for key in MOMENTUM_KEYS if key in group})
 
     def before_pass(self) -> None:
         """Call the optimiser's `zero_grad` if it reads the backward pass, as a plain loop does."""
         if self.needs_backward:
-            with self._gradients():
+            with self._adapted_gradients():
                 user_code.call("optimiser's zero_grad", self._inner.zero_grad)
 
     def after_pass(self) -> None:
         """Record the gradient, to detect that an algorithm changes it."""
         if self.needs_backward:
-            self._own_gradient = self._flat.gradient.clone()
+            self._backward_gradient = self._flat.gradient.clone()
 
     def step(self) -> None:
-        if self._own_gradient is not None and not torch.equal(self._own_gradient, self._flat.gradient):
+        if self._backward_gradient is not None and not torch.equal(self._backward_gradient, self._flat.gradient):
             user_code.warn(
                 "your optimiser needs the backward pass, and the algorithm has changed the gradient since; if the "
                 "optimiser computes its own gradient, that change is lost, so use an algorithm that averages weights"
             )
-        self._follow_schedule()
+        self._apply_schedule()
         self.taken += 1
-        if (share := self.rate / self._base_rate) != self._share or self._schedule is not None:
-            self._share = share
+        if (lr_factor := self.rate / self._base_rate) != self._share or self._schedule is not None:
+            self._share = lr_factor
             for group, rate in zip(self._inner.param_groups, self._rates, strict=True):
                 if rate is not None:
-                    group[RATE] = rate * share
-        is_usual = self._flat.has_gradient and not self.needs_backward and not self._is_sparse
-        with _AS_THEY_ARE if is_usual else self._gradients():
+                    group[LR_KEY] = rate * lr_factor
+        uses_views = self._flat.has_gradient and not self.needs_backward and not self._is_sparse
+        with _NO_CONTEXT if uses_views else self._adapted_gradients():
             user_code.call("optimiser's step", self._inner.step, *([self._closure()] if self.needs_closure else []))
-        self._flat.take_back()
+        self._flat.rebind_parameters()
 
     @contextlib.contextmanager
-    def _gradients(self) -> Iterator[None]:
+    def _adapted_gradients(self) -> Iterator[None]:
         """Present the gradients as the optimiser needs them; local parameters have none once they have stepped."""
         hidden = [] if self._flat.has_gradient else self._local
         sparse = self._parameters + self._local if self._is_sparse else []
         # An optimiser that computes its own gradients replaces the views with them.
         replaced = self._parameters + self._local if self.needs_backward else []
-        kept = {parameter: parameter.grad for parameter in (*hidden, *sparse, *replaced)}
+        saved = {parameter: parameter.grad for parameter in (*hidden, *sparse, *replaced)}
         for parameter in sparse:
             parameter.grad = None if parameter.grad is None else parameter.grad.to_sparse(1)
         for parameter in hidden:
@@ -203,7 +205,7 @@ class CustomOptimiser(Descent):
         try:
             yield
         finally:
-            for parameter, gradient in kept.items():
+            for parameter, gradient in saved.items():
                 parameter.grad = gradient
 
     def _closure(self) -> Callable[[], torch.Tensor]:
@@ -267,23 +269,23 @@ class CustomOptimiser(Descent):
             state = {"kind": type(self._inner).__name__, "taken": self.taken, **self._inner.state_dict()}
             return state_tree.flatten(state)
         except TypeError as error:
-            raise user_code.refusal("optimiser", self._make, f"cannot be saved: its state {error}") from None
+            raise user_code.result_error("optimiser", self._make, f"cannot be saved: its state {error}") from None
 
     def restore(self, tensors: dict[str, torch.Tensor]) -> None:
         """The inverse of `saved`; keeps the user's learning rates. Raises ValueError, KeyError."""
         state = state_tree.unflatten(tensors)
         kind = state.pop("kind")
-        rates = [group.get(RATE) for group in self._inner.param_groups]
+        rates = [group.get(LR_KEY) for group in self._inner.param_groups]
         if kind != type(self._inner).__name__:
             raise ValueError(f"its optimiser is {kind}, and your function gives {type(self._inner).__name__}")
         self.taken = state.pop("taken", 0)
         self._inner.load_state_dict(state)
         for group, rate in zip(self._inner.param_groups, rates, strict=True):
             if rate is not None:
-                group[RATE] = rate
+                group[LR_KEY] = rate
 
 
-def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> ConfiguredOptimiser:
+def _build_optimiser(make: Callable[..., Any], network: nn.Module, rate: float) -> ConfiguredOptimiser:
     """Create an optimiser with the user's function. Raises UsageError."""
     fix = "write def optimiser(parameters): return torch.optim.AdamW(parameters)"
     if isinstance(make, torch.optim.Optimizer):
@@ -292,26 +294,26 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
         raise UsageError(f"your optimiser is a {type(make).__name__}, not a function; {fix}")
     trained = {one: name for name, one in network.named_parameters() if one.requires_grad}
     first = next(iter(inspect.signature(make).parameters), "")
-    argument = network if first in (*MODELS, "self") else list(trained)
-    result = user_code.call("optimiser", lambda: make(argument, **({RATE: rate} if _takes_rate(make) else {})))
+    argument = network if first in (*MODEL_PARAMETER_NAMES, "self") else list(trained)
+    result = user_code.call("optimiser", lambda: make(argument, **({LR_KEY: rate} if _takes_rate(make) else {})))
     is_configured = isinstance(result, ConfiguredOptimiser)
     result, schedulers = result if is_configured else (result, [])
 
     if not isinstance(result, torch.optim.Optimizer):
         what = "nothing" if result is None else f"a {type(result).__name__}"
         why = f"returns {what}; return one torch.optim optimiser, and set a schedule with optimiser.schedule"
-        raise user_code.refusal("optimiser", make, why)
+        raise user_code.result_error("optimiser", make, why)
     if not is_configured and any("initial_lr" in group for group in result.param_groups):
         user_code.warn(
             "degan does not step the scheduler in your optimiser; set optimiser.schedule and warm_up instead"
         )
         # The scheduler has already set the rate of its first step, which is 0 in a warm-up.
         for group in result.param_groups:
-            group[RATE] = group.get("max_lr", group.get("initial_lr", group[RATE]))
+            group[LR_KEY] = group.get("max_lr", group.get("initial_lr", group[LR_KEY]))
     stepped = {one for group in result.param_groups for one in group["params"]}
     if not stepped <= set(network.parameters()) or stepped.isdisjoint(trained):
         why = "does not hold the model's trainable parameters; pass its argument on to the optimiser"
-        raise user_code.refusal("optimiser", make, why)
+        raise user_code.result_error("optimiser", make, why)
     if left := [name for one, name in trained.items() if one not in stepped]:
         user_code.warn(
             f"your optimiser leaves out {len(left)} trainable tensors, such as {left[0]}; they do not learn, and are "
@@ -321,12 +323,12 @@ def _made(make: Callable[..., Any], network: nn.Module, rate: float) -> Configur
 
 
 def _takes_rate(make: Callable[..., Any]) -> bool:
-    parameter = inspect.signature(make).parameters.get(RATE) if callable(make) else None
+    parameter = inspect.signature(make).parameters.get(LR_KEY) if callable(make) else None
     return parameter is not None and parameter.default is parameter.empty
 
 
-def warn_of_replaced(settings: Optimiser, make: Callable[..., Any]) -> None:
+def warn_overridden_settings(settings: Optimiser, make: Callable[..., Any]) -> None:
     """Warn about the settings that the user's optimiser overrides."""
-    names = ["algorithm", "betas", "weight_decay", "momentum", *([] if _takes_rate(make) else [RATE])]
+    names = ["algorithm", "betas", "weight_decay", "momentum", *([] if _takes_rate(make) else [LR_KEY])]
     if changed := [f"optimiser.{name}" for name in names if getattr(settings, name) != getattr(Optimiser(), name)]:
         user_code.warn(f"your optimiser overrides {', '.join(changed)}")

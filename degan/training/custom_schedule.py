@@ -22,20 +22,20 @@ class CustomSchedule:
 
     def __init__(self, make: Callable[[], ConfiguredOptimiser]) -> None:
         self._make = make
-        self._made: ConfiguredOptimiser | None = None
+        self._configured: ConfiguredOptimiser | None = None
         self._steps = self._epoch_steps = 0
 
     def groups(self, steps: int, epoch_steps: int) -> list[dict[str, Any]]:
         """The parameter groups after `steps` steps, with `epoch_steps` in an epoch. Raises UsageError."""
-        if self._made is None or steps < self._steps or epoch_steps != self._epoch_steps:
-            self._made = self._make()
+        if self._configured is None or steps < self._steps or epoch_steps != self._epoch_steps:
+            self._configured = self._make()
             self._steps = 0
             self._epoch_steps = epoch_steps
             # Otherwise torch warns about a scheduler that steps before its optimiser.
-            vars(self._made.optimiser)["_opt_called"] = True
+            vars(self._configured.optimiser)["_opt_called"] = True
 
         for step in range(self._steps + 1, steps + 1):
-            for scheduler, is_by_epoch, frequency in self._made.schedulers:
+            for scheduler, is_by_epoch, frequency in self._configured.schedulers:
                 if step % (frequency * (epoch_steps if is_by_epoch else 1)):
                     continue
                 if scheduler.last_epoch + 1 == getattr(scheduler, "total_steps", None):
@@ -43,4 +43,4 @@ class CustomSchedule:
                 else:
                     user_code.call("scheduler's step", scheduler.step)
         self._steps = steps
-        return self._made.optimiser.param_groups
+        return self._configured.optimiser.param_groups

@@ -10,7 +10,7 @@ import torch
 
 from degan.errors import UsageError
 
-VISIBLE = "CUDA_VISIBLE_DEVICES"
+VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 
 
 def accelerators() -> list[torch.device]:
@@ -19,14 +19,14 @@ def accelerators() -> list[torch.device]:
     return [] if kind is None else [torch.device(kind.type, index) for index in range(torch.accelerator.device_count())]
 
 
-def pick_device(name: str, place: int = 0) -> torch.device:
+def pick_device(name: str, local_rank: int = 0) -> torch.device:
     """Resolve a `device` setting; `auto` is a CUDA GPU if there is one, else the CPU.
 
     Other accelerators lack operations that the CPU has, such as those in float64, so the user must select them
     explicitly.
 
     Args:
-        place: the worker's index on this host. GPUs are assigned round-robin unless the setting has an index.
+        local_rank: the worker's index on this host. GPUs are assigned round-robin unless the setting has an index.
 
     Raises:
         UsageError: the device does not exist.
@@ -36,20 +36,20 @@ def pick_device(name: str, place: int = 0) -> torch.device:
 
     available = accelerators()
     kind, _, index = ("cuda" if name == "auto" else name).partition(":")
-    fitting = [one for one in available if one.type == kind and (not index or one.index == int(index))]
-    if fitting:
-        return fitting[place % len(fitting)]
+    matching = [one for one in available if one.type == kind and (not index or one.index == int(index))]
+    if matching:
+        return matching[local_rank % len(matching)]
     if name == "auto":
         return torch.device("cpu")
-    raise UsageError(_missing(name, "device:"))
+    raise UsageError(_unavailable_message(name, "device:"))
 
 
-def _missing(name: str, key: str) -> str:
-    has = ", ".join(map(str, accelerators())) or "no accelerator"
-    return f"{key} {name} is not available (torch {torch.__version__} finds {has}); use {key} auto or cpu"
+def _unavailable_message(name: str, key: str) -> str:
+    available = ", ".join(map(str, accelerators())) or "no accelerator"
+    return f"{key} {name} is not available (torch {torch.__version__} finds {available}); use {key} auto or cpu"
 
 
-def for_command(option: str | None, of_run: str = "auto") -> torch.device:
+def pick_for_command(option: str | None, of_run: str = "auto") -> torch.device:
     """Pick the device for a command that uses a trained model: `--device`, else the run's if available, else auto.
 
     Raises:
@@ -59,7 +59,7 @@ def for_command(option: str | None, of_run: str = "auto") -> torch.device:
         device = pick_device(option or of_run)
     except UsageError:
         if option:
-            raise UsageError(_missing(option, "--device")) from None
+            raise UsageError(_unavailable_message(option, "--device")) from None
         device = pick_device("auto")
     make_current(device)
     return device
@@ -72,7 +72,7 @@ def make_current(device: torch.device) -> None:
 
 
 @contextlib.contextmanager
-def current_for_code(name: str, place: int) -> Iterator[None]:
+def current_for_code(name: str, local_rank: int) -> Iterator[None]:
     """A context for running the user's file; in it and afterwards the device of `pick_device` is the current one.
 
     The first GPU is current by default, so for it CUDA starts only afterwards, and the file may still select GPUs.
@@ -80,16 +80,16 @@ def current_for_code(name: str, place: int) -> Iterator[None]:
     Raises:
         UsageError: the device does not exist, or the file chooses the GPUs too late.
     """
-    visible = os.environ.get(VISIBLE)
-    is_early = name != "cpu" and (place > 0 or ":" in name) and torch.accelerator.device_count() > 1
+    visible = os.environ.get(VISIBLE_DEVICES)
+    is_early = name != "cpu" and (local_rank > 0 or ":" in name) and torch.accelerator.device_count() > 1
     if is_early:
-        make_current(pick_device(name, place))
+        make_current(pick_device(name, local_rank))
     yield
-    if is_early and os.environ.get(VISIBLE) != visible:
+    if is_early and os.environ.get(VISIBLE_DEVICES) != visible:
         raise UsageError(
-            f"your code sets {VISIBLE} after the worker has taken its GPU; set it in the shell, or set device"
+            f"your code sets {VISIBLE_DEVICES} after the worker has taken its GPU; set it in the shell, or set device"
         )
-    make_current(pick_device(name, place))
+    make_current(pick_device(name, local_rank))
 
 
 @contextlib.contextmanager

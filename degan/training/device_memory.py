@@ -15,19 +15,19 @@ from torch import nn
 from degan.errors import DeviceMemoryError, UsageError
 from degan.models.evaluating import device_of
 
-SHARED = "if several workers share the GPU, start fewer"
-BUILDING = f"use a smaller model, freeze a part of it, or set device: cpu; {SHARED}"
-TRAINING = (
+SHARED_GPU_HINT = "if several workers share the GPU, start fewer"
+BUILDING_HINT = f"use a smaller model, freeze a part of it, or set device: cpu; {SHARED_GPU_HINT}"
+TRAINING_HINT = (
     "lower data.batch_size (and raise optimiser.accumulate by the same factor), or set optimiser.mixed_precision; "
-    + SHARED
+    + SHARED_GPU_HINT
 )
-EVALUATING = "lower run.evaluate_batch_size"
+EVALUATING_HINT = "lower run.evaluate_batch_size"
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 
 
-def cause_of(error: BaseException) -> str:
+def oom_cause(error: BaseException) -> str:
     """The start of torch's message if the error is a device running out of memory, even in user code; else ""."""
     if isinstance(error, DeviceMemoryError):
         return ""
@@ -38,31 +38,31 @@ def cause_of(error: BaseException) -> str:
     return ". ".join(str(original).splitlines()[0].split(". ")[:3]).rstrip(".")
 
 
-def explained(doing: str, fix: str) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:
+def explain_oom(activity: str, fix: str) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:
     """A decorator that turns a device's out-of-memory error into a DeviceMemoryError with the fix."""
 
     def decorate(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
         @functools.wraps(function)
-        def call(*arguments: Arguments.args, **named: Arguments.kwargs) -> Result:
+        def call(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
             try:
-                return function(*arguments, **named)
+                return function(*args, **kwargs)
             except (RuntimeError, UsageError) as error:
-                if not (cause := cause_of(error)):
+                if not (cause := oom_cause(error)):
                     raise
             # Outside the handler, so that the frames with the tensors are released.
-            raise DeviceMemoryError(f"the device ran out of memory while {doing} ({cause}); {fix}")
+            raise DeviceMemoryError(f"the device ran out of memory while {activity} ({cause}); {fix}")
 
         return call
 
     return decorate
 
 
-in_building = explained("building the networks", BUILDING)
-in_training = explained("training", TRAINING)
-in_evaluation = explained("evaluating", EVALUATING)
+in_building = explain_oom("building the networks", BUILDING_HINT)
+in_training = explain_oom("training", TRAINING_HINT)
+in_evaluation = explain_oom("evaluating", EVALUATING_HINT)
 
 
-def parked(network: nn.Module) -> nn.Module | Callable[[], nn.Module]:
+def offload_to_cpu(network: nn.Module) -> nn.Module | Callable[[], nn.Module]:
     """Move a network to the CPU, and return a factory of copies on its device; a CPU network is returned as is."""
     device = device_of(network)
     if device.type == "cpu":

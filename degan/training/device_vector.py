@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 import torch
 
-from degan.training.transfers import to_host_later, vector_to_device
+from degan.training.transfers import to_host_async, vector_to_device
 from peers.exchange.remote import Remote
 from peers.types import Slice
 from peers.vectors.reduce import norm
@@ -28,15 +28,15 @@ class DeviceVector:
         self.bound = bound
 
     def read(self, part: Slice) -> Callable[[], np.ndarray]:
-        return to_host_later(self.values[part.start : part.stop].clone())
+        return to_host_async(self.values[part.start : part.stop].clone())
 
     def write(self, part: Slice, values: np.ndarray) -> None:
-        self.values[part.start : part.stop].copy_(self._arrived(values))
+        self.values[part.start : part.stop].copy_(self._upload(values))
 
     def add(self, part: Slice, values: np.ndarray) -> None:
-        self.values[part.start : part.stop].add_(self._arrived(values))
+        self.values[part.start : part.stop].add_(self._upload(values))
 
-    def _arrived(self, values: np.ndarray) -> torch.Tensor:
+    def _upload(self, values: np.ndarray) -> torch.Tensor:
         if self.bound is not None:
             self.bound += norm(values)
         return vector_to_device(values, self.values.device)

@@ -23,10 +23,10 @@ import torch.nn.functional as F
 from scipy.fft import dct
 
 from degan.data.shard import Shard
-from degan.models.colour import with_strong_chroma
+from degan.models.colour import amplify_chroma
 
 # The number of images that estimate a class's mean and covariance, and the batch size for reading them.
-ESTIMATED_ON, READ_AT_ONCE = 512, 64
+MAX_IMAGES_PER_CLASS, READ_BATCH_SIZE = 512, 64
 # The noise, as a fraction of the mean standard deviation within a class; and its minimum, for classes of one image.
 NOISE, MIN_NOISE = 0.3, 1e-3
 # The cost of a squared frequency in a colour channel, relative to brightness.
@@ -57,15 +57,15 @@ class Encoder:
         whitening = axes * (variances.clamp(min=0) + noise[:, None] ** 2).rsqrt()[:, None, :] @ axes.mT
         self._means, self._noise, self._whitening = (one.float().to(device) for one in (means, noise, whitening))
 
-    def _read(self, shard: Shard, numbers: np.ndarray) -> torch.Tensor:
+    def _read(self, shard: Shard, indices: np.ndarray) -> torch.Tensor:
         """The coefficients of some of these images of the shard, (images, latent) on the CPU."""
-        numbers = numbers[:: -(-len(numbers) // ESTIMATED_ON)]
-        pieces = np.split(numbers, range(READ_AT_ONCE, len(numbers), READ_AT_ONCE))
+        indices = indices[:: -(-len(indices) // MAX_IMAGES_PER_CLASS)]
+        pieces = np.split(indices, range(READ_BATCH_SIZE, len(indices), READ_BATCH_SIZE))
         images = (shard.take(piece).samples.to(self._basis.device) for piece in pieces)
-        return torch.cat([self._coefficients(some) for some in images]).cpu()
+        return torch.cat([self._coefficients(chunk) for chunk in images]).cpu()
 
     def _coefficients(self, images: torch.Tensor) -> torch.Tensor:
-        return with_strong_chroma(images).flatten(1) @ self._basis
+        return amplify_chroma(images).flatten(1) @ self._basis
 
     def __call__(self, images: torch.Tensor, labels: torch.Tensor | None, noise: torch.Tensor) -> torch.Tensor:
         """The latents of images, (batch, latent), for standard normal `noise` of that shape."""

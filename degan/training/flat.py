@@ -34,7 +34,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from degan.errors import UsageError
-from degan.models.evaluating import restored
+from degan.models.evaluating import preserve_modes
 from degan.training.transfers import to_device
 
 Result = TypeVar("Result")
@@ -92,18 +92,18 @@ class Group:
     ):
         self.shapes = [tuple(one.shape) for one in parameters]
         empty = torch.zeros(0, device=next(module.parameters()).device)
-        first = torch.cat([empty, *(one.detach().reshape(-1) for one in parameters)])
-        self.values = nn.Parameter(first if values is None else values.copy_(first))
-        self.gradient = torch.zeros_like(first) if gradient is None else gradient.zero_()
+        initial = torch.cat([empty, *(one.detach().reshape(-1) for one in parameters)])
+        self.values = nn.Parameter(initial if values is None else values.copy_(initial))
+        self.gradient = torch.zeros_like(initial) if gradient is None else gradient.zero_()
         self.values.grad = self.gradient
-        self.places = list(self._placed(module, parameters))
-        for place in self.places:
-            place.connect(place.parameter)
+        self.places = list(self._make_slots(module, parameters))
+        for slot in self.places:
+            slot.connect(slot.parameter)
 
         self.buffers = {path: _owner(module, path) for path in statistics}
         self._statistics_sizes = [_buffer(owner, key).numel() for owner, key in self.buffers.values()]
 
-    def _placed(self, module: nn.Module, parameters: list[nn.Parameter]) -> Iterator[_ParameterSlot]:
+    def _make_slots(self, module: nn.Module, parameters: list[nn.Parameter]) -> Iterator[_ParameterSlot]:
         sizes = [one.numel() for one in parameters]
         parts = zip(parameters, self.values.data.split(sizes), self.gradient.split(sizes), strict=True)
         views = {one: (values.view(one.shape), gradient.view(one.shape)) for one, values, gradient in parts}
@@ -151,7 +151,7 @@ class Group:
             torch._foreach_copy_(buffers, [one if to.dim() == 1 else one.view(to.shape) for one, to in parts])
 
     @torch.no_grad()
-    def move_towards(self, other: Group, weight: float) -> None:
+    def ema_update(self, other: Group, weight: float) -> None:
         """One step of an EMA, over parameters and running statistics."""
         self.values.data.lerp_(other.values.data, weight)
         self.load_statistics(self.statistics().lerp_(other.statistics(), weight))
@@ -170,8 +170,8 @@ class Flat(Group):
     Attributes:
         local: the group of the local tensors.
         has_gradient: whether a backward pass has begun since the last step of the local parameters.
-        calling: calls the module with its inputs; a learner adds its precision here.
-        guards_frozen: whether `lent` copies the frozen parameters, to undo a change; they may be very large.
+        call_fn: calls the module with its inputs; a learner adds its precision here.
+        backs_up_frozen: whether `lent` copies the frozen parameters, to undo a change; they may be very large.
 
     Raises:
         UsageError: a tensor of the module cannot be trained or saved.
@@ -189,18 +189,18 @@ class Flat(Group):
         parameters = {path: one for path, one in module.named_parameters() if one.requires_grad}
         for path, parameter in parameters.items():
             self._check_trained(path, parameter)
-        self._check_hidden()
-        self._saved = self._saved_shapes()
+        self._check_registered()
+        self._initial_shapes = self._saved_shapes()
         self._has_trained = self.has_gradient = False
-        self.guards_frozen = True
-        self.calling: Callable[..., Any] = operator.call
+        self.backs_up_frozen = True
+        self.call_fn: Callable[..., Any] = operator.call
 
         statistics = [path for path, one in module.named_buffers() if self._is_statistic(path, one)]
         shared = [one for path, one in parameters.items() if path not in local]
         super().__init__(module, shared, [path for path in statistics if path not in local], values, gradient)
-        own = [one for path, one in parameters.items() if path in local]
-        self.local = Group(module, own, [path for path in statistics if path in local])
-        self._places, self._statistics = self.places + self.local.places, self.buffers | self.local.buffers
+        local_parameters = [one for path, one in parameters.items() if path in local]
+        self.local = Group(module, local_parameters, [path for path in statistics if path in local])
+        self._slots, self._statistics = self.places + self.local.places, self.buffers | self.local.buffers
 
     # --- validation -------------------------------------------------------------------------------
 
@@ -215,11 +215,11 @@ class Flat(Group):
         if parameter.grad is not None:
             raise self._refusal(path, "has a gradient already; return a new network in each call of your function")
         if parameter.dtype != torch.float32:
-            raise self._refusal(path, f"is {_text(parameter.dtype)}, and only float32 is trained; cast in forward")
+            raise self._refusal(path, f"is {_describe(parameter.dtype)}, and only float32 is trained; cast in forward")
         if not parameter.isfinite().all():
             raise self._refusal(path, "has values that are not finite; only a buffer may have them")
 
-    def _check_hidden(self) -> None:
+    def _check_registered(self) -> None:
         """Refuse trainable tensors that are not registered: a plain tensor, or layers in a plain list."""
         known = set(self.module.parameters())
         for path, submodule in self.module.named_modules():
@@ -235,8 +235,8 @@ class Flat(Group):
             UsageError: names a tensor that was added, removed or reshaped.
         """
         now = self._saved_shapes()
-        for path in sorted(now.keys() | self._saved.keys()):
-            before, after = (_text(shapes.get(path)) for shapes in (self._saved, now))
+        for path in sorted(now.keys() | self._initial_shapes.keys()):
+            before, after = (_describe(shapes.get(path)) for shapes in (self._initial_shapes, now))
             if before != after:
                 why = f"was {before} at the start, and now it is {after}; a network must keep the shapes of its tensors"
                 raise self._refusal(path, why)
@@ -254,20 +254,20 @@ class Flat(Group):
     # --- trained parameters -----------------------------------------------------------------------
 
     def __call__(self, *inputs: torch.Tensor | None) -> torch.Tensor:
-        outputs: torch.Tensor = self.run(self.calling, *inputs)
+        outputs: torch.Tensor = self.run(self.call_fn, *inputs)
         return outputs
 
     def run(self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call `function(module, *arguments)`, which runs the module, and restore the views afterwards."""
-        self._cut()
+        self._detach_statistics()
         outputs = function(self.module, *arguments)
-        self.take_back()
+        self.rebind_parameters()
         if self.module.training and not self._has_trained:
             self._has_trained = True
             self.check()
         return outputs
 
-    def _cut(self) -> None:
+    def _detach_statistics(self) -> None:
         """Detach running statistics that were assigned with a graph, which would grow with each pass."""
         for owner, key in self._statistics.values():
             if (buffer := _buffer(owner, key)).requires_grad:
@@ -280,14 +280,14 @@ class Flat(Group):
         Raises:
             UsageError: a tensor was removed or reshaped.
         """
-        self._cut()
-        guarded = self.untrained() if self.guards_frozen else dict(self.module.named_buffers())
+        self._detach_statistics()
+        guarded = self.untrained() if self.backs_up_frozen else dict(self.module.named_buffers())
         weights = self._weights()
         untrained = {path: one.detach().clone() for path, one in guarded.items()}
-        with restored(self.module):
+        with preserve_modes(self.module):
             yield self.module
         self.check()
-        self.take_back()
+        self.rebind_parameters()
         if torch.equal(self._weights(), weights):
             # A pass in training mode changes BatchNorm's statistics.
             for path, one in self.untrained().items():
@@ -296,26 +296,26 @@ class Flat(Group):
     def _weights(self) -> torch.Tensor:
         return torch.cat([self.values.data, self.local.values.data])
 
-    def take_back(self) -> None:
+    def rebind_parameters(self) -> None:
         """Turn all parameters back into views of the flat tensor, after user code has run.
 
         Raises:
             UsageError: a parameter was removed or reshaped.
         """
-        for place in self._places:
+        for slot in self._slots:
             # A ScriptModule's mapping has no `get`.
-            current = place.owner[place.key] if place.key in place.owner else None  # noqa: SIM401
-            if current is not place.parameter or current.data_ptr() != place.values.data_ptr():
-                self._take_back(place, current)
+            current = slot.owner[slot.key] if slot.key in slot.owner else None  # noqa: SIM401
+            if current is not slot.parameter or current.data_ptr() != slot.values.data_ptr():
+                self._rebind(slot, current)
 
     @torch.no_grad()
-    def _take_back(self, place: _ParameterSlot, current: nn.Parameter | None) -> None:
-        if current is None or current.shape != place.values.shape:
+    def _rebind(self, slot: _ParameterSlot, current: nn.Parameter | None) -> None:
+        if current is None or current.shape != slot.values.shape:
             self.check()
-            raise self._refusal(place.name, "is no longer a parameter; change a copy of the network")
-        place.values.copy_(current)
-        current.requires_grad_(place.parameter.requires_grad)
-        place.connect(current)
+            raise self._refusal(slot.name, "is no longer a parameter; change a copy of the network")
+        slot.values.copy_(current)
+        current.requires_grad_(slot.parameter.requires_grad)
+        slot.connect(current)
 
     def clear_gradient(self) -> None:
         """Zero the gradient in place, and let the module's passes add to it."""
@@ -323,30 +323,30 @@ class Flat(Group):
         if self.local.size:
             self.local.gradient.zero_()
         self.has_gradient = True
-        for place in self._places:
+        for slot in self._slots:
             # `module.zero_grad()` sets it to None.
-            if place.parameter.grad is None:
-                place.parameter.grad = place.gradient.detach()
+            if slot.parameter.grad is None:
+                slot.parameter.grad = slot.gradient.detach()
 
     @property
     def gradients(self) -> tuple[torch.Tensor, torch.Tensor]:
         """The gradients of the shared and of the local parameters."""
         return self.gradient, self.local.gradient
 
-    def take_gradient_back(self) -> None:
+    def rebind_gradients(self) -> None:
         """Turn all gradients back into views, after user code that may have called `zero_grad` and `backward`."""
-        for place in self._places:
-            current = place.parameter.grad
-            if current is None or current.is_sparse or current.data_ptr() != place.gradient.data_ptr():
-                place.gradient.zero_()
+        for slot in self._slots:
+            current = slot.parameter.grad
+            if current is None or current.is_sparse or current.data_ptr() != slot.gradient.data_ptr():
+                slot.gradient.zero_()
                 if current is not None:
-                    place.gradient.add_(current.detach())
-                place.parameter.grad = place.gradient.detach()
+                    slot.gradient.add_(current.detach())
+                slot.parameter.grad = slot.gradient.detach()
 
     def freeze(self, is_frozen: bool) -> None:
         """Set whether backward passes leave this module's gradients unchanged."""
-        for place in self._places:
-            place.parameter.requires_grad_(not is_frozen)
+        for slot in self._slots:
+            slot.parameter.requires_grad_(not is_frozen)
 
     # --- running statistics and the rest ----------------------------------------------------------
 
@@ -358,7 +358,7 @@ class Flat(Group):
 
     def untrained(self) -> dict[str, torch.Tensor]:
         """All frozen parameters and buffers by name."""
-        trained = {place.name for place in self._places}
+        trained = {slot.name for slot in self._slots}
         tensors = itertools.chain(self.module.named_parameters(), self.module.named_buffers())
         return {path: one for path, one in tensors if path not in trained}
 
@@ -367,7 +367,7 @@ class Flat(Group):
         return {path: one for path, one in self.untrained().items() if path not in self._statistics}
 
     @torch.no_grad()
-    def take_others(self, source: Flat) -> None:
+    def copy_others(self, source: Flat) -> None:
         """Copy the tensors of `others` from another module of the same kind."""
         own = self.others()
         for path, one in source.others().items():
@@ -375,7 +375,7 @@ class Flat(Group):
                 own[path].data = one.detach().clone()
 
 
-def count(module: nn.Module, but: Collection[str] = ()) -> int:
+def count_parameters(module: nn.Module, but: Collection[str] = ()) -> int:
     """Number of trainable parameters, excluding the names in `but`."""
     return sum(one.numel() for path, one in module.named_parameters() if one.requires_grad and path not in but)
 
@@ -410,7 +410,7 @@ def to_numpy(values: torch.Tensor | np.ndarray) -> np.ndarray:
     return values if isinstance(values, np.ndarray) else values.detach().cpu().numpy()
 
 
-def _text(value: object) -> str:
+def _describe(value: object) -> str:
     """Format a shape or a dtype for a message."""
     if isinstance(value, tuple):
         return " x ".join(map(str, value)) or "a single number"

@@ -19,7 +19,7 @@ from degan import user_code
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
 
-DIGITS = 16
+DIGEST_LENGTH = 16
 
 
 class Frozen:
@@ -31,7 +31,7 @@ class Frozen:
 
     def __init__(self, network: nn.Module, is_saved_once: bool = False):
         self._network, self.is_saved_once = network, is_saved_once
-        self._checksums = {name: _checksum(one) for name, one in frozen_in(network).items()}
+        self._checksums = {name: _checksum(one) for name, one in frozen_parameters(network).items()}
 
     @classmethod
     def of_task(cls, settings: Experiment, network: nn.Module) -> Frozen:
@@ -44,15 +44,15 @@ class Frozen:
 
     def unchanged(self) -> dict[str, torch.Tensor]:
         """The frozen parameters that still have their initial values."""
-        now = frozen_in(self._network)
-        return {name: one for name, one in now.items() if self._checksums.get(name) == _checksum(one)}
+        current = frozen_parameters(self._network)
+        return {name: one for name, one in current.items() if self._checksums.get(name) == _checksum(one)}
 
     def digest(self, names: Iterable[str]) -> str:
         """As `digest_of`, for the initial values of these parameters."""
         return _digest({name: self._checksums[name] for name in names})
 
 
-def frozen_in(network: nn.Module) -> dict[str, torch.Tensor]:
+def frozen_parameters(network: nn.Module) -> dict[str, torch.Tensor]:
     """The frozen parameters by their names in the state dict; no copies."""
     saved = network.state_dict(keep_vars=True).items()
     return {name: one.detach() for name, one in saved if isinstance(one, nn.Parameter) and not one.requires_grad}
@@ -64,7 +64,7 @@ def digest_of(tensors: Mapping[str, torch.Tensor]) -> str:
 
 
 def _digest(checksums: Mapping[str, tuple[int, ...]]) -> str:
-    return hashlib.sha256(repr(sorted(checksums.items())).encode()).hexdigest()[:DIGITS] if checksums else ""
+    return hashlib.sha256(repr(sorted(checksums.items())).encode()).hexdigest()[:DIGEST_LENGTH] if checksums else ""
 
 
 def _checksum(tensor: torch.Tensor) -> tuple[int, ...]:

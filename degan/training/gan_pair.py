@@ -20,21 +20,21 @@ from degan.data.base import Batch, batch_size_for
 from degan.data.shard import Shard
 from degan.errors import SettingsError
 from degan.models import projected
-from degan.models.class_mixture import ClassMixture, drawn_classes, for_drawing
+from degan.models.class_mixture import ClassMixture, prepare_for_sampling, trained_classes
 from degan.models.class_statistics import SUMS, record_means
-from degan.models.colour import with_strong_chroma
-from degan.models.conditional import called, in_passes, in_turns_of
+from degan.models.colour import amplify_chroma
+from degan.models.conditional import call_with_labels, cyclic_labels_per_batch, run_in_batches
 from degan.models.evaluating import evaluating
 from degan.settings.schema.experiment import Experiment
 from degan.training import device_memory, keep_local, losses
-from degan.training.accumulation import Batches, StepMetrics, mean_over
+from degan.training.accumulation import Batches, StepMetrics, mean_gradient
 from degan.training.augment import augment
 from degan.training.class_means import ClassMeans
 from degan.training.encoder import Encoder
 from degan.training.flat import Flat
 from degan.training.learner import GradientLearner, NetworkSection
 from degan.training.names import AVERAGE, DISCRIMINATOR, GENERATOR, MIXTURE
-from degan.training.protocol import ByClass, Counters, Metrics, Section, State, Step
+from degan.training.protocol import ConditionalSampler, Counters, Metrics, Section, State, Step
 from degan.training.random_generators import seeded
 from degan.utils.seeds import spawn_seed
 
@@ -99,7 +99,7 @@ class GanPair(GradientLearner):
         self._pending: tuple[Sequence[Batch], torch.Tensor] | None = None
         self._mixture: ClassMixture | None = None
         # The network that generates samples, and the tensors of the EMA from which it was made.
-        self._drawing: tuple[nn.Module, list[torch.Tensor]] | None = None
+        self._sampling_cache: tuple[nn.Module, list[torch.Tensor]] | None = None
 
     def adapt_to(self, shard: Shard) -> None:
         if self.settings.regularisation.reconstruction:
@@ -119,17 +119,17 @@ class GanPair(GradientLearner):
         if self._means is not None:
             self._means = self._means.after(moments)
 
-    def put_aside(self) -> Callable[[], None]:
-        bring_back_networks = super().put_aside()
+    def stash_state(self) -> Callable[[], None]:
+        restore_networks = super().stash_state()
         encoder = self._encoder
         mixture = self._mixture
         batches, means = self._batches, self._means
 
         def bring_back() -> None:
-            bring_back_networks()
+            restore_networks()
             self._encoder = encoder
             self._mixture = mixture
-            self._drawing = None
+            self._sampling_cache = None
             self._batches, self._means = batches, means
 
         return bring_back
@@ -140,10 +140,10 @@ class GanPair(GradientLearner):
 
     def sections(self, updates: str) -> list[Section]:
         """The sections that one step updates, in order: `simultaneous` all at once, `alternating` D and then G."""
-        whole, border = self.size, self.generator.size
+        size, boundary = self.size, self.generator.size
         if updates == "simultaneous":
-            return [(0, whole)]
-        return [NetworkSection(DISCRIMINATOR, border, whole), NetworkSection(GENERATOR, 0, border)]
+            return [(0, size)]
+        return [NetworkSection(DISCRIMINATOR, boundary, size), NetworkSection(GENERATOR, 0, boundary)]
 
     # --- one step -----------------------------------------------------------------------------
 
@@ -158,9 +158,9 @@ class GanPair(GradientLearner):
         networks = self._networks_in(section)
         assert batch is not None or DISCRIMINATOR not in networks, "the discriminator learns from data"
         if DISCRIMINATOR not in networks and self._pending is not None:
-            metrics = self._generator_again(*self._pending)
+            metrics = self._replay_for_generator(*self._pending)
         elif isinstance(batch, Batches):
-            metrics = self._accumulated(networks, batch.pieces)
+            metrics = self._accumulate(networks, batch.pieces)
         else:
             metrics = self._pass(networks, batch if DISCRIMINATOR in networks else None)
 
@@ -175,65 +175,67 @@ class GanPair(GradientLearner):
 
     def _pass(self, networks: Sequence[str], batch: Batch | None, keeps_graph: bool = True) -> StepMetrics:
         """Compute these networks' unclipped gradients; without a batch, reuse the previous pass's fakes."""
-        found = {}
+        metrics = {}
         if batch is not None:
             real = batch.samples.to(self.device, non_blocking=True)
             self._labels = self.labels_of(batch)
             with torch.set_grad_enabled(keeps_graph):
                 self._fake = self._generate_like(real)
                 if self._is_adversarial:
-                    real, self._fake = self._projected(real, self._fake)
+                    real, self._fake = self._project(real, self._fake)
             if DISCRIMINATOR in networks and self._is_adversarial:
-                found["d_loss"] = self._of_discriminator(real, self._fake.detach(), None, (self._labels, self._labels))
+                metrics["d_loss"] = self._discriminator_backward(
+                    real, self._fake.detach(), None, (self._labels, self._labels)
+                )
             elif DISCRIMINATOR in networks:
                 self.discriminator.gradient.zero_()
 
         if GENERATOR in networks:
             assert self._fake is not None, "the discriminator's section comes first"
             if self._is_adversarial:
-                found["g_loss"] = self._of_generator(self._fake, None, None, self._labels, self._reconstruction)
+                metrics["g_loss"] = self._generator_backward(self._fake, None, None, self._labels, self._reconstruction)
             elif self._reconstruction is not None:
                 self.generator.clear_gradient()
                 self.passes.backward(GENERATOR, self._reconstruction, self.generator.gradients)
             if self._reconstruction is not None:
-                found["r_loss"] = self._reconstruction.detach()
+                metrics["r_loss"] = self._reconstruction.detach()
             self._fake = self._reconstruction = None
-        return found
+        return metrics
 
-    def _accumulated(self, networks: Sequence[str], pieces: Sequence[Batch]) -> StepMetrics:
+    def _accumulate(self, networks: Sequence[str], pieces: Sequence[Batch]) -> StepMetrics:
         """Compute the mean gradients over several batches. No autograd graph is kept, to bound the memory use."""
         flats = [self._trained[name] for name in networks]
         has_generator = GENERATOR in networks
         if has_generator:
-            return mean_over(pieces, flats, functools.partial(self._pass, networks))
+            return mean_gradient(pieces, flats, functools.partial(self._pass, networks))
 
-        self._pending = pieces, self._latents.get_state()
+        self._pending = pieces, self._latent_rng.get_state()
         # The generator's own section makes the same fakes again, and updates its running statistics then.
         before = [(group, group.statistics()) for group in (self.generator, self.generator.local)]
-        metrics = mean_over(pieces, flats, functools.partial(self._pass, networks, keeps_graph=False))
+        metrics = mean_gradient(pieces, flats, functools.partial(self._pass, networks, keeps_graph=False))
         for group, statistics in before:
             group.load_statistics(statistics)
         return metrics
 
-    def _generator_again(self, pieces: Sequence[Batch], latents: torch.Tensor) -> StepMetrics:
+    def _replay_for_generator(self, pieces: Sequence[Batch], latents: torch.Tensor) -> StepMetrics:
         self._pending = None
-        self._latents.set_state(latents)
-        return self._accumulated([GENERATOR], pieces)
+        self._latent_rng.set_state(latents)
+        return self._accumulate([GENERATOR], pieces)
 
     def _generate_like(self, real: torch.Tensor) -> torch.Tensor:
         """Generate fakes with a real batch's classes; with `regularisation.reconstruction`, from its encoded images."""
         latents = self.draw(len(real))
         weight = self.settings.regularisation.reconstruction
         if not weight:
-            return called(self.generator, latents, self._labels)
+            return call_with_labels(self.generator, latents, self._labels)
         assert self._encoder is not None, "`adapt_to` comes before the first step"
-        fake = called(self.generator, self._encoder(real, self._labels, latents), self._labels)
+        fake = call_with_labels(self.generator, self._encoder(real, self._labels, latents), self._labels)
         if self._means is not None and self._labels is not None:
             record_means(self.generator.module, *self._means, self._labels)
-        self._reconstruction = weight * with_strong_chroma(fake - real).abs().mean()
+        self._reconstruction = weight * amplify_chroma(fake - real).abs().mean()
         return fake
 
-    def _projected(self, real: torch.Tensor, fake: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    def _project(self, real: torch.Tensor, fake: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Map reals and fakes to frozen features, so that one pass serves the updates of both networks.
 
         The images are returned unchanged if the discriminator has no such features, or if a penalty needs the gradient
@@ -249,19 +251,21 @@ class GanPair(GradientLearner):
 
     def _augmented(self, samples: torch.Tensor) -> torch.Tensor:
         """Augment images; features pass through, because they come from augmented images."""
-        return augment(samples, self.settings.regularisation.augment, self._mixing) if samples.dim() == 4 else samples
+        return (
+            augment(samples, self.settings.regularisation.augment, self._mixing_rng) if samples.dim() == 4 else samples
+        )
 
     def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
         super().apply(section, gradient)
-        if (most := self.settings.regularisation.weight_clip) and DISCRIMINATOR in self._networks_in(section):
-            self.discriminator.values.data.clamp_(-most, most)
-            self.discriminator.local.values.data.clamp_(-most, most)
+        if (limit := self.settings.regularisation.weight_clip) and DISCRIMINATOR in self._networks_in(section):
+            self.discriminator.values.data.clamp_(-limit, limit)
+            self.discriminator.local.values.data.clamp_(-limit, limit)
 
     # --- the parts of a step, also for modes that combine them differently -------------------
 
     def draw(self, count: int) -> torch.Tensor:
         """The next latents of this worker, float32 (count, latent)."""
-        return torch.randn(count, self.latent, generator=self._latents).to(self.device, non_blocking=True)
+        return torch.randn(count, self.latent, generator=self._latent_rng).to(self.device, non_blocking=True)
 
     def labels_of(self, batch: Batch) -> torch.Tensor | None:
         """The labels on the device, or None if the pair is unconditional."""
@@ -282,11 +286,11 @@ class GanPair(GradientLearner):
             labels: the classes of the reals and of the fakes; None for round-robin classes, or for an unconditional
                 pair.
         """
-        loss = self._of_discriminator(real, fake, name, labels)
+        loss = self._discriminator_backward(real, fake, name, labels)
         self.clip(self.discriminator)
         return loss
 
-    def _of_discriminator(
+    def _discriminator_backward(
         self, real: torch.Tensor, fake: torch.Tensor, name: str | None, labels: Sequence[torch.Tensor | None]
     ) -> torch.Tensor:
         settings, name = self.settings, name or self.settings.loss
@@ -304,7 +308,7 @@ class GanPair(GradientLearner):
         else:
             loss = losses.discriminator_loss(name, network(real), on_fakes(fake))
         if name == "wasserstein_gp" and settings.regularisation.gradient_penalty:
-            penalty = losses.gradient_penalty(network, real, fake, self._mixing)
+            penalty = losses.gradient_penalty(network, real, fake, self._mixing_rng)
             loss = loss + settings.regularisation.gradient_penalty * penalty
         if weight := self._r1_weight():
             loss = loss + 0.5 * weight * losses.r1_penalty(network, real)
@@ -320,11 +324,11 @@ class GanPair(GradientLearner):
         gamma, every = self.settings.regularisation.r1_gamma, self.settings.regularisation.r1_every
         if not gamma or every < 2:
             return gamma
-        return gamma * every if float(torch.rand((), generator=self._mixing)) * every < 1 else 0.0
+        return gamma * every if float(torch.rand((), generator=self._mixing_rng)) * every < 1 else 0.0
 
     def logits(self, discriminator: Flat, samples: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         """A discriminator's logits for samples of these classes, after augmentation."""
-        return called(discriminator, self._augmented(samples), labels)
+        return call_with_labels(discriminator, self._augmented(samples), labels)
 
     @device_memory.in_training
     def backward_generator(
@@ -340,32 +344,36 @@ class GanPair(GradientLearner):
         Args:
             plus: a further term to minimise, which the returned loss leaves out.
         """
-        loss = self._of_generator(fake, opponent, name, labels, plus)
+        loss = self._generator_backward(fake, opponent, name, labels, plus)
         self.clip(self.generator)
         return loss
 
-    def _of_generator(
+    def _generator_backward(
         self,
         fake: torch.Tensor,
         opponent: Flat | None,
         name: str | None,
         labels: torch.Tensor | None,
-        plus: torch.Tensor | None,
+        extra_loss: torch.Tensor | None,
     ) -> torch.Tensor:
         self.generator.clear_gradient()
         self.discriminator.freeze(True)
         try:
-            seen = self.logits(opponent or self.discriminator, fake, labels)
-            loss = losses.generator_loss(name or self.settings.loss, seen)
-            self.passes.backward(GENERATOR, loss if plus is None else loss + plus, self.generator.gradients)
+            fake_logits = self.logits(opponent or self.discriminator, fake, labels)
+            loss = losses.generator_loss(name or self.settings.loss, fake_logits)
+            self.passes.backward(GENERATOR, loss if extra_loss is None else loss + extra_loss, self.generator.gradients)
         finally:
             self.discriminator.freeze(False)
         return loss.detach()
 
     # --- the output ---------------------------------------------------------------------------
 
-    def by_class(self) -> ByClass | None:
-        return ByClass(self.sample, self.latent, list(self.drawn_classes)) if self.settings.conditional else None
+    def by_class(self) -> ConditionalSampler | None:
+        return (
+            ConditionalSampler(self.sample, self.latent, list(self.drawn_classes))
+            if self.settings.conditional
+            else None
+        )
 
     def show(self, count: int) -> torch.Tensor:
         """Samples of the EMA generator for latents that are fixed for the whole run."""
@@ -380,7 +388,7 @@ class GanPair(GradientLearner):
     @property
     def drawn_classes(self) -> list[int]:
         """The classes that the generator has learnt."""
-        return drawn_classes(self._mixture or self.ema.module, self.classes)
+        return trained_classes(self._mixture or self.ema.module, self.classes)
 
     @device_memory.in_evaluation
     @torch.no_grad()
@@ -391,22 +399,25 @@ class GanPair(GradientLearner):
             labels: the classes for a conditional generator, int64 (n,); None for round-robin classes.
         """
         if labels is None and self.settings.conditional:
-            labels = in_turns_of(256, len(latents), self.drawn_classes)
+            labels = cyclic_labels_per_batch(256, len(latents), self.drawn_classes)
         labels = None if labels is None else labels.to(self.device)
-        drawer = self._drawer()
+        network = self._sampling_network()
         with evaluating(self.modules[AVERAGE]):
             size = self.settings.run.evaluate_batch_size or batch_size_for(256, self.sample_shape)
-            return in_passes(drawer, latents.to(self.device), labels, size).cpu()
+            return run_in_batches(network, latents.to(self.device), labels, size).cpu()
 
-    def _drawer(self) -> Callable[..., torch.Tensor]:
+    def _sampling_network(self) -> Callable[..., torch.Tensor]:
         """The network that generates samples: the EMA or the mixture, with class statistics if the run has them."""
         if self._mixture is None and not self.settings.tracks_classes:
             return self.ema
         # An evaluation samples several times, and a calibration takes a pass for each class.
         tensors = list(self.modules[AVERAGE].state_dict().values())
-        if self._drawing is None or not all(map(torch.equal, tensors, self._drawing[1])):
-            self._drawing = for_drawing(self._mixture or self.ema.module, self.latent), [one.clone() for one in tensors]
-        return self._drawing[0]
+        if self._sampling_cache is None or not all(map(torch.equal, tensors, self._sampling_cache[1])):
+            self._sampling_cache = (
+                prepare_for_sampling(self._mixture or self.ema.module, self.latent),
+                [one.clone() for one in tensors],
+            )
+        return self._sampling_cache[0]
 
     @torch.no_grad()
     def mix(self, generators: Sequence[dict[str, np.ndarray]], weights: Sequence[float]) -> None:
@@ -419,7 +430,7 @@ class GanPair(GradientLearner):
         self.load(own, {})
         classes = self.classes if self.settings.conditional else 0
         self._mixture = ClassMixture(members, weights, self.latent, classes).to(self.device)
-        self._drawing = None
+        self._sampling_cache = None
 
     @property
     def saved_modules(self) -> dict[str, nn.Module]:
@@ -428,22 +439,22 @@ class GanPair(GradientLearner):
     # --- random generators --------------------------------------------------------------------
 
     def seed_worker(self, worker: int) -> None:
-        self._latents = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "latents", worker))
+        self._latent_rng = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "latents", worker))
         # On the CPU for every device, so that a checkpoint resumes on any device.
-        self._mixing = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "mixing", worker))
+        self._mixing_rng = torch.Generator().manual_seed(spawn_seed(self.settings.seed, "mixing", worker))
 
     def random_state(self) -> State:
         """As in `Learner`, plus the pair's own generators."""
-        own = {"latents": self._latents.get_state(), "mixing": self._mixing.get_state()}
+        own = {"latents": self._latent_rng.get_state(), "mixing": self._mixing_rng.get_state()}
         return own | super().random_state()
 
     def load_random_state(self, state: State) -> None:
         """The inverse of `random_state`."""
         super().load_random_state(state)
-        self._latents.set_state(state["latents"])
+        self._latent_rng.set_state(state["latents"])
         mixing = state["mixing"]
-        if mixing.numel() == self._mixing.get_state().numel():
-            self._mixing.set_state(mixing)
+        if mixing.numel() == self._mixing_rng.get_state().numel():
+            self._mixing_rng.set_state(mixing)
         else:
             # Earlier versions saved the state of a GPU generator, which is a seed and an offset.
-            self._mixing.manual_seed(spawn_seed(self.settings.seed, "mixing", *mixing.tolist()))
+            self._mixing_rng.manual_seed(spawn_seed(self.settings.seed, "mixing", *mixing.tolist()))

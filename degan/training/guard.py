@@ -23,10 +23,10 @@ from degan.training.protocol import Learner, Section
 from peers.vectors.reduce import is_finite, norm
 
 # The square of a smaller number is a finite float32.
-LARGEST = 1e19
-MAX_IN_A_ROW = 100
+MAX_MAGNITUDE = 1e19
+MAX_CONSECUTIVE_SKIPS = 100
 LOG_EVERY = 100
-SMALL_VALUES = 1 << 16
+SMALL_MODEL_VALUES = 1 << 16
 
 
 class NonFiniteGuard:
@@ -44,7 +44,7 @@ class NonFiniteGuard:
     def __init__(self, learner: Learner, log: Callable[[str], None]):
         self._learner, self._log = learner, log
         self.counts: Counter[str] = Counter()
-        self._in_a_row = 0
+        self._consecutive_skips = 0
         self.largest = 0.0
         # Whether `zero_unless_usable` has dropped a gradient; it is read with the losses of the next step.
         self._was_zeroed: list[torch.Tensor] = []
@@ -67,23 +67,25 @@ class NonFiniteGuard:
         if self._learner.has_skipped and self.is_sound():
             return gradient, losses, False
         if isinstance(gradient, torch.Tensor):
-            losses, is_fine = self._copied(gradient, losses)
-            is_fine = self._count(is_fine)
+            losses, is_ok = self._fetch_step_results(gradient, losses)
+            is_ok = self._count(is_ok)
         else:
-            is_fine = self.allows(to_numpy(gradient), self.is_sound())
-        if not is_fine:
+            is_ok = self.allows(to_numpy(gradient), self.is_sound())
+        if not is_ok:
             self._learner.restore(before)
             gradient[:] = 0
-        return gradient, losses, is_fine
+        return gradient, losses, is_ok
 
-    def _copied(self, gradient: torch.Tensor, losses: dict[str, torch.Tensor]) -> tuple[dict[str, float], bool]:
+    def _fetch_step_results(
+        self, gradient: torch.Tensor, losses: dict[str, torch.Tensor]
+    ) -> tuple[dict[str, float], bool]:
         """Fetch a GPU step's losses, and whether its gradient and statistics are usable, in a single transfer."""
-        largest = _largest(gradient)
-        is_fine = (largest < LARGEST) & torch.as_tensor(self._learner.snapshot()).isfinite().all()
+        largest = _max_abs(gradient)
+        is_ok = (largest < MAX_MAGNITUDE) & torch.as_tensor(self._learner.snapshot()).isfinite().all()
         for local in self._learner.local_gradients():
-            is_fine &= _largest(local) < LARGEST
+            is_ok &= _max_abs(local) < MAX_MAGNITUDE
         zeroed, self._was_zeroed = self._was_zeroed, []
-        values = torch.stack([one.float() for one in (is_fine, largest, *losses.values(), *zeroed)]).tolist()
+        values = torch.stack([one.float() for one in (is_ok, largest, *losses.values(), *zeroed)]).tolist()
 
         if dropped := int(sum(values[2 + len(losses) :])):
             self.counts["own_not_finite"] += dropped
@@ -92,7 +94,7 @@ class NonFiniteGuard:
 
     def zero_unless_usable(self, gradient: torch.Tensor) -> torch.Tensor:
         """Zero an unusable gradient on an accelerator; skipping the step would need a second synchronisation."""
-        is_unusable = ~(_largest(gradient) < LARGEST)
+        is_unusable = ~(_max_abs(gradient) < MAX_MAGNITUDE)
         self._was_zeroed.append(is_unusable)
         return gradient.masked_fill(is_unusable, 0)
 
@@ -114,26 +116,26 @@ class NonFiniteGuard:
         """
         return self._count(is_sound and is_usable(gradient))
 
-    def _count(self, is_fine: bool) -> bool:
-        if is_fine:
-            self._in_a_row = 0
+    def _count(self, is_ok: bool) -> bool:
+        if is_ok:
+            self._consecutive_skips = 0
             return True
         self.counts["own_not_finite"] += 1
-        self._in_a_row += 1
+        self._consecutive_skips += 1
         skipped = self.counts["own_not_finite"]
         if skipped == 1 or skipped % LOG_EVERY == 0:
             self._log(f"the gradient of this worker is not finite; the step is skipped ({skipped} so far)")
-        if self._in_a_row > MAX_IN_A_ROW:
+        if self._consecutive_skips > MAX_CONSECUTIVE_SKIPS:
             raise DivergedError(
-                f"the training has diverged: the gradients of {self._in_a_row} steps in a row were not "
+                f"the training has diverged: the gradients of {self._consecutive_skips} steps in a row were not "
                 "finite; check the data, lower the learning rates (optimiser), and resume from an earlier "
                 "checkpoint"
             )
         return False
 
-    def allows_together(self, gradient: np.ndarray | torch.Tensor) -> bool:
+    def allows_combined(self, gradient: np.ndarray | torch.Tensor) -> bool:
         """Whether the result of an exchange may be applied; if not, it is counted."""
-        if is_usable(gradient) if isinstance(gradient, np.ndarray) else _largest(gradient) < LARGEST:
+        if is_usable(gradient) if isinstance(gradient, np.ndarray) else _max_abs(gradient) < MAX_MAGNITUDE:
             return True
         self.counts["not_finite"] += 1
         return False
@@ -147,7 +149,7 @@ class NonFiniteGuard:
         return not statistics.size or is_finite(statistics)
 
 
-def _largest(gradient: torch.Tensor) -> torch.Tensor:
+def _max_abs(gradient: torch.Tensor) -> torch.Tensor:
     """The largest magnitude, a scalar; NaN if any value is, and 0 for an entirely local network."""
     if not len(gradient):
         return gradient.new_zeros(())
@@ -158,7 +160,7 @@ def _largest(gradient: torch.Tensor) -> torch.Tensor:
 def is_usable(gradient: np.ndarray) -> bool:
     """Whether all values are finite and small enough to be squared."""
     # For a small model the threads of `norm` take longer than the sum. `vdot` does not warn about an overflow.
-    if gradient.size <= SMALL_VALUES and np.vdot(gradient, gradient) < LARGEST:
+    if gradient.size <= SMALL_MODEL_VALUES and np.vdot(gradient, gradient) < MAX_MAGNITUDE:
         return True
     magnitude = norm(gradient.reshape(-1))
-    return magnitude < LARGEST or math.isfinite(magnitude) and float(np.abs(gradient).max()) < LARGEST
+    return magnitude < MAX_MAGNITUDE or math.isfinite(magnitude) and float(np.abs(gradient).max()) < MAX_MAGNITUDE

@@ -24,7 +24,7 @@ from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import frozen_files, locate
-from degan.training.class_weights import class_axes, earlier_labels, matched
+from degan.training.class_weights import class_axes, earlier_labels, remap_classes
 from degan.training.keep_local import local_tensors
 from degan.training.learner import GradientLearner
 from degan.training.names import AVERAGE, GENERATOR
@@ -41,64 +41,66 @@ def load(learner: GradientLearner, settings: Experiment, worker: int, class_name
         UsageError: there are no weights, most of a network's weights do not fit, or its classes cannot be matched.
     """
     assert settings.init_from is not None
-    file, own = locate(settings.init_from), locate(settings.init_from, worker)
-    file = own if settings.mode.traits.trains_alone else file
+    file, worker_file = locate(settings.init_from), locate(settings.init_from, worker)
+    file = worker_file if settings.mode.traits.trains_alone else file
     networks = learner.trained_modules
     first = next(iter(networks))
-    saved, of_classes = _by_name(learner, settings, file, class_names)
-    if own != file and settings.keep_local:
+    saved, class_note = _read_matching_classes(learner, settings, file, class_names)
+    if worker_file != file and settings.keep_local:
         local = local_tensors(settings.keep_local, networks)
         names = {f"{network}.{name}" for network, names in local.items() for name in names}
-        of_own, _ = _by_name(learner, settings, own, class_names)
-        saved |= {name: tensor for name, tensor in of_own.items() if name in names}
+        worker_tensors, _ = _read_matching_classes(learner, settings, worker_file, class_names)
+        saved |= {name: tensor for name, tensor in worker_tensors.items() if name in names}
 
-    fresh = []
+    new_tensors = []
     for network, module in learner.modules.items():
         prefix = network if network != AVERAGE or any(name.startswith(f"{AVERAGE}.") for name in saved) else first
-        given = {name: saved.get(f"{prefix}.{name}") for name in module.state_dict()}
-        fitting = {
+        loaded = {name: saved.get(f"{prefix}.{name}") for name in module.state_dict()}
+        compatible = {
             name: tensor
             for name, wanted in module.state_dict().items()
-            if (tensor := given[name]) is not None and tensor.shape == wanted.shape
+            if (tensor := loaded[name]) is not None and tensor.shape == wanted.shape
         }
         # A checkpoint holds no frozen parameters.
-        wanted = [name for name, one in module.named_parameters() if one.requires_grad or given.get(name) is not None]
-        unfit = [name for name in wanted if name not in fitting]
+        wanted = [name for name, one in module.named_parameters() if one.requires_grad or loaded.get(name) is not None]
+        unfit = [name for name in wanted if name not in compatible]
         if network == first and 2 * len(unfit) > len(wanted):
             raise UsageError(
                 f"init_from: {file} holds different networks: {len(unfit)} of the {len(wanted)} parameters of the "
                 f"{network} are missing or have another shape ({unfit[0]}); use the model and image size of that run"
             )
-        module.load_state_dict(fitting, strict=False)
-        fresh += [f"{network}.{name}" for name in unfit if network != AVERAGE]
+        module.load_state_dict(compatible, strict=False)
+        new_tensors += [f"{network}.{name}" for name in unfit if network != AVERAGE]
 
-    names_of_fresh = ", ".join(fresh[:4]) + (f" and {len(fresh) - 4} more" if fresh[4:] else "")
-    reinitialised = f"; these do not fit, and are reinitialised: {names_of_fresh}" if fresh else ""
-    return f"initial weights: {file}{of_classes}{reinitialised}"
+    listing = ", ".join(new_tensors[:4]) + (f" and {len(new_tensors) - 4} more" if new_tensors[4:] else "")
+    reinitialised = f"; these do not fit, and are reinitialised: {listing}" if new_tensors else ""
+    return f"initial weights: {file}{class_note}{reinitialised}"
 
 
-def _by_name(learner: GradientLearner, settings: Experiment, file: Path, names: Sequence[str]) -> tuple[State, str]:
+def _read_matching_classes(
+    learner: GradientLearner, settings: Experiment, file: Path, names: Sequence[str]
+) -> tuple[State, str]:
     """Read a file's tensors, matched to these class names; also returns a log clause. Raises UsageError."""
     first = next(iter(learner.trained_modules))
     saved = _read(file, first)
-    before = named_classes.of_weights(file)
-    if not names or not (settings.classifier or settings.conditional) or tuple(names) == before:
+    old_names = named_classes.from_weights(file)
+    if not names or not (settings.classifier or settings.conditional) or tuple(names) == old_names:
         return saved, ""
 
-    labels = earlier_labels(before, names)
-    present = {
+    labels = earlier_labels(old_names, names)
+    current = {
         f"{network}.{name}": tensor
         for network, module in learner.modules.items()
         for name, tensor in module.state_dict().items()
     }
-    is_unnamed = labels.count(None) == len(labels) and (_are_numbers(before) or _are_numbers(names))
+    is_unnamed = labels.count(None) == len(labels) and (_are_numbers(old_names) or _are_numbers(names))
     if is_unnamed or (axes := class_axes(learner, settings)) is None:
-        _check_by_position(settings, saved, present, before, names, labels)
+        _check_by_position(settings, saved, current, old_names, names, labels)
         return saved, ""
 
     axes |= {AVERAGE + key.removeprefix(first): one for key, one in axes.items() if key.startswith(f"{first}.")}
-    for key in axes.keys() & saved.keys() & present.keys():
-        if (tensor := matched(saved.pop(key), present[key], axes[key], labels, len(before))) is not None:
+    for key in axes.keys() & saved.keys() & current.keys():
+        if (tensor := remap_classes(saved.pop(key), current[key], axes[key], labels, len(old_names))) is not None:
             saved[key] = tensor
     new = [name for name, label in zip(names, labels, strict=True) if label is None]
     return saved, "; classes are matched by name" + (f", and these start untrained: {few(new)}" if new else "")
@@ -112,30 +114,30 @@ def _are_numbers(names: Sequence[str]) -> bool:
 def _check_by_position(
     settings: Experiment,
     saved: State,
-    present: State,
-    before: Sequence[str],
+    current: State,
+    old_names: Sequence[str],
     names: Sequence[str],
     labels: Sequence[int | None],
 ) -> None:
     """Warn if classes matched by position inherit other classes' weights. Raises UsageError: a label has changed."""
-    has_new_head = any(key in saved and saved[key].shape != one.shape for key, one in present.items())
-    was_unconditional = settings.conditional and any(key.startswith(GENERATOR) for key in present.keys() - saved.keys())
-    if was_unconditional or (has_new_head and len(before) != len(names)):
+    has_new_head = any(key in saved and saved[key].shape != one.shape for key, one in current.items())
+    was_unconditional = settings.conditional and any(key.startswith(GENERATOR) for key in current.keys() - saved.keys())
+    if was_unconditional or (has_new_head and len(old_names) != len(names)):
         return
-    if not before and not _are_numbers(names):
+    if not old_names and not _are_numbers(names):
         user_code.warn(f"init_from: the weights do not name their classes; they are taken for {few(names)}, in order")
 
     pairs = [
         f"{name} from {old}"
-        for place, (old, name, label) in enumerate(zip(before, names, labels, strict=False))
-        if label != place
+        for index, (old, name, label) in enumerate(zip(old_names, names, labels, strict=False))
+        if label != index
     ]
-    has_moved = any(label not in (None, place) for place, label in enumerate(labels))
+    has_moved = any(label not in (None, index) for index, label in enumerate(labels))
     # A resumed run takes its weights from its own checkpoint.
-    if has_moved and history.first_release(settings.data) is None:
-        order = [*before, *(name for name, label in zip(names, labels, strict=True) if label is None)]
+    if has_moved and history.first_release_info(settings.data) is None:
+        order = [*old_names, *(name for name, label in zip(names, labels, strict=True) if label is None)]
         raise UsageError(
-            f"init_from: that run has the classes {few(before)}, and this one {few(names)}; degan cannot tell which "
+            f"init_from: that run has the classes {few(old_names)}, and this one {few(names)}; degan cannot tell which "
             f"weights of your network belong to a class, so keep their order: data.classes: [{few(order)}]"
         )
     if pairs:

@@ -15,10 +15,10 @@ import torch
 from torch import nn
 
 from degan import user_code
-from degan.training.random_generators import TURN
+from degan.training.random_generators import RNG_LOCK
 
-ACCUMULATE = "remove the call; to save memory, lower data.batch_size and set optimiser.accumulate"
-GRAPH_FREED = f"calls backward itself, which frees the graph of the value that it returns; {ACCUMULATE}"
+ACCUMULATE_HINT = "remove the call; to save memory, lower data.batch_size and set optimiser.accumulate"
+GRAPH_FREED = f"calls backward itself, which frees the graph of the value that it returns; {ACCUMULATE_HINT}"
 
 Loss = Callable[[nn.Module, Any], torch.Tensor]
 
@@ -40,7 +40,7 @@ class _InnerPass(NamedTuple):
     is_first: torch.Tensor | bool
 
 
-def counted_once(loss: Loss, given: Callable[..., Any]) -> Loss:
+def deduplicate_backward(loss: Loss, given: Callable[..., Any]) -> Loss:
     """Wrap a loss so that the model keeps no gradient of a value that the returned loss contains.
 
     Args:
@@ -48,17 +48,17 @@ def counted_once(loss: Loss, given: Callable[..., Any]) -> Loss:
     """
 
     def wrapped(model: nn.Module, batch: Any) -> torch.Tensor:
-        value, passes = _recorded(loss, model, batch)
-        if passes and (repeated := _contained(passes, value)):
+        value, passes = _record_backward_calls(loss, model, batch)
+        if passes and (repeated := _passes_in_graph(passes, value)):
             if not all(one.retains_graph for one in repeated):
-                raise user_code.refusal("loss", given, GRAPH_FREED)
+                raise user_code.result_error("loss", given, GRAPH_FREED)
             _undo(model, passes, repeated)
         return value
 
     return wrapped
 
 
-def _recorded(loss: Loss, model: nn.Module, batch: Any) -> tuple[torch.Tensor, list[_InnerPass]]:
+def _record_backward_calls(loss: Loss, model: nn.Module, batch: Any) -> tuple[torch.Tensor, list[_InnerPass]]:
     """Call the loss; returns its value and the backward passes that it ran in this thread."""
     passes: list[_InnerPass] = []
     thread: int | None = threading.get_ident()
@@ -83,7 +83,7 @@ def _recorded(loss: Loss, model: nn.Module, batch: Any) -> tuple[torch.Tensor, l
             thread = threading.get_ident()
 
     # torch has no hook for the start of a backward pass. The lock orders the patches of several threads.
-    with TURN:
+    with RNG_LOCK:
         backward, torch.autograd.backward = torch.autograd.backward, recording
         try:
             return loss(model, batch), passes
@@ -97,14 +97,14 @@ def _has_gradient(model: nn.Module) -> torch.Tensor:
     return torch.stack(are_nonzero).any() if are_nonzero else torch.tensor(False)
 
 
-def _contained(passes: list[_InnerPass], value: torch.Tensor) -> list[_InnerPass]:
+def _passes_in_graph(passes: list[_InnerPass], value: torch.Tensor) -> list[_InnerPass]:
     """The passes whose root is in the graph of `value`."""
     nodes = set()
-    waiting = [value.grad_fn]
-    while waiting:
-        if (node := waiting.pop()) is not None and node not in nodes:
+    stack = [value.grad_fn]
+    while stack:
+        if (node := stack.pop()) is not None and node not in nodes:
             nodes.add(node)
-            waiting += [parent for parent, _ in node.next_functions]
+            stack += [parent for parent, _ in node.next_functions]
     return [one for one in passes if one.root is not None and one.root.grad_fn in nodes]
 
 

@@ -20,7 +20,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.training.names import CLASSIFIER, DISCRIMINATOR, GENERATOR, MODEL
 
-SHOWN_LAYERS = 8
+MAX_LISTED_LAYERS = 8
 LAST_LAYER = "last_layer"
 
 
@@ -38,12 +38,14 @@ def local_tensors(patterns: Sequence[str], networks: Mapping[str, nn.Module]) ->
             local.update(next((some for some in reversed(layers) if any(one.requires_grad for one in some)), []))
             continue
         first, dot, rest = pattern.partition(".")
-        meant = f"{CLASSIFIER}{dot}{rest}" if first == MODEL and CLASSIFIER in networks else pattern
-        matches = [one for name, one in tensors.items() if fnmatchcase(name, meant) or fnmatchcase(name, f"{meant}.*")]
+        resolved = f"{CLASSIFIER}{dot}{rest}" if first == MODEL and CLASSIFIER in networks else pattern
+        matches = [
+            one for name, one in tensors.items() if fnmatchcase(name, resolved) or fnmatchcase(name, f"{resolved}.*")
+        ]
         if not matches:
             raise SettingsError(
                 f"keep_local: {pattern!r} matches no tensor; name a network ({', '.join(networks)}) or its layers, "
-                f"with * as a wildcard: {_layers(list(tensors))}"
+                f"with * as a wildcard: {_format_layers(list(tensors))}"
             )
         local.update(matches)
     return {
@@ -75,9 +77,9 @@ def _tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     return itertools.chain(parameters, buffers)
 
 
-def _layers(tensors: list[str]) -> str:
+def _format_layers(tensors: list[str]) -> str:
     """The first and the last layers that hold these tensors, for a message."""
     layers = list(dict.fromkeys(name.rpartition(".")[0] for name in tensors))
-    if len(layers) > SHOWN_LAYERS:
-        layers = [*layers[: SHOWN_LAYERS // 2], "...", *layers[-SHOWN_LAYERS // 2 :]]
+    if len(layers) > MAX_LISTED_LAYERS:
+        layers = [*layers[: MAX_LISTED_LAYERS // 2], "...", *layers[-MAX_LISTED_LAYERS // 2 :]]
     return ", ".join(layers)

@@ -12,7 +12,7 @@ import torch
 
 from degan.errors import UsageError
 from degan.training import state_tree
-from degan.training.random_generators import Generator, exchange, generators_of
+from degan.training.random_generators import Generator, generators_of, swap_states
 
 # The tensors of each object, by its index in `keep`; the global random generators' tensors come last.
 Kept = list[dict[str, torch.Tensor]]
@@ -32,75 +32,79 @@ class KeptState:
     def __init__(self, keep: Any, device: torch.device):
         if isinstance(keep, Mapping):
             keep = list(keep.values())
-        self.objects = [one for one in keep if one is not None] if isinstance(keep, list | tuple) else [keep]
+        self.objects = [obj for obj in keep if obj is not None] if isinstance(keep, list | tuple) else [keep]
         self._device = device
-        for one in self.objects:
-            has_state = hasattr(one, "state_dict") and hasattr(one, "load_state_dict")
-            if not has_state and not isinstance(one, torch.Generator | np.random.Generator):
+        for obj in self.objects:
+            has_state = hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")
+            if not has_state and not isinstance(obj, torch.Generator | np.random.Generator):
                 raise UsageError(
-                    f"keep: a {type(one).__name__} has no state_dict and load_state_dict; give it both, or leave it out"
+                    f"keep: a {type(obj).__name__} has no state_dict and load_state_dict; give it both, or leave it out"
                 )
 
     def saved(self) -> Kept:
         """Copy the state to the CPU. Raises UsageError: a state has a value that only pickle could save."""
         states = []
-        for one in self.objects:
+        for obj in self.objects:
             try:
-                states.append(state_tree.flatten([type(one).__name__, _state_of(one)]))
+                states.append(state_tree.flatten([type(obj).__name__, _state_of(obj)]))
             except TypeError as error:
-                raise UsageError(f"keep: the state of your {type(one).__name__} {error}") from None
+                raise UsageError(f"keep: the state of your {type(obj).__name__} {error}") from None
         # As an array, which is far quicker to save than 625 numbers.
-        version, words, gauss = random.getstate()
-        generators = [(version, np.array(words), gauss), np.random.get_state(), exchange(generators_of(self._device))]
+        version, mt_state, gauss = random.getstate()
+        generators = [
+            (version, np.array(mt_state), gauss),
+            np.random.get_state(),
+            swap_states(generators_of(self._device)),
+        ]
         return [*states, state_tree.flatten(generators)]
 
     def load(self, kept: Kept) -> None:
         """The inverse of `saved`. Raises UsageError: the state was saved from different objects."""
-        *states, ((version, words, gauss), numpy, of_torch) = map(state_tree.unflatten, kept)
-        before, now = [kind for kind, _ in states], [type(one).__name__ for one in self.objects]
+        *states, ((version, mt_state, gauss), numpy, torch_states) = map(state_tree.unflatten, kept)
+        before, now = [kind for kind, _ in states], [type(obj).__name__ for obj in self.objects]
         if before != now:
             raise UsageError(
                 f"keep: the checkpoint has [{', '.join(before)}], the script has [{', '.join(now)}]; keep the same "
                 "objects in the same order"
             )
-        for one, (kind, state) in zip(self.objects, states, strict=True):
+        for obj, (kind, state) in zip(self.objects, states, strict=True):
             try:
-                _load(one, state)
+                _load(obj, state)
             except (ValueError, KeyError, RuntimeError) as error:
                 raise UsageError(f"keep: your {kind} does not fit the checkpoint: {error}") from None
 
-        random.setstate((version, tuple(map(int, words)), gauss))
+        random.setstate((version, tuple(map(int, mt_state)), gauss))
         np.random.set_state(numpy)
-        for generator, state in zip(generators_of(self._device), of_torch, strict=False):
+        for generator, state in zip(generators_of(self._device), torch_states, strict=False):
             generator.set_state(state)
 
     def reseed(self, secret: int) -> None:
         """Reseed the global generators and any in `keep`, so that only the secret's holder can predict them."""
-        random.seed(_mixed(secret, random.getstate()))
-        np.random.seed(divmod(_mixed(secret, np.random.bytes(16)), 2**32))
-        for one in (*generators_of(self._device), *self.objects):
-            if isinstance(one, Generator):
-                one.manual_seed(_mixed(secret, one.get_state().tolist()))
-            elif isinstance(one, np.random.Generator):
-                one.bit_generator.state = type(one.bit_generator)(_mixed(secret, one.bytes(16))).state
+        random.seed(_derive_seed(secret, random.getstate()))
+        np.random.seed(divmod(_derive_seed(secret, np.random.bytes(16)), 2**32))
+        for obj in (*generators_of(self._device), *self.objects):
+            if isinstance(obj, Generator):
+                obj.manual_seed(_derive_seed(secret, obj.get_state().tolist()))
+            elif isinstance(obj, np.random.Generator):
+                obj.bit_generator.state = type(obj.bit_generator)(_derive_seed(secret, obj.bytes(16))).state
 
 
-def _mixed(secret: int, state: Any) -> int:
+def _derive_seed(secret: int, state: Any) -> int:
     """A seed of 64 bits; processes with equal generator states get equal seeds."""
     digest = hashlib.sha256(repr((secret, state)).encode()).digest()
     return int.from_bytes(digest[:8], "big")
 
 
-def _state_of(one: Any) -> Any:
-    if isinstance(one, torch.Generator):
-        return one.get_state()
-    return one.bit_generator.state if isinstance(one, np.random.Generator) else one.state_dict()
+def _state_of(obj: Any) -> Any:
+    if isinstance(obj, torch.Generator):
+        return obj.get_state()
+    return obj.bit_generator.state if isinstance(obj, np.random.Generator) else obj.state_dict()
 
 
-def _load(one: Any, state: Any) -> None:
-    if isinstance(one, torch.Generator):
-        one.set_state(state)
-    elif isinstance(one, np.random.Generator):
-        one.bit_generator.state = state
+def _load(obj: Any, state: Any) -> None:
+    if isinstance(obj, torch.Generator):
+        obj.set_state(state)
+    elif isinstance(obj, np.random.Generator):
+        obj.bit_generator.state = state
     else:
-        one.load_state_dict(state)
+        obj.load_state_dict(state)

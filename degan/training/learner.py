@@ -27,26 +27,26 @@ from degan.data.shard import Shard
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
-from degan.training.flat import Flat, Group, count, to_numpy
+from degan.training.flat import Flat, Group, count_parameters, to_numpy
 from degan.training.keep_local import local_tensors
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.passes import Passes
 from degan.training.protocol import Counters, Learner, Part, Section, State, Step, Vectors
-from degan.training.random_generators import exchange, generators_of, seeded
+from degan.training.random_generators import generators_of, seeded, swap_states
 from degan.training.task import Custom
 from degan.training.transfers import copy_into
 from degan.utils import memory
 from degan.utils.seeds import libraries_seeded, save_global_generators
 
 # The name of the EMA's step counter.
-APPLIED = "applied"
-LOCAL_APPLIED = f"{APPLIED}.{LOCAL}"
-# Workers compare the first `COMPARED` values of each untrained tensor, and the first `NAMED` tensors by name.
-COMPARED, NAMED, UNTRAINED = 1000, 20, "model (values of"
+EMA_STEPS = "applied"
+LOCAL_EMA_STEPS = f"{EMA_STEPS}.{LOCAL}"
+# Workers compare the first `FINGERPRINT_VALUES` values of each untrained tensor, and the first `NAMED` tensors by name.
+FINGERPRINT_VALUES, NAMED, UNTRAINED_PREFIX = 1000, 20, "model (values of"
 # The names of torch's global generators in a checkpoint: the CPU's, and the worker's GPU's.
 GENERATORS = "global", "device"
-_NOTHING = np.zeros(0, np.float32)
+_EMPTY = np.zeros(0, np.float32)
 
 
 class NetworkSection(tuple[int, int]):
@@ -102,11 +102,11 @@ class GradientLearner(Learner):
         self._optimiser = optimiser
         self._share = 1.0
         self._rates = {name: optimiser.lr_scale * rate for name, rate in rates.items()}
-        _check_shared(networks)
+        _check_no_shared_parameters(networks)
         local = local_tensors(keep_local, networks)
-        sizes = [count(network, but=local[name]) for name, network in networks.items()]
+        sizes = [count_parameters(network, but=local[name]) for name, network in networks.items()]
         self.size = sum(sizes)
-        self.local_size = sum(map(count, networks.values())) - self.size
+        self.local_size = sum(map(count_parameters, networks.values())) - self.size
         if self._is_on_cpu:
             _check_memory(self.size + self.local_size, optimiser)
         self._values, self._gradient = (torch.zeros(self.size, device=device) for _ in range(2))
@@ -116,13 +116,13 @@ class GradientLearner(Learner):
             name: Flat(module, values, gradient, name, local[name]) for (name, module), values, gradient in views
         }
         for flat in self._trained.values():
-            flat.calling = self.passes.forward(operator.call)
+            flat.call_fn = self.passes.forward(operator.call)
         self.local_networks = [name for name, flat in self._trained.items() if flat.is_empty]
         self._flats = dict(self._trained)
         if average is not None:
             self._flats[AVERAGE] = Flat(average.to(device), name=AVERAGE, local=self._first.local_names)
         self._optimisers = self._make_optimisers()
-        self._applied = self._local_applied = 0
+        self._ema_steps = self._local_ema_steps = 0
         self._views: dict[Section, np.ndarray | torch.Tensor] = {}
         self._wrappers: list[Callable[[Any], None]] = []
 
@@ -176,7 +176,7 @@ class GradientLearner(Learner):
         """The networks by name."""
         if AVERAGE in self._flats:
             # Tensors without an EMA, such as a step count, take the first network's current values.
-            self._flats[AVERAGE].take_others(self._first)
+            self._flats[AVERAGE].copy_others(self._first)
         return {name: flat.module for name, flat in self._flats.items()}
 
     @property
@@ -211,9 +211,9 @@ class GradientLearner(Learner):
             UsageError: a tensor was removed or reshaped.
         """
         modules = self.modules
-        with seeded(seed, self.device), libraries_seeded(seed), contextlib.ExitStack() as loans:
+        with seeded(seed, self.device), libraries_seeded(seed), contextlib.ExitStack() as stack:
             for name, module in modules.items():
-                loans.enter_context(self._flats[name].lent())
+                stack.enter_context(self._flats[name].lent())
                 if name == AVERAGE:
                     module.eval()
             yield modules
@@ -226,13 +226,13 @@ class GradientLearner(Learner):
             is_thread: whether other workers use numpy's and Python's generators meanwhile; if so, these are not reset.
         """
         generators = self.random_state()
-        bring_back = save_global_generators()
+        restore = save_global_generators()
         try:
             yield
         finally:
             self.load_random_state(generators)
             if not is_thread:
-                bring_back()
+                restore()
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -250,15 +250,15 @@ class GradientLearner(Learner):
             for name, tensor in self._untrained(flat).items():
                 if name in flat.local_names:
                     continue
-                values = tensor.detach().reshape(-1)[:COMPARED].cpu()
+                values = tensor.detach().reshape(-1)[:FINGERPRINT_VALUES].cpu()
                 values = (torch.view_as_real(values).reshape(-1) if values.is_complex() else values).double()
                 if not (values == 0).all() and not (values == 1).all():
                     total = values.nan_to_num(0.0, 1.0, -1.0) @ torch.linspace(1, 2, len(values), dtype=torch.float64)
                     fingerprints[f"{network}.{name}"] = float(f"{total:.3g}")
-        named = {f"{UNTRAINED} {name})": figure for name, figure in list(fingerprints.items())[:NAMED]}
+        named = {f"{UNTRAINED_PREFIX} {name})": fingerprint for name, fingerprint in list(fingerprints.items())[:NAMED]}
         rest = list(fingerprints.values())[NAMED:]
         # This metadata is sent to every worker, and must stay small.
-        return named | ({f"{UNTRAINED} {len(rest)} more tensors)": round(math.fsum(rest), 6)} if rest else {})
+        return named | ({f"{UNTRAINED_PREFIX} {len(rest)} more tensors)": round(math.fsum(rest), 6)} if rest else {})
 
     def _untrained(self, flat: Flat) -> dict[str, torch.Tensor]:
         return flat.untrained()
@@ -273,8 +273,8 @@ class GradientLearner(Learner):
         """As `shapes`, by the names in a checkpoint; a tied tensor has its first name."""
         names: dict[nn.Parameter, str] = {}
         for network, flat in self._trained.items():
-            for place in flat.places:
-                names.setdefault(place.parameter, f"{network}.{place.name}")
+            for slot in flat.places:
+                names.setdefault(slot.parameter, f"{network}.{slot.name}")
         return dict(zip(names.values(), self.shapes, strict=True))
 
     @property
@@ -360,8 +360,8 @@ class GradientLearner(Learner):
             local.step()
         # Not done in `average`, because in modes with rounds only potential leaders call that.
         if flat is self._first and AVERAGE in self._flats:
-            self._local_applied += 1
-            self._flats[AVERAGE].local.move_towards(flat.local, 1 - self._decay(self._local_applied))
+            self._local_ema_steps += 1
+            self._flats[AVERAGE].local.ema_update(flat.local, 1 - self._decay(self._local_ema_steps))
 
     def local_gradients(self) -> list[torch.Tensor]:
         """The gradients of the local parameters that the next `apply` would use."""
@@ -387,9 +387,9 @@ class GradientLearner(Learner):
             return
         decay = 1.0
         for _ in range(steps):
-            self._applied += 1
-            decay *= self._decay(self._applied)
-        self._flats[AVERAGE].move_towards(self._first, 1 - decay)
+            self._ema_steps += 1
+            decay *= self._decay(self._ema_steps)
+        self._flats[AVERAGE].ema_update(self._first, 1 - decay)
 
     def _decay(self, step: int) -> float:
         return min(self._optimiser.ema_decay, (1 + step) / (10 + step))
@@ -411,7 +411,7 @@ class GradientLearner(Learner):
     def snapshot(self) -> np.ndarray | torch.Tensor:
         """All running statistics, including local ones; on a GPU, as a tensor on that device."""
         if self._is_on_cpu and not self._has_statistics:
-            return _NOTHING
+            return _EMPTY
         statistics = self._statistics_of(self._groups)
         return to_numpy(statistics) if self._is_on_cpu else statistics
 
@@ -458,7 +458,7 @@ class GradientLearner(Learner):
             raise ValueError(f"there is no counter {min(unknown)}")
         for name, values in vectors.items():
             self._write(name, torch.from_numpy(values))
-        self._applied = int(counters.get(APPLIED, self._applied))
+        self._ema_steps = int(counters.get(EMA_STEPS, self._ema_steps))
         for name, buffer in self._counter_buffers():
             if name in counters:
                 buffer.fill_(int(counters[name]))
@@ -489,13 +489,13 @@ class GradientLearner(Learner):
 
     def _counters(self) -> Counters:
         """The step counts of the EMA, the optimisers and BatchNorm."""
-        counts = {APPLIED: self._applied} if AVERAGE in self._flats else {}
+        counts = {EMA_STEPS: self._ema_steps} if AVERAGE in self._flats else {}
         counts |= {name: self._optimisers[name].steps for name in self._trained}
         return counts | {name: int(buffer) for name, buffer in self._counter_buffers()}
 
     @staticmethod
     def _network_of_counter(name: str) -> str:
-        return AVERAGE if name == APPLIED else network_of(name)
+        return AVERAGE if name == EMA_STEPS else network_of(name)
 
     def _counter_buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
         for network, flat in self._flats.items():
@@ -505,12 +505,12 @@ class GradientLearner(Learner):
                     yield f"{network}.{name}", buffer
 
     def model_tensors(self, but: Iterable[str] = ()) -> State:
-        left_out = set(but)
+        excluded = set(but)
         return {
             f"{network}.{name}": tensor.detach().cpu().clone(memory_format=torch.contiguous_format)
             for network, module in self.saved_modules.items()
             for name, tensor in module.state_dict().items()
-            if f"{network}.{name}" not in left_out
+            if f"{network}.{name}" not in excluded
         }
 
     def local_state(self) -> tuple[State, Counters]:
@@ -523,7 +523,7 @@ class GradientLearner(Learner):
         moments |= {name: scale.cpu() for name, scale in self.passes.state().items()}
         counters = {name: optimiser.steps for name, optimiser in self._local_optimisers.items()}
         has_average = AVERAGE in self._flats and self.is_personal
-        return moments, counters | ({LOCAL_APPLIED: self._local_applied} if has_average else {})
+        return moments, counters | ({LOCAL_EMA_STEPS: self._local_ema_steps} if has_average else {})
 
     def load_local_state(self, moments: State, counters: Counters) -> None:
         """The inverse of `local_state`. Raises KeyError: a tensor or a counter is missing."""
@@ -531,14 +531,14 @@ class GradientLearner(Learner):
             optimiser.steps = int(counters[name])
             for moment, vector in optimiser.moments.items():
                 vector.copy_(moments[f"{name}.{moment}"])
-        self._local_applied = int(counters.get(LOCAL_APPLIED, 0))
+        self._local_ema_steps = int(counters.get(LOCAL_EMA_STEPS, 0))
         self.passes.load(moments)
 
     @property
     def _local_optimisers(self) -> dict[str, Descent]:
         return {name: optimiser for name, optimiser in self._optimisers.items() if name not in self._trained}
 
-    def put_aside(self) -> Callable[[], None]:
+    def stash_state(self) -> Callable[[], None]:
         """Snapshot everything that training changes; returns a function that restores it.
 
         For workers that share a learner. The optimisers are not copied: each worker creates its own with
@@ -550,33 +550,33 @@ class GradientLearner(Learner):
         # By name, because a custom module may replace a buffer.
         buffers = [
             (module, key, buffer.detach().clone())
-            for module in self._with_buffers
+            for module in self._modules_with_buffers
             for key, buffer in module._buffers.items()
             if buffer is not None
         ]
         optimisers = self._optimisers
         share = self._share
-        applied = (self._applied, self._local_applied)
+        ema_steps = (self._ema_steps, self._local_ema_steps)
         generators = self.random_state()
         scales = self.passes.state()
 
         def bring_back() -> None:
-            for group, kept in zip(self._groups, values, strict=True):
-                group.values.data.copy_(kept)
+            for group, saved in zip(self._groups, values, strict=True):
+                group.values.data.copy_(saved)
             for flat, has_gradient, gradient in pending:
                 flat.has_gradient = has_gradient
                 flat.local.gradient.copy_(gradient)
-            for module, key, kept in buffers:
-                module._buffers[key] = kept.clone()
+            for module, key, saved in buffers:
+                module._buffers[key] = saved.clone()
             self._optimisers, self._share = optimisers, share
-            self._applied, self._local_applied = applied
+            self._ema_steps, self._local_ema_steps = ema_steps
             self.passes.load(scales)
             self.load_random_state(generators)
 
         return bring_back
 
     @functools.cached_property
-    def _with_buffers(self) -> list[nn.Module]:
+    def _modules_with_buffers(self) -> list[nn.Module]:
         return [module for flat in self._flats.values() for module in flat.module.modules() if len(module._buffers)]
 
     def seed_worker(self, worker: int) -> None:
@@ -586,7 +586,7 @@ class GradientLearner(Learner):
 
     def random_state(self) -> State:
         """Every random generator, as uint8 tensors by name: torch's global ones, which feed dropout."""
-        return dict(zip(GENERATORS, exchange(generators_of(self.device)), strict=False))
+        return dict(zip(GENERATORS, swap_states(generators_of(self.device)), strict=False))
 
     def load_random_state(self, state: State) -> None:
         """The inverse of `random_state`; a generator that the state does not have stays as it is."""
@@ -607,7 +607,7 @@ def _check_memory(size: int, optimiser: Optimiser) -> None:
     memory.check(4 * (1 + moments) * size, f"the gradient and optimiser of {size:,} weights", "use smaller networks")
 
 
-def _check_shared(networks: Mapping[str, nn.Module]) -> None:
+def _check_no_shared_parameters(networks: Mapping[str, nn.Module]) -> None:
     """Refuse a parameter that two networks train: each optimiser would update its own copy. Raises UsageError."""
     owners: dict[nn.Parameter, str] = {}
     for network, module in networks.items():

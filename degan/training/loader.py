@@ -27,12 +27,12 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
-from degan.data.base import Batch, Source, scaled
-from degan.data.generators import reachable
+from degan.data.base import Batch, Source, scale_pixels
+from degan.data.generators import find_reachable
 from degan.data.shard import Shard
 from degan.errors import DataError, UsageError
 from degan.settings.schema.experiment import Experiment
-from degan.training.random_generators import TURN
+from degan.training.random_generators import RNG_LOCK
 from degan.training.transfers import pins_memory, to_device
 from degan.utils.die_with_parent import die_with_parent
 from degan.utils.forking import reopen_files
@@ -41,10 +41,10 @@ from degan.utils.seeds import generators_seeded, libraries_seeded, spawn_seed
 # How long a batch may take, and how often the loader workers are checked meanwhile.
 TIMEOUT_S, POLL_S = 600, 1
 PREFETCH_FACTOR = 2
-IN_THIS_PROCESS = "set data.num_workers to 0"
+NO_WORKERS_HINT = "set data.num_workers to 0"
 
 
-class _Numbered(NamedTuple):
+class _NumberedBatch(NamedTuple):
     number: int
     batch: Batch
 
@@ -73,17 +73,17 @@ class _SeededBatches(Dataset[Any]):
     def read(self, number: int, indices: np.ndarray) -> Batch:
         """As `Source.compact_batch`; all generators are restored afterwards."""
         # torch and numpy would draw the same numbers from the same seed.
-        of_others, of_libraries, of_torch = (spawn_seed(self._seed, number, kind) for kind in range(3))
+        others_seed, libraries_seed, torch_seed = (spawn_seed(self._seed, number, kind) for kind in range(3))
         with (
-            generators_seeded(of_others, self._generators),
-            libraries_seeded(of_libraries),
-            generators_seeded(of_torch, [torch.default_generator]),
+            generators_seeded(others_seed, self._generators),
+            libraries_seeded(libraries_seed),
+            generators_seeded(torch_seed, [torch.default_generator]),
         ):
             return self._source.compact_batch(indices)
 
-    def __getitem__(self, index: Any) -> _Numbered | _Failure:
+    def __getitem__(self, index: Any) -> _NumberedBatch | _Failure:
         try:
-            return _Numbered(index[0], self.read(*index))
+            return _NumberedBatch(index[0], self.read(*index))
         except Exception as error:  # The worker's own process reads the batch again, and reports the error.
             return _Failure(str(error))
 
@@ -132,46 +132,46 @@ class Loader:
         self._data = settings.data
         self._is_compact = device.type != "cpu"
         # The threads of a process share a custom dataset and the global generators.
-        self._turn = TURN if settings.data.name == "own" else contextlib.nullcontext()
+        self._lock = RNG_LOCK if settings.data.name == "own" else contextlib.nullcontext()
         self._batches: _SeededBatches | None = None
         if settings.data.num_workers or settings.data.num_workers == 0 and settings.data.name == "own":
-            with TURN:
-                held = [*reachable(source), *generators] if settings.data.name == "own" else []
+            with RNG_LOCK:
+                held = [*find_reachable(source), *generators] if settings.data.name == "own" else []
             unique = list({id(one): one for one in held}.values())
             self._batches = _SeededBatches(source, spawn_seed(settings.seed, "batches", worker), unique)
         self._forks = _ForkContext()
-        self._ahead: Iterator[_Numbered | _Failure] | None = None
+        self._iterator: Iterator[_NumberedBatch | _Failure] | None = None
         self._next = 0
         self.wait_s = 0.0
 
     def batch(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
         if self._data.num_workers:
-            return self._delivered(self._from_workers(shard, number, indices))
-        with self._turn:
+            return self._to_device(self._from_workers(shard, number, indices))
+        with self._lock:
             began_s = time.perf_counter()
             if self._batches is not None:
                 batch = self._batches.read(number, indices)
             else:
                 batch = self._source.compact_batch(indices) if self._is_compact else self._source.batch(indices)
             self.wait_s += time.perf_counter() - began_s
-        return self._delivered(batch)
+        return self._to_device(batch)
 
-    def _delivered(self, batch: Batch) -> Batch:
+    def _to_device(self, batch: Batch) -> Batch:
         """Move the batch to the device, with float32 samples. The task moves the batch of a raw dataset."""
         if not self._source.sample_shape:
             return batch
         samples = to_device(batch.samples, self._device)
-        return Batch(scaled(samples) if samples.dtype == torch.uint8 else samples, batch.labels)
+        return Batch(scale_pixels(samples) if samples.dtype == torch.uint8 else samples, batch.labels)
 
     def _from_workers(self, shard: Shard, number: int, indices: np.ndarray) -> Batch:
         """Get a batch from the loader workers. Raises DataError: it cannot be read, or a loader worker has ended."""
-        is_first = self._ahead is None or number != self._next
-        if self._ahead is None or is_first:
+        is_first = self._iterator is None or number != self._next
+        if self._iterator is None or is_first:
             self.close()
-            self._ahead = self._start(shard, number)
+            self._iterator = self._start(shard, number)
 
         began_s = time.perf_counter()
-        result = self._await(began_s + TIMEOUT_S)
+        result = self._wait_for_result(began_s + TIMEOUT_S)
         # The first batch is not counted as waiting: more loader workers would not speed it up.
         self.wait_s += 0.0 if is_first else time.perf_counter() - began_s
         self._next = number + 1
@@ -179,37 +179,37 @@ class Loader:
         if isinstance(result, _Failure):
             self.close()
             assert self._batches is not None, "loader workers read them"
-            with TURN:
+            with RNG_LOCK:
                 self._batches.read(number, indices)
             cause = result.cause.partition("\n")[0]
-            raise DataError(f"data.num_workers: a batch fails only in a loader worker ({cause}); {IN_THIS_PROCESS}")
+            raise DataError(f"data.num_workers: a batch fails only in a loader worker ({cause}); {NO_WORKERS_HINT}")
         if result.number != number:
-            raise DataError(f"data.num_workers: a batch was lost on its way from a loader worker; {IN_THIS_PROCESS}")
+            raise DataError(f"data.num_workers: a batch was lost on its way from a loader worker; {NO_WORKERS_HINT}")
         return result.batch
 
-    def _await(self, deadline_s: float) -> _Numbered | _Failure:
+    def _wait_for_result(self, deadline_s: float) -> _NumberedBatch | _Failure:
         """The next result of the loader workers. Raises DataError: one of them has ended, or the timeout expired."""
-        assert self._ahead is not None, "they have been started"
+        assert self._iterator is not None, "they have been started"
         while True:
             began_s = time.perf_counter()
             try:
-                return next(self._ahead)
+                return next(self._iterator)
             except (RuntimeError, OSError, EOFError) as error:
                 # torch checks its processes only when its own timeout expires, and has no error type for that.
                 now_s = time.perf_counter()
                 cause = str(error).partition("\n")[0]
                 is_poll = isinstance(error, RuntimeError) and now_s - began_s > 0.9 * POLL_S
-            if ended := self._ended(0 if is_poll else 0.1):
-                raise DataError(f"data.num_workers: a loader worker has ended {ended}; if memory is short, lower it")
+            if reason := self._ended(0 if is_poll else 0.1):
+                raise DataError(f"data.num_workers: a loader worker has ended {reason}; if memory is short, lower it")
             if not is_poll or now_s > deadline_s:
                 cause = f"nothing within {TIMEOUT_S} s" if is_poll else cause
-                raise DataError(f"data.num_workers: the loader workers delivered no batch ({cause}); {IN_THIS_PROCESS}")
+                raise DataError(f"data.num_workers: the loader workers delivered no batch ({cause}); {NO_WORKERS_HINT}")
 
-    def _start(self, shard: Shard, number: int) -> Iterator[_Numbered | _Failure]:
+    def _start(self, shard: Shard, number: int) -> Iterator[_NumberedBatch | _Failure]:
         assert self._batches is not None and self._data.num_workers, "there are loader workers"
         parent = os.getpid()
         # Do not fork while another thread uses the dataset.
-        with TURN, _sigchld_restored(), warnings.catch_warnings():
+        with RNG_LOCK, _sigchld_restored(), warnings.catch_warnings():
             # torch warns about more workers than cores, which suits slow storage, and Python about forking with
             # threads.
             warnings.simplefilter("ignore")
@@ -221,7 +221,7 @@ class Loader:
                 collate_fn=lambda batch: batch,
                 pin_memory=pins_memory(self._device),
                 timeout=POLL_S,
-                worker_init_fn=lambda _: _begin_worker(parent),
+                worker_init_fn=lambda _: _init_worker(parent),
                 multiprocessing_context=self._forks,
                 # Otherwise it draws a seed from the stream of the dropout masks.
                 generator=torch.Generator(),
@@ -243,14 +243,14 @@ class Loader:
     def close(self) -> None:
         processes, self._forks = self._forks.processes, _ForkContext()
         # The iterator asks its workers to end as it is dropped.
-        self._ahead = None
+        self._iterator = None
         for process in processes:
             if process.is_alive():
                 process.kill()
                 process.join()
 
 
-def _begin_worker(parent: int) -> None:
+def _init_worker(parent: int) -> None:
     """Ignore signals: a terminal or a scheduler signals all processes, and the current step still needs batches."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)

@@ -94,8 +94,8 @@ def gradient_penalty(
         raise ValueError(f"gradient_penalty: reals {tuple(real.shape)} and fakes {tuple(fake.shape)} must pair up")
     weights_shape = (real.shape[0],) + (1,) * (real.dim() - 1)
     weights = torch.rand(weights_shape, generator=generator, device=generator.device).to(real, non_blocking=True)
-    between = torch.lerp(fake.detach(), real.detach(), weights)
-    norms: torch.Tensor = _gradients(discriminator, between).norm(dim=1)
+    interpolated = torch.lerp(fake.detach(), real.detach(), weights)
+    norms: torch.Tensor = _gradients(discriminator, interpolated).norm(dim=1)
     return (norms - 1).square().mean()
 
 
@@ -118,8 +118,8 @@ def _gradients(discriminator: Discriminator, samples: torch.Tensor) -> torch.Ten
     samples = samples.detach().requires_grad_(True)
     # A logit depends on its own sample, so the sum's gradient holds every sample's own gradient.
     logits = discriminator(samples)
-    of_samples = logits.mean(dim=1) if logits.dim() == 2 else logits
-    (gradients,) = torch.autograd.grad(of_samples.sum(), samples, create_graph=True)
+    sample_logits = logits.mean(dim=1) if logits.dim() == 2 else logits
+    (gradients,) = torch.autograd.grad(sample_logits.sum(), samples, create_graph=True)
     return gradients.flatten(1)
 
 

@@ -35,22 +35,22 @@ def network_of(name: str) -> str:
     return name.partition(".")[0]
 
 
-def of_model(names: Iterable[str], has_moments: bool = False) -> list[str]:
+def model_vectors(names: Iterable[str], has_moments: bool = False) -> list[str]:
     """The trained vectors: all parameters, then all running statistics, then optionally the optimiser state."""
     return [name for name in names if network_of(name) != AVERAGE and (has_moments or not is_moment(name))]
 
 
-def of_average(names: Iterable[str]) -> list[str]:
+def ema_vectors(names: Iterable[str]) -> list[str]:
     """The EMA's parameters, then its running statistics; empty if the learner has no EMA."""
     return [name for name in names if network_of(name) == AVERAGE]
 
 
-def of_network(names: Iterable[str], network: str, has_moments: bool = True) -> list[str]:
+def network_vectors(names: Iterable[str], network: str, has_moments: bool = True) -> list[str]:
     """One network: its parameters, its running statistics, and optionally its optimiser state."""
     return [name for name in names if network_of(name) == network and (has_moments or not is_moment(name))]
 
 
-def joined(vectors: Mapping[str, np.ndarray], out: np.ndarray | None = None) -> np.ndarray:
+def concatenate(vectors: Mapping[str, np.ndarray], out: np.ndarray | None = None) -> np.ndarray:
     """The concatenated vectors, float32; a copy, written to `out` if given."""
     return np.concatenate([np.zeros(0, np.float32), *vectors.values()], out=out)
 
@@ -61,16 +61,16 @@ def size_of(sizes: Mapping[str, int], names: Iterable[str]) -> int:
 
 
 def split(values: np.ndarray, sizes: Mapping[str, int], names: Iterable[str]) -> dict[str, np.ndarray]:
-    """The inverse of `joined`: views of `values` by name.
+    """The inverse of `concatenate`: views of `values` by name.
 
     Raises:
         ValueError: the size of `values` differs from the total size of the named vectors.
     """
-    found = {}
+    views = {}
     offset = 0
     for name in names:
-        found[name] = values[offset : offset + sizes[name]]
+        views[name] = values[offset : offset + sizes[name]]
         offset += sizes[name]
     if offset != values.size:
-        raise ValueError(f"expected {offset} values for {', '.join(found)}, got {values.size}")
-    return found
+        raise ValueError(f"expected {offset} values for {', '.join(views)}, got {values.size}")
+    return views

@@ -20,7 +20,7 @@ from degan.training.transfers import copy_into
 
 # The defaults of torch.optim.SGD and torch.optim.Adam.
 SGD: dict[str, Any] = {"dampening": 0, "nesterov": False, "maximize": False}
-ADAM: dict[str, Any] = {"eps": 1e-8, "amsgrad": False, "maximize": False}
+ADAM_DEFAULTS: dict[str, Any] = {"eps": 1e-8, "amsgrad": False, "maximize": False}
 
 
 class Descent:
@@ -107,7 +107,7 @@ class Adam(Descent):
     def step(self) -> None:
         mean, square = ([self.moments[name]] for name in MOMENTS)
         beta1, beta2 = self.betas
-        options = {"lr": self.rate, "beta1": beta1, "beta2": beta2, "weight_decay": self.weight_decay, **ADAM}
+        options = {"lr": self.rate, "beta1": beta1, "beta2": beta2, "weight_decay": self.weight_decay, **ADAM_DEFAULTS}
         (adamw if self.is_decoupled else adam)(
             [self._values], [self._gradient], mean, square, [], [self._step], **options
         )

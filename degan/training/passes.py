@@ -15,7 +15,7 @@ from degan.training.channels_last import ChannelsLast
 from degan.training.precision import LossScale
 
 # In a checkpoint, the prefix of a loss scale's key.
-SCALE = "loss_scale."
+SCALE_PREFIX = "loss_scale."
 
 Result = TypeVar("Result")
 
@@ -41,7 +41,7 @@ class Passes:
         self._device = device
         self._is_plain = not self.is_scaled and not self.channels_last
         self._scales: dict[str, LossScale] = {}
-        self._first_scale = precision.FIRST_SCALE
+        self._initial_scale = precision.INITIAL_SCALE
 
     def forward(self, function: Callable[..., Result]) -> Callable[..., Result]:
         """Wrap a function that runs forward passes in autocast and channels-last; its results are float32."""
@@ -76,28 +76,28 @@ class Passes:
             if not self.is_scaled:
                 run(loss)
                 return
-            scale = self._scales.get(name) or LossScale.first(self._device, self._first_scale)
+            scale = self._scales.get(name) or LossScale.first(self._device, self._initial_scale)
             for gradient in gradients:
                 gradient.mul_(scale.factor)
             run(loss * scale.factor)
         self._scales = self._scales | {name: scale.unscale(gradients)}
 
     @contextlib.contextmanager
-    def on_trial(self) -> Iterator[None]:
+    def trial_mode(self) -> Iterator[None]:
         """A context for trial passes: the loss scale is 1, and the real scales stay unchanged."""
-        before = self._scales, self._first_scale
+        before = self._scales, self._initial_scale
         self._scales = {}
-        self._first_scale = 1.0
+        self._initial_scale = 1.0
         try:
             yield
         finally:
-            self._scales, self._first_scale = before
+            self._scales, self._initial_scale = before
 
     def state(self) -> dict[str, torch.Tensor]:
         """The loss scales by name, on the device; copies."""
-        return {SCALE + name: torch.stack(scale) for name, scale in self._scales.items()}
+        return {SCALE_PREFIX + name: torch.stack(scale) for name, scale in self._scales.items()}
 
     def load(self, state: Mapping[str, torch.Tensor]) -> None:
         """The inverse of `state`, ignoring other keys; a missing scale is reinitialised."""
-        saved = {name.removeprefix(SCALE): one for name, one in state.items() if name.startswith(SCALE)}
+        saved = {name.removeprefix(SCALE_PREFIX): one for name, one in state.items() if name.startswith(SCALE_PREFIX)}
         self._scales = {name: LossScale(*one.to(self._device)) for name, one in saved.items() if self.is_scaled}

@@ -19,9 +19,9 @@ from torch.utils._pytree import tree_map_only
 from degan.errors import UsageError
 from degan.settings.schema.models import Optimiser
 
-HALVES = torch.bfloat16, torch.float16
+HALF_DTYPES = torch.bfloat16, torch.float16
 # The defaults of `torch.amp.GradScaler`.
-FIRST_SCALE = 2.0**16
+INITIAL_SCALE = 2.0**16
 GROWTH_INTERVAL = 2000
 # Without the lower limit, batches with NaN in their data would shrink the scale until every gradient is zero.
 SCALE_LIMITS = 1.0, 2.0**32
@@ -42,13 +42,13 @@ def dtype_of(optimiser: Optimiser, device: torch.device) -> torch.dtype | None:
     Raises:
         UsageError: the device does not support it.
     """
-    if not (asked := optimiser.mixed_precision):
+    if not (requested := optimiser.mixed_precision):
         return None
     if not torch.amp.is_autocast_available(device.type):
         raise UsageError(f"optimiser.mixed_precision: torch has no autocast for {device}; leave it out")
-    if asked != "float16" and has_bfloat16(device):
+    if requested != "float16" and has_bfloat16(device):
         return torch.bfloat16
-    if asked == "bfloat16":
+    if requested == "bfloat16":
         raise UsageError(f"optimiser.mixed_precision: the GPU {device} has no bfloat16; set it to true or float16")
     return torch.float16
 
@@ -60,17 +60,17 @@ def autocast(device: torch.device, dtype: torch.dtype | None) -> contextlib.Abst
 
 def grad_scaler(device: torch.device, dtype: torch.dtype | None) -> GradScaler:
     """The loss scaler for an optimiser of `torch.optim`; disabled unless `dtype` is float16."""
-    return GradScaler(device.type, FIRST_SCALE, enabled=dtype == torch.float16)
+    return GradScaler(device.type, INITIAL_SCALE, enabled=dtype == torch.float16)
 
 
 def as_float32(outputs: Any) -> Any:
     """Outputs of any structure, with 16-bit tensors cast to float32."""
-    return tree_map_only(torch.Tensor, lambda one: one.float() if one.dtype in HALVES else one, outputs)
+    return tree_map_only(torch.Tensor, lambda one: one.float() if one.dtype in HALF_DTYPES else one, outputs)
 
 
 @contextlib.contextmanager
 def _with_float32_outputs(network: nn.Module) -> Iterator[None]:
-    handle = give_float32(network)
+    handle = add_float32_hook(network)
     try:
         yield
     finally:
@@ -78,7 +78,7 @@ def _with_float32_outputs(network: nn.Module) -> Iterator[None]:
             handle.remove()
 
 
-def give_float32(network: nn.Module) -> torch.utils.hooks.RemovableHandle | None:
+def add_float32_hook(network: nn.Module) -> torch.utils.hooks.RemovableHandle | None:
     """Make a network return float32, so that a loss sums in that type. TorchScript takes no hook."""
     return None if isinstance(network, torch.jit.ScriptModule) else network.register_forward_hook(_float32_outputs)
 
@@ -91,7 +91,7 @@ def _float32_outputs(network: nn.Module, inputs: Any, outputs: Any) -> Any:
 def for_evaluation(optimiser: Optimiser, network: nn.Module) -> Iterator[None]:
     """Evaluation is in float32, unless the network has 16-bit tensors, such as a frozen base, and may need autocast."""
     tensors = itertools.chain(network.parameters(), network.buffers())
-    half = next((one for one in tensors if one.dtype in HALVES), None) if optimiser.mixed_precision else None
+    half = next((one for one in tensors if one.dtype in HALF_DTYPES), None) if optimiser.mixed_precision else None
     if half is None:
         yield
         return
@@ -113,7 +113,7 @@ class LossScale(NamedTuple):
     streak: torch.Tensor
 
     @classmethod
-    def first(cls, device: torch.device, factor: float = FIRST_SCALE) -> LossScale:
+    def first(cls, device: torch.device, factor: float = INITIAL_SCALE) -> LossScale:
         return cls(torch.full((), factor, device=device), torch.zeros((), device=device))
 
     def unscale(self, gradients: Sequence[torch.Tensor]) -> LossScale:

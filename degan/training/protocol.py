@@ -44,7 +44,7 @@ class LeftError(UsageError):
     """The user's training loop has ended without finishing its pass, so the worker leaves the run."""
 
 
-class ByClass(NamedTuple):
+class ConditionalSampler(NamedTuple):
     """A conditional generator: a function of latents and labels, the latent size, and the classes it knows."""
 
     sample: Callable[..., torch.Tensor]
@@ -246,7 +246,7 @@ class Learner:
         """From now on draw from a mixture of EMA generators. Raises ValueError: it has no generator."""
         raise ValueError("only a GAN can draw from a mixture of generators")
 
-    def by_class(self) -> ByClass | None:
+    def by_class(self) -> ConditionalSampler | None:
         """Its generator, if it is conditional."""
         return None
 

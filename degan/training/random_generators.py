@@ -21,7 +21,7 @@ import torch
 # The lock belongs to the process, as the generator does.
 _LOCK = threading.RLock()
 # The same lock, for other code that draws from the global generators.
-TURN = _LOCK
+RNG_LOCK = _LOCK
 
 
 CPU = torch.device("cpu")
@@ -73,20 +73,20 @@ def seeded(seed: int, device: torch.device = CPU) -> Iterator[None]:
     """
     generators = generators_of(device)
     with _LOCK:
-        before = exchange(generators)
-        for one in generators:
-            one.manual_seed(seed)
+        before = swap_states(generators)
+        for generator in generators:
+            generator.manual_seed(seed)
         try:
             yield
         finally:
-            exchange(generators, before)
+            swap_states(generators, before)
 
 
-def exchange(generators: Sequence[Generator], states: Sequence[torch.Tensor] = ()) -> list[torch.Tensor]:
+def swap_states(generators: Sequence[Generator], states: Sequence[torch.Tensor] = ()) -> list[torch.Tensor]:
     """Set the generators' states, if any are given; returns the previous states."""
-    before = [one.get_state() for one in generators]
-    for one, state in zip(generators, states, strict=False):
-        one.set_state(state)
+    before = [generator.get_state() for generator in generators]
+    for generator, state in zip(generators, states, strict=False):
+        generator.set_state(state)
     return before
 
 
@@ -101,27 +101,27 @@ class WorkerRandomState:
     def __init__(self, seed: int, device: torch.device):
         self._generators = generators_of(device)
         with seeded(seed, device):
-            self._states = exchange(self._generators)
+            self._states = swap_states(self._generators)
         self._is_in_use = False
 
     def hold(self, learner: Any) -> None:
         """Wrap a learner's public methods so that they draw from this state. Only one learner runs at a time."""
         for name, _ in inspect.getmembers(type(learner), inspect.isfunction):
             if not name.startswith("_"):
-                setattr(learner, name, self._drawing(getattr(learner, name)))
+                setattr(learner, name, self._wrap(getattr(learner, name)))
 
-    def _drawing(self, method: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap(self, method: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(method)
-        def call(*arguments: Any, **named: Any) -> Any:
+        def call(*args: Any, **kwargs: Any) -> Any:
             with _LOCK:
                 if self._is_in_use:  # A nested call.
-                    return method(*arguments, **named)
-                others = exchange(self._generators, self._states)
+                    return method(*args, **kwargs)
+                previous = swap_states(self._generators, self._states)
                 self._is_in_use = True
                 try:
-                    return method(*arguments, **named)
+                    return method(*args, **kwargs)
                 finally:
                     self._is_in_use = False
-                    self._states = exchange(self._generators, others)
+                    self._states = swap_states(self._generators, previous)
 
         return call

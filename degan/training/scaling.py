@@ -17,7 +17,7 @@ TOP_EXPONENT = 15
 MAX_EXPONENT = 163
 
 
-def scaled(values: np.ndarray) -> tuple[np.ndarray, int]:
+def scale_for_float16(values: np.ndarray) -> tuple[np.ndarray, int]:
     """The values times 2^exponent, float32, and the exponent: 0 if all are zero or any is not finite."""
     largest = float(np.abs(values).max(initial=0.0))
     if not largest or not np.isfinite(largest):
@@ -26,8 +26,8 @@ def scaled(values: np.ndarray) -> tuple[np.ndarray, int]:
     return np.ldexp(values, exponent), exponent
 
 
-def unscaled(values: np.ndarray, exponent: float) -> np.ndarray:
-    """The inverse of `scaled`.
+def unscale(values: np.ndarray, exponent: float) -> np.ndarray:
+    """The inverse of `scale_for_float16`.
 
     Raises:
         ValueError: no float32 has such an exponent.

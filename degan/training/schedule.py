@@ -21,9 +21,9 @@ def share(optimiser: Optimiser, step: int, steps: int) -> float:
     if step <= warm_up:
         return step / warm_up
     # The last step's rate is still positive.
-    done = (step - 1 - warm_up) / (steps - warm_up)
+    progress = (step - 1 - warm_up) / (steps - warm_up)
     if optimiser.schedule == "linear":
-        return 1 - done
+        return 1 - progress
     if optimiser.schedule == "late_linear":
-        return min(1.0, 2 * (1 - done))
-    return (1 + math.cos(math.pi * done)) / 2 if optimiser.schedule == "cosine" else 1.0
+        return min(1.0, 2 * (1 - progress))
+    return (1 + math.cos(math.pi * progress)) / 2 if optimiser.schedule == "cosine" else 1.0

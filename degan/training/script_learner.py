@@ -109,13 +109,13 @@ class SharedWeights(Learner):
 
     def model_tensors(self, but: Iterable[str] = ()) -> State:
         """The shared tensors by name, in their own types; copies."""
-        found: State = {}
+        state: State = {}
         for entry, part in self._parts():
             values = torch.view_as_complex(part.clone()) if entry.dtype.startswith("complex") else part
-            found |= {name: values.to(getattr(torch, entry.dtype), copy=True) for name in entry.names}
+            state |= {name: values.to(getattr(torch, entry.dtype), copy=True) for name in entry.names}
         counts = zip(self.layout.counters, self._counts.values(), strict=True)
-        found |= {name: torch.tensor(count) for name, count in counts}
-        return {name: found[name] for name in found.keys() - set(but)}
+        state |= {name: torch.tensor(count) for name, count in counts}
+        return {name: state[name] for name in state.keys() - set(but)}
 
 
 class ScriptLearner(SharedWeights):
@@ -156,7 +156,7 @@ class ScriptLearner(SharedWeights):
         tensors = self.tensors.now()
         self.tensors.check_frozen(tensors)
         for entry, part in self._parts():
-            part.copy_(_real(tensors[entry.names[0]]))
+            part.copy_(_as_real(tensors[entry.names[0]]))
         self._counts = {str(number): int(tensors[name]) for number, name in enumerate(self.layout.counters)}
 
         if not all(np.isfinite(vector).all() for vector in self._vectors.values()):
@@ -170,25 +170,27 @@ class ScriptLearner(SharedWeights):
         """Copy the vectors into the script's tensors. Raises UsageError: their shapes have changed."""
         tensors = self.tensors.now()
         for entry, part in self._parts():
-            tensor = _real(tensors[entry.names[0]])
-            if not self._is_finer(tensor, part):
+            tensor = _as_real(tensors[entry.names[0]])
+            if not self._has_more_precision(tensor, part):
                 tensor.copy_(part)
         for name, count in zip(self.layout.counters, self._counts.values(), strict=True):
             tensors[name].fill_(count)
 
-    def _is_finer(self, tensor: torch.Tensor, part: torch.Tensor) -> bool:
+    def _has_more_precision(self, tensor: torch.Tensor, part: torch.Tensor) -> bool:
         """Whether this is the only worker, and the tensor equals its slice of the vector at a higher precision."""
         return self._is_alone and tensor.element_size() > 4 and torch.equal(tensor.cpu().float(), part)
 
     def model_tensors(self, but: Iterable[str] = ()) -> State:
         """All tensors but the frozen parameters, as the next pass would find them; copies on the CPU."""
         tensors = self.tensors.now()
-        found = super().model_tensors(but)
+        state = super().model_tensors(but)
         for entry, part in self._parts():
-            if self._is_finer(_real(tensors[entry.names[0]].detach()), part):
-                found = {name: one for name, one in found.items() if name not in entry.names}
-        own = tensors.keys() - found.keys() - {*self.tensors.frozen, *but}
-        return found | {name: tensors[name].detach().cpu().clone(memory_format=torch.contiguous_format) for name in own}
+            if self._has_more_precision(_as_real(tensors[entry.names[0]].detach()), part):
+                state = {name: one for name, one in state.items() if name not in entry.names}
+        local = tensors.keys() - state.keys() - {*self.tensors.frozen, *but}
+        return state | {
+            name: tensors[name].detach().cpu().clone(memory_format=torch.contiguous_format) for name in local
+        }
 
     @property
     def is_rounded(self) -> bool:
@@ -210,12 +212,14 @@ def copy_into(tensors: Tensors, saved: Tensors, optional: Sequence[str] = ()) ->
         UsageError: a tensor is missing, unknown, or has a different shape.
     """
     for name in sorted(saved.keys() | (tensors.keys() - set(optional))):
-        here, there = (tuple(one[name].shape) if name in one else "missing" for one in (tensors, saved))
-        if here != there:
-            raise UsageError(f"{name} is {here} in your model and {there} in the checkpoint; use the same layers")
+        model_shape, saved_shape = (tuple(one[name].shape) if name in one else "missing" for one in (tensors, saved))
+        if model_shape != saved_shape:
+            raise UsageError(
+                f"{name} is {model_shape} in your model and {saved_shape} in the checkpoint; use the same layers"
+            )
     for name, values in saved.items():
         tensors[name].copy_(values)
 
 
-def _real(tensor: torch.Tensor) -> torch.Tensor:
+def _as_real(tensor: torch.Tensor) -> torch.Tensor:
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor

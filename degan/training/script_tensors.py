@@ -44,7 +44,7 @@ BATCH_COUNT = "num_batches_tracked"
 # All counters are sent in one message header.
 MAX_COUNTERS = 200
 # A buffer with larger values is a mask, whose mean may not be finite.
-LARGEST_STATISTIC = 1e19
+MAX_STATISTIC = 1e19
 # Bounds of a layout that comes from another machine.
 MAX_LAYOUT_BYTES, MAX_VALUES = 2**24, 2**36
 
@@ -107,10 +107,10 @@ def networks_of(model: object) -> dict[str, nn.Module]:
             raise UsageError(f"model: expected a torch.nn.Module or a dict of them, found {type(network).__name__}")
         if not isinstance(name, str) or not name.isidentifier():
             raise UsageError(f"model: the name {name!r} of a network must be an identifier, such as 'generator'")
-    return {name: unwrapped(network) for name, network in networks.items()}
+    return {name: unwrap(network) for name, network in networks.items()}
 
 
-def unwrapped(module: nn.Module) -> nn.Module:
+def unwrap(module: nn.Module) -> nn.Module:
     """The network inside DistributedDataParallel, `torch.compile` and similar wrappers."""
     while (inner := _inner_name(module)) is not None:
         module = getattr(module, inner)
@@ -118,9 +118,9 @@ def unwrapped(module: nn.Module) -> nn.Module:
 
 
 def _inner_name(module: nn.Module) -> str | None:
-    for (home, name), inner in WRAPPERS.items():
+    for (module_name, name), inner in WRAPPERS.items():
         # A wrapper whose module was never imported is not in use.
-        if isinstance(module, getattr(sys.modules.get(home), name, ())):
+        if isinstance(module, getattr(sys.modules.get(module_name), name, ())):
             return inner
     return None
 
@@ -147,13 +147,13 @@ def tensors_of(networks: Mapping[str, nn.Module]) -> Tensors:
 
 def local_names(networks: Mapping[str, nn.Module], patterns: Sequence[str], is_strict: bool = True) -> set[str]:
     """The names of the tensors that `keep_local` names. Raises SettingsError: a pattern matches none, if strict."""
-    found: set[str] = set()
+    names: set[str] = set()
     for pattern in patterns:
         with contextlib.nullcontext() if is_strict else contextlib.suppress(SettingsError):
             paths = local_tensors([pattern], networks)
             for network, module in networks.items():
-                found.update(name for name, path, _ in _walk(module, network) if path in paths[network])
-    return found
+                names.update(name for name, path, _ in _walk(module, network) if path in paths[network])
+    return names
 
 
 def _check_usable(name: str, tensor: torch.Tensor) -> None:
@@ -196,13 +196,13 @@ class ScriptTensors:
 
         self.frozen = [name for name, one in weights.items() if not one.requires_grad]
         self.layout = Layout(
-            trained=_entries({name: one for name, one in weights.items() if one.requires_grad}),
-            statistics=_entries({name: one for name, one in buffers.items() if _is_statistic(one)}),
+            trained=_shared_tensors({name: one for name, one in weights.items() if one.requires_grad}),
+            statistics=_shared_tensors({name: one for name, one in buffers.items() if _is_statistic(one)}),
             counters=tuple(name for name in buffers if name.endswith(f".{BATCH_COUNT}"))[:MAX_COUNTERS],
             frozen=digest_of({name: tensors[name] for name in self.frozen}),
         )
         self._shapes = {name: tuple(one.shape) for name, one in tensors.items()}
-        self._frozen_sums = sums_of([tensors[name] for name in self.frozen])
+        self._frozen_checksums = bit_checksums([tensors[name] for name in self.frozen])
 
     def now(self) -> Tensors:
         """As `tensors_of`. Raises UsageError: a tensor was added, removed or reshaped."""
@@ -218,7 +218,9 @@ class ScriptTensors:
 
     def check_frozen(self, tensors: Tensors) -> None:
         """Refuse frozen parameters that have changed: the sites would silently diverge. Raises UsageError."""
-        sums = zip(self.frozen, sums_of([tensors[name] for name in self.frozen]), self._frozen_sums, strict=True)
+        sums = zip(
+            self.frozen, bit_checksums([tensors[name] for name in self.frozen]), self._frozen_checksums, strict=True
+        )
         changed = [name for name, now, before in sums if now != before]
         if changed:
             raise UsageError(
@@ -227,7 +229,7 @@ class ScriptTensors:
             )
 
 
-def _entries(tensors: Tensors) -> tuple[SharedTensor, ...]:
+def _shared_tensors(tensors: Tensors) -> tuple[SharedTensor, ...]:
     names: dict[int, list[str]] = {}
     for name, tensor in tensors.items():
         names.setdefault(id(tensor), []).append(name)
@@ -238,11 +240,11 @@ def _entries(tensors: Tensors) -> tuple[SharedTensor, ...]:
 
 
 def _is_statistic(buffer: torch.Tensor) -> bool:
-    return buffer.is_floating_point() and bool((buffer.float().abs() < LARGEST_STATISTIC).all())
+    return buffer.is_floating_point() and bool((buffer.float().abs() < MAX_STATISTIC).all())
 
 
 @torch.no_grad()
-def sums_of(tensors: Sequence[torch.Tensor]) -> list[int]:
+def bit_checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """The sum of each tensor's bits, as integers. It is computed where the tensor is, and detects nearly any change."""
     widths = {1: torch.int8, 2: torch.int16}
     bits = (one.detach().reshape(-1).contiguous().view(widths.get(one.element_size(), torch.int32)) for one in tensors)

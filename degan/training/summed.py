@@ -34,7 +34,7 @@ from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
 from degan.models import discriminant
 from degan.models.backbone import FEATURES, PretrainedNetwork
-from degan.models.evaluating import unchanged
+from degan.models.evaluating import preserve_state
 from degan.models.lightning import SkippedBatchError
 from degan.models.standardise import Standardise
 from degan.settings.schema.experiment import Experiment
@@ -50,7 +50,7 @@ FILE = "sums.safetensors"
 STANDARDISERS = "standardisers"
 BATCH_SIZE = 128
 # The time between two progress messages.
-LINE_S = 30.0
+LOG_INTERVAL_S = 30.0
 
 
 class Summed(ABC):
@@ -100,17 +100,17 @@ class DiscriminantHead(Summed):
         return discriminant.sums_of(self._features(shard), self._network.head.out_features, FEATURES)
 
     def head_of(self, sums: np.ndarray) -> tuple[torch.Tensor, torch.Tensor]:
-        weight, bias = discriminant.head_of(sums, self._network.head.out_features, FEATURES, self._shrinkage)
+        weight, bias = discriminant.solve_head(sums, self._network.head.out_features, FEATURES, self._shrinkage)
         return torch.from_numpy(weight).float(), torch.from_numpy(bias).float()
 
     def _features(self, shard: Shard) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         device = self._network.head.weight.device
         done = 0
-        next_line_s = time.monotonic() + LINE_S
+        next_log_s = time.monotonic() + LOG_INTERVAL_S
         for samples, labels in _batches(shard, batch_size_for(BATCH_SIZE, shard.source.sample_shape)):
-            if time.monotonic() > next_line_s:
+            if time.monotonic() > next_log_s:
                 log.info("starting: computing the features, %d of %d images", done, len(shard))
-                next_line_s += LINE_S
+                next_log_s += LOG_INTERVAL_S
             done += len(labels)
             yield self._network.pretrained_features(samples.to(device)).cpu().numpy(), labels.numpy()
 
@@ -153,8 +153,8 @@ class Standardisers(Summed):
         for path, layer in self._layers.items():
             if layer in sums and not sums[layer].any():
                 raise UsageError(f"your loss gives {path} (degan.Standardise) no values; call the layer, or remove it")
-        for layer, own in sums.items():
-            layer.take(own)
+        for layer, layer_sums in sums.items():
+            layer.take(layer_sums)
         self._summed = [one for one in self.shared.values() if one in sums]
         self.term = np.concatenate([sums[one] for one in self._summed], axis=1).ravel() if self._summed else None
 
@@ -166,8 +166,8 @@ class Standardisers(Summed):
     def _collect(self, shard: Shard, sums: dict[Standardise, np.ndarray]) -> None:
         """Add each layer's inputs of one pass over the shard to its sums. Raises UsageError."""
 
-        def note(layer: Any, arguments: tuple[Any, ...], named: dict[str, Any], outputs: torch.Tensor) -> torch.Tensor:
-            (inputs,) = *arguments, *named.values()
+        def note(layer: Any, arguments: tuple[Any, ...], kwargs: dict[str, Any], outputs: torch.Tensor) -> torch.Tensor:
+            (inputs,) = *arguments, *kwargs.values()
             if inputs.requires_grad:
                 raise UsageError(
                     "degan.Standardise gets values that change with training; put it before all other layers, or use "
@@ -183,7 +183,7 @@ class Standardisers(Summed):
             for context in (
                 seeded(seed, device),
                 libraries_seeded(seed),
-                unchanged(self._network),
+                preserve_state(self._network),
                 torch.enable_grad(),
             ):
                 stack.enter_context(context)
@@ -217,7 +217,7 @@ def _batches(shard: Shard, size: int) -> Iterator[Batch]:
     return map(shard.take, np.array_split(np.arange(len(shard)), -(-len(shard) // size)))
 
 
-def of_network(
+def find_summed(
     settings: Experiment, network: nn.Module, local: Collection[str], run: Callable[[Batch], object]
 ) -> Summed | None:
     """The summed part of a task's network, if it has one. Arguments as in `Standardisers`.
@@ -273,7 +273,7 @@ def digest_of(term: np.ndarray) -> str:
     return hashlib.sha256((term.astype("<f8").view("<u8") >> 32).tobytes()).hexdigest()[:16]
 
 
-def discriminants(
+def build_discriminants(
     settings: Experiment, joint: nn.Module, shard: Shard, home: Path, weights: Iterable[float]
 ) -> dict[float, nn.Module]:
     """Build a frozen pretrained classifier for each weight, from the site's sums plus weight times the other sites'.
@@ -291,7 +291,9 @@ def discriminants(
     joint.uses_cache = True
     head = DiscriminantHead(settings.classifier, joint)
     total = Total.read(home)
-    own = head.sums_of(shard)
-    if total is None or digest_of(own) not in total.terms.values():
-        weights, total = [weight for weight in weights if not weight], Total(own, {})
-    return {weight: joint.with_head(*head.head_of((1 - weight) * own + weight * total.values)) for weight in weights}
+    own_sums = head.sums_of(shard)
+    if total is None or digest_of(own_sums) not in total.terms.values():
+        weights, total = [weight for weight in weights if not weight], Total(own_sums, {})
+    return {
+        weight: joint.with_head(*head.head_of((1 - weight) * own_sums + weight * total.values)) for weight in weights
+    }

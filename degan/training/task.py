@@ -24,21 +24,21 @@ from degan.errors import UsageError
 from degan.models import endings, lightning
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation, OwnTask
-from degan.training.inner_backward import counted_once
-from degan.training.moving import moved
+from degan.training.inner_backward import deduplicate_backward
+from degan.training.moving import move_to_device
 
 # The names of a first parameter that distinguish the two forms.
-MODELS = ("model", "net", "network", "module", "m")
-OUTPUTS = frozenset(
+MODEL_PARAMETER_NAMES = ("model", "net", "network", "module", "m")
+OUTPUT_PARAMETER_NAMES = frozenset(
     {"output", "out", "logit", "input", "pred", "prediction", "y_pred", "y_hat", "yhat", "score", "prob"}
     | {"recon", "reconstruction", "x_hat"}
 )
 # Likewise for the second parameter.
-TARGETS = ("target", "label", "mask", "y", "t", "y_true", "true", "truth", "gt")
+TARGET_PARAMETER_NAMES = ("target", "label", "mask", "y", "t", "y_true", "true", "truth", "gt")
 TRAIN_LOSS = "train_loss"
 
 # Called with the model and a batch on its device.
-OfBatch = Callable[[nn.Module, Any], Any]
+BatchFn = Callable[[nn.Module, Any], Any]
 
 
 class Task(NamedTuple):
@@ -63,19 +63,19 @@ class Custom(NamedTuple):
     optimiser: Callable[..., Any] | None
 
 
-def custom_of(network: nn.Module) -> Custom:
+def custom_functions(network: nn.Module) -> Custom:
     """The user's functions for this network; a missing one defaults to the network's Lightning method."""
     loss, metrics, optimiser = lightning.functions(network)
     return Custom(
-        loss=_given_or("loss", loss),
-        metrics=_given_or("metrics", metrics),
-        optimiser=_given_or("optimiser", optimiser),
+        loss=_user_function_or("loss", loss),
+        metrics=_user_function_or("metrics", metrics),
+        optimiser=_user_function_or("optimiser", optimiser),
     )
 
 
-def _given_or(name: str, method: Callable[..., Any] | None) -> Callable[..., Any] | None:
-    given = user_code.optional(name)
-    return method if given is None else given
+def _user_function_or(name: str, method: Callable[..., Any] | None) -> Callable[..., Any] | None:
+    user_fn = user_code.optional_part(name)
+    return method if user_fn is None else user_fn
 
 
 def has_classes(settings: Experiment, sample_shape: tuple[int, ...]) -> bool:
@@ -85,55 +85,55 @@ def has_classes(settings: Experiment, sample_shape: tuple[int, ...]) -> bool:
 
 def task_of(settings: Experiment, network: nn.Module, sample_shape: tuple[int, ...]) -> Task:
     """The task of an experiment. Raises UsageError: a custom model has no loss, or the loss takes other arguments."""
-    user_loss = custom_of(network).loss
-    if settings.has_epsilon and (user_loss is not None or custom_of(network).optimiser is not None):
+    user_loss = custom_functions(network).loss
+    if settings.has_epsilon and (user_loss is not None or custom_functions(network).optimiser is not None):
         raise UsageError("privacy.epsilon: degan cannot account for your loss or optimiser; leave these out")
     if settings.is_discriminant:
-        if user_loss is not None or custom_of(network).optimiser is not None:
+        if user_loss is not None or custom_functions(network).optimiser is not None:
             raise UsageError(
                 "your loss or optimiser would not be used; set classifier.fine_tune: true, or leave it out"
             )
-        return Task(_nothing, ("c_loss", "accuracy"))
+        return Task(_skip_step, ("c_loss", "accuracy"))
     if user_loss is not None:
-        loss = counted_once(loss_of(settings, user_loss), user_loss)
+        loss = deduplicate_backward(loss_of(settings, user_loss), user_loss)
         if isinstance(user_loss, nn.Module) and any(one.requires_grad for one in user_loss.parameters()):
             user_code.warn("your loss's parameters are not trained; make it a layer of the model, and call it there")
         backward = functools.partial(_backward, user_loss, itertools.count())
         return Task(lambda model, batch: (loss(model, batch),), (TRAIN_LOSS,), backward)
     if isinstance(settings.classifier, MatrixFactorisation):
-        return Task(_ratings, ("c_loss", "rmse"))
+        return Task(_ratings_step, ("c_loss", "rmse"))
     if has_classes(settings, sample_shape):
-        return Task(_classification, ("c_loss", "accuracy"))
+        return Task(_classification_step, ("c_loss", "accuracy"))
     raise UsageError("your model has no loss; add a function loss(model, batch) that returns a scalar tensor")
 
 
-def _nothing(model: nn.Module, batch: Batch) -> tuple[torch.Tensor, ...]:
+def _skip_step(model: nn.Module, batch: Batch) -> tuple[torch.Tensor, ...]:
     raise lightning.SkippedBatchError("a discriminant learns from sums, and not from batches")
 
 
-def _classification(model: nn.Module, batch: Batch) -> tuple[torch.Tensor, ...]:
+def _classification_step(model: nn.Module, batch: Batch) -> tuple[torch.Tensor, ...]:
     logits = model(batch.samples)
-    is_right = logits.detach().argmax(dim=1) == batch.labels
-    return F.cross_entropy(logits, batch.labels), is_right.float().mean()
+    is_correct = logits.detach().argmax(dim=1) == batch.labels
+    return F.cross_entropy(logits, batch.labels), is_correct.float().mean()
 
 
-def _ratings(model: nn.Module, batch: Batch) -> tuple[torch.Tensor, ...]:
+def _ratings_step(model: nn.Module, batch: Batch) -> tuple[torch.Tensor, ...]:
     loss = F.mse_loss(model(batch.samples), stars(batch.labels))
     return loss, loss.detach().sqrt()
 
 
-def _backward(given: Callable[..., Any], passes: Iterator[int], loss: torch.Tensor) -> None:
+def _backward(user_fn: Callable[..., Any], passes: Iterator[int], loss: torch.Tensor) -> None:
     if not loss.requires_grad:
         fix = "compute it from the model's outputs, without detach, argmax, numpy or no_grad"
-        raise user_code.refusal("loss", given, f"has no gradient; {fix}")
-    if not next(passes) and (warning := endings.mismatch_in(loss)):
+        raise user_code.result_error("loss", user_fn, f"has no gradient; {fix}")
+    if not next(passes) and (warning := endings.loss_input_warning(loss)):
         user_code.warn(warning)
     user_code.call("loss's backward pass", loss.backward)
 
 
-def loss_of(settings: Experiment, given: Callable[..., Any]) -> OfBatch:
+def loss_of(settings: Experiment, given: Callable[..., Any]) -> BatchFn:
     """Wrap the user's loss in a function that returns a scalar tensor, or raises UsageError."""
-    function = of_batch(settings, "loss", given)
+    function = as_batch_fn(settings, "loss", given)
 
     def loss(model: nn.Module, batch: Any) -> torch.Tensor:
         result = function(model, batch)
@@ -148,10 +148,12 @@ def loss_of(settings: Experiment, given: Callable[..., Any]) -> OfBatch:
             fix = "return the loss as a tensor, without .item()"
             if isinstance(result, Mapping | tuple | list):
                 fix = 'return the loss alone, or as {"loss": loss}; a Hugging Face model needs its labels for a loss'
-            raise user_code.refusal("loss", given, f"returns {what}, not a scalar tensor; {fix}")
+            raise user_code.result_error("loss", given, f"returns {what}, not a scalar tensor; {fix}")
         if result.numel() != 1:
             shape = " x ".join(map(str, result.shape))
-            raise user_code.refusal("loss", given, f"returns {shape} values, not a scalar; reduce them with .mean()")
+            raise user_code.result_error(
+                "loss", given, f"returns {shape} values, not a scalar; reduce them with .mean()"
+            )
         return result.reshape(()) if result.dim() else result
 
     return loss
@@ -161,9 +163,9 @@ def _is_scalar(value: Any) -> bool:
     return isinstance(value, float) or isinstance(value, torch.Tensor) and not value.dim()
 
 
-def of_batch(settings: Experiment, name: str, given: Callable[..., Any]) -> OfBatch:
+def as_batch_fn(settings: Experiment, name: str, given: Callable[..., Any]) -> BatchFn:
     """The user's `loss` or `metrics`, in either form, as a function of model and batch. Raises UsageError."""
-    function = of_outputs(settings, name, given)
+    function = as_outputs_fn(settings, name, given)
     if function is None:
         return lambda model, batch: user_code.call(name, given, model, batch)
 
@@ -174,17 +176,17 @@ def of_batch(settings: Experiment, name: str, given: Callable[..., Any]) -> OfBa
     return short
 
 
-def of_outputs(settings: Experiment, name: str, given: Callable[..., Any]) -> Callable[[Any, Any], Any] | None:
+def as_outputs_fn(settings: Experiment, name: str, given: Callable[..., Any]) -> Callable[[Any, Any], Any] | None:
     """The user's `loss` or `metrics` as a function of outputs and targets; None for the `(model, batch)` form.
 
     Raises:
         UsageError: it has neither signature.
     """
     if name == "metrics" and is_stateful(given):
-        call = functools.partial(_updated, given)
+        call = functools.partial(_update_metric, given)
     elif name == "metrics" and getattr(given, "__module__", "").startswith("sklearn."):
-        call = functools.partial(_in_sklearn_order, given)
-    elif _is_short(name, given, is_by_default=not isinstance(settings.classifier, OwnTask)):
+        call = functools.partial(_call_sklearn_metric, given)
+    elif _takes_outputs(name, given, is_by_default=not isinstance(settings.classifier, OwnTask)):
         call = functools.partial(user_code.call, name, given)
     else:
         return None
@@ -203,7 +205,7 @@ def inputs_and_targets(name: str, given: Callable[..., Any], batch: Any) -> tupl
     """Split a batch into inputs and targets. Raises UsageError: it is not such a pair."""
     if not isinstance(batch, tuple | list) or len(batch) != 2:
         why = f"takes (outputs, targets), but a batch is not an (inputs, targets) pair; write {name}(model, batch)"
-        raise user_code.refusal(name, given, why)
+        raise user_code.result_error(name, given, why)
     return batch[0], batch[1]
 
 
@@ -212,7 +214,7 @@ def is_stateful(value: Any) -> bool:
     return isinstance(value, nn.Module) and all(hasattr(value, name) for name in ("update", "compute", "reset"))
 
 
-def _updated(metric: Any, outputs: Any, targets: Any) -> dict[str, Any]:
+def _update_metric(metric: Any, outputs: Any, targets: Any) -> dict[str, Any]:
     """Update the metrics once; returns them by name. Classification metrics need float targets cast to integers."""
     try:
         user_code.call("metrics", metric.update, outputs, targets)
@@ -224,30 +226,30 @@ def _updated(metric: Any, outputs: Any, targets: Any) -> dict[str, Any]:
     return dict(metric.items()) if isinstance(metric, nn.ModuleDict) else {type(metric).__name__: metric}
 
 
-def _in_sklearn_order(function: Callable[..., Any], outputs: Any, targets: Any) -> dict[str, Any]:
+def _call_sklearn_metric(function: Callable[..., Any], outputs: Any, targets: Any) -> dict[str, Any]:
     return {function.__name__: user_code.call("metrics", function, targets, outputs)}
 
 
-def _is_short(name: str, given: Callable[..., Any], is_by_default: bool) -> bool:
+def _takes_outputs(name: str, user_fn: Callable[..., Any], is_by_default: bool) -> bool:
     """Whether a function takes (outputs, targets), judging by its parameter names. Raises UsageError."""
     forms = f"write {name}(model, batch) or {name}(outputs, targets)"
-    if not callable(given) or isinstance(given, type):
-        what = f"the class {given.__name__}" if isinstance(given, type) else f"a {type(given).__name__}"
+    if not callable(user_fn) or isinstance(user_fn, type):
+        what = f"the class {user_fn.__name__}" if isinstance(user_fn, type) else f"a {type(user_fn).__name__}"
         raise UsageError(f"your {name} is {what}, not a function; {forms}")
     try:
-        signature = inspect.signature(given.forward if isinstance(given, nn.Module) else given)
+        signature = inspect.signature(user_fn.forward if isinstance(user_fn, nn.Module) else user_fn)
     except (TypeError, ValueError):
         return True  # One of torch's functions that are written in C.
     try:
         first, second, *_ = *signature.bind(None, None).arguments, ""
     except TypeError:
-        raise user_code.refusal(name, given, f"takes ({', '.join(signature.parameters)}); {forms}") from None
-    if first in MODELS or second == "batch":
+        raise user_code.result_error(name, user_fn, f"takes ({', '.join(signature.parameters)}); {forms}") from None
+    if first in MODEL_PARAMETER_NAMES or second == "batch":
         return False
-    if second in MODELS or first in user_code.TARGETS:
-        raise user_code.refusal(name, given, f"takes ({first}, {second}) in the wrong order; {forms}")
-    is_named = first.removesuffix("s") in OUTPUTS or second.removesuffix("s") in TARGETS
-    return is_by_default or is_named or isinstance(given, nn.Module)
+    if second in MODEL_PARAMETER_NAMES or first in user_code.TARGET_PARAMS:
+        raise user_code.result_error(name, user_fn, f"takes ({first}, {second}) in the wrong order; {forms}")
+    is_named = first.removesuffix("s") in OUTPUT_PARAMETER_NAMES or second.removesuffix("s") in TARGET_PARAMETER_NAMES
+    return is_by_default or is_named or isinstance(user_fn, nn.Module)
 
 
 def on_device(batch: Batch, is_raw: bool, device: torch.device) -> Any:
@@ -256,7 +258,7 @@ def on_device(batch: Batch, is_raw: bool, device: torch.device) -> Any:
     if device.type == "cpu":
         return contents
     try:
-        return moved(contents, device)
+        return move_to_device(contents, device)
     except TypeError as error:
         # mps has no float64.
         raise UsageError(

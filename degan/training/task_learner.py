@@ -21,18 +21,18 @@ from degan.models.evaluating import evaluating
 from degan.models.lightning import SkippedBatchError
 from degan.settings.schema.experiment import Experiment
 from degan.training import device_memory, summed
-from degan.training.accumulation import Batches, StepMetrics, mean_over
-from degan.training.custom_optimiser import CustomOptimiser, warn_of_replaced
+from degan.training.accumulation import Batches, StepMetrics, mean_gradient
+from degan.training.custom_optimiser import CustomOptimiser, warn_overridden_settings
 from degan.training.flat import Flat
 from degan.training.frozen import Frozen
-from degan.training.inner_backward import ACCUMULATE
+from degan.training.inner_backward import ACCUMULATE_HINT
 from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER
 from degan.training.optimisers import Descent
-from degan.training.precision import give_float32
+from degan.training.precision import add_float32_hook
 from degan.training.protocol import Counters, Metrics, Section, Step
 from degan.training.random_generators import seeded
-from degan.training.task import custom_of, on_device, task_of
+from degan.training.task import custom_functions, on_device, task_of
 from degan.utils.seeds import spawn_seed
 
 
@@ -56,26 +56,26 @@ class TaskLearner(GradientLearner):
 
     def __init__(self, settings: Experiment, sample_shape: tuple[int, ...], classes: int, device: torch.device):
         with seeded(spawn_seed(settings.seed, "weights"), device):
-            network = classifiers.build(settings.classifying, tuple(sample_shape), classes)
+            network = classifiers.build(settings.required_classifier, tuple(sample_shape), classes)
         self.settings, self.classes = settings, classes
-        self.custom = custom_of(network)
+        self.custom = custom_functions(network)
         self._task = task_of(settings, network, sample_shape)
         self.losses = self._task.figures
         self._batch: Batch | None = None
-        self._was_tried = False
+        self._has_checked_backward = False
 
         optimiser = settings.optimiser
         if self.custom.optimiser is not None:
-            warn_of_replaced(optimiser, self.custom.optimiser)
+            warn_overridden_settings(optimiser, self.custom.optimiser)
         rates = {CLASSIFIER: optimiser.lr}
         super().__init__({CLASSIFIER: network}, rates, None, optimiser, sample_shape, device, settings.keep_local)
         self.frozen = Frozen.of_task(settings, network)
-        self._first.guards_frozen = False
-        self.summed = summed.of_network(settings, network, self._first.local_names, self._loss_of)
+        self._first.backs_up_frozen = False
+        self.summed = summed.find_summed(settings, network, self._first.local_names, self._loss_of)
         self._standardisers = self.summed if isinstance(self.summed, summed.Standardisers) else None
         self._step = self.passes.forward(self._task.step)
         if self.passes.dtype is not None:
-            give_float32(network)
+            add_float32_hook(network)
         self._check_optimiser()
 
     def _loss_of(self, batch: Batch) -> torch.Tensor:
@@ -122,8 +122,8 @@ class TaskLearner(GradientLearner):
 
     def _untrained(self, flat: Flat) -> dict[str, torch.Tensor]:
         # Before the rendezvous, each worker has the statistics of its own shard.
-        own = self._standardisers.tensor_names if self._standardisers else ()
-        return {name: one for name, one in flat.untrained().items() if name not in own}
+        excluded = self._standardisers.tensor_names if self._standardisers else ()
+        return {name: one for name, one in flat.untrained().items() if name not in excluded}
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -165,53 +165,53 @@ class TaskLearner(GradientLearner):
         if optimiser is not None:
             optimiser.before_pass()
         if isinstance(self._batch, Batches):
-            figures = mean_over(self._batch.pieces, [flat], self._pass)
+            metrics = mean_gradient(self._batch.pieces, [flat], self._pass)
         else:
-            figures = self._pass(self._batch)
+            metrics = self._pass(self._batch)
 
-        flat.has_gradient = bool(figures)
-        self.has_skipped = not figures
-        if figures:
+        flat.has_gradient = bool(metrics)
+        self.has_skipped = not metrics
+        if metrics:
             self.clip(flat)
             if optimiser is not None:
                 optimiser.after_pass()
-        return figures
+        return metrics
 
     def _pass(self, batch: Batch) -> StepMetrics:
         """As in a plain loop: `zero_grad`, the loss, `backward`. So a backward pass within the loss counts too."""
         flat = self._first
         flat.clear_gradient()
         try:
-            figures = flat.run(self._step, on_device(batch, not self.sample_shape, self.device))
+            metrics = flat.run(self._step, on_device(batch, not self.sample_shape, self.device))
         except SkippedBatchError:
-            flat.take_gradient_back()
+            flat.rebind_gradients()
             flat.clear_gradient()
             return {}
 
         if self.custom.loss is None:
-            self.passes.backward(CLASSIFIER, figures[0], flat.gradients)
+            self.passes.backward(CLASSIFIER, metrics[0], flat.gradients)
         else:
-            self._custom_backward(figures[0])
-        return {name: figure.detach().float() for name, figure in zip(self.losses, figures, strict=True)}
+            self._custom_backward(metrics[0])
+        return {name: value.detach().float() for name, value in zip(self.losses, metrics, strict=True)}
 
     def _custom_backward(self, loss: torch.Tensor) -> None:
         """Backpropagate the user's loss. Raises UsageError: it has no gradient, or its own `backward` conflicts."""
         flat = self._first
-        flat.take_gradient_back()
+        flat.rebind_gradients()
         # Only the first pass checks, because the check synchronises with the device.
-        has_own_pass = not self._was_tried and any(one.any() for one in flat.gradients)
-        self._was_tried = True
-        if has_own_pass and self.passes.is_scaled:
-            raise user_code.refusal(
-                "loss", self.custom.loss, f"calls backward, which float16 cannot scale; {ACCUMULATE}"
+        calls_backward = not self._has_checked_backward and any(one.any() for one in flat.gradients)
+        self._has_checked_backward = True
+        if calls_backward and self.passes.is_scaled:
+            raise user_code.result_error(
+                "loss", self.custom.loss, f"calls backward, which float16 cannot scale; {ACCUMULATE_HINT}"
             )
         try:
             self.passes.backward(CLASSIFIER, loss, flat.gradients, self._task.backward)
         except UsageError as error:
-            if not has_own_pass or device_memory.cause_of(error):
+            if not calls_backward or device_memory.oom_cause(error):
                 raise
-            why = f"calls backward itself, and degan's call on its result then fails; {ACCUMULATE}"
-            raise user_code.refusal("loss", self.custom.loss, why) from None
+            why = f"calls backward itself, and degan's call on its result then fails; {ACCUMULATE_HINT}"
+            raise user_code.result_error("loss", self.custom.loss, why) from None
 
     @torch.no_grad()
     def logits(self, samples: torch.Tensor) -> torch.Tensor:

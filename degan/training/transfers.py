@@ -37,7 +37,7 @@ def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 def vector_to_device(values: np.ndarray, device: torch.device) -> torch.Tensor:
     """Copy a float32 vector to the device; an all-zero vector is created there without a transfer."""
-    if not has_any(values):
+    if not any_nonzero(values):
         return torch.zeros(values.shape, device=device)
     if device.type == "cpu" or not values.flags.writeable:
         values = values.copy()
@@ -51,12 +51,12 @@ def copy_into(target: torch.Tensor, source: torch.Tensor) -> None:
         target.copy_(source, non_blocking=has_streams(target.device))
 
 
-def has_any(values: np.ndarray) -> bool:
+def any_nonzero(values: np.ndarray) -> bool:
     """Whether any value is nonzero; usually the first block decides."""
     return any(values[start : start + BLOCK_VALUES].any() for start in range(0, values.size, BLOCK_VALUES))
 
 
-def to_host_later(values: torch.Tensor) -> Callable[[], np.ndarray]:
+def to_host_async(values: torch.Tensor) -> Callable[[], np.ndarray]:
     """Start copying a tensor that no longer changes; returns a function that awaits the copy in any thread."""
     if not has_streams(values.device):
         host = values.cpu().numpy()

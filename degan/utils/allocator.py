@@ -12,7 +12,7 @@ import os
 
 # From glibc's malloc.h.
 M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
-MOST, MOST_BEFORE_2_35 = 2**31 - 1, 32 * 2**20
+MAX_THRESHOLD_BYTES, OLD_MAX_THRESHOLD_BYTES = 2**31 - 1, 32 * 2**20
 # A thread allocates from heaps of this size, and keeps an empty one only if the padding is as large.
 THREAD_HEAP_BYTES = 64 * 2**20
 # If the user has set one of these variables, the allocator is left alone.
@@ -20,13 +20,13 @@ VARIABLES = "MALLOC_TRIM_THRESHOLD_", "MALLOC_TOP_PAD_", "MALLOC_MMAP_THRESHOLD_
 
 
 @functools.cache
-def keep_large_memory() -> None:
+def reuse_large_blocks() -> None:
     """Make this process reuse the memory of large tensors. It retains up to 2 GB of freed memory."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None or any(map(os.environ.get, VARIABLES)) or "glibc.malloc" in os.environ.get("GLIBC_TUNABLES", ""):
         return
     # glibc up to 2.34 refuses an mmap threshold above 32 MiB. If no threshold is set, the next two calls would make it
     # return every block above 128 KiB immediately.
-    if mallopt(M_MMAP_THRESHOLD, MOST) or mallopt(M_MMAP_THRESHOLD, MOST_BEFORE_2_35):
-        mallopt(M_TRIM_THRESHOLD, MOST)
+    if mallopt(M_MMAP_THRESHOLD, MAX_THRESHOLD_BYTES) or mallopt(M_MMAP_THRESHOLD, OLD_MAX_THRESHOLD_BYTES):
+        mallopt(M_TRIM_THRESHOLD, MAX_THRESHOLD_BYTES)
         mallopt(M_TOP_PAD, THREAD_HEAP_BYTES)

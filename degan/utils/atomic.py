@@ -16,7 +16,7 @@ from pathlib import Path
 # The permissions of a file that only its owner may read: keys, passwords, settings with passwords.
 PRIVATE = 0o600
 # The suffix of a folder while a new one replaces it.
-_EARLIER = ".earlier"
+_BACKUP_SUFFIX = ".earlier"
 
 
 def write_atomically(
@@ -40,7 +40,7 @@ def write_atomically(
     if not may_replace and os.path.lexists(path):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
 
-    temporary = beside(path)
+    temporary = temporary_path(path)
     try:
         if mode is not None:
             temporary.touch(PRIVATE, exist_ok=False)
@@ -75,20 +75,20 @@ def atomic_folder(path: Path, *, may_replace: bool = False, is_durable: bool = F
     Raises:
         OSError: for example, the disk is full; `path` is unchanged.
     """
-    temporary = beside(path)
+    temporary = temporary_path(path)
     try:
         temporary.mkdir(parents=True)
         yield temporary
 
         if is_durable:
             for written in [*temporary.rglob("*"), temporary]:
-                _sync(written)
+                _fsync(written)
         if may_replace:
             move_over(temporary, path)
         else:
             os.replace(temporary, path)
         if is_durable:
-            _sync(path.parent)
+            _fsync(path.parent)
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
 
@@ -96,34 +96,34 @@ def atomic_folder(path: Path, *, may_replace: bool = False, is_durable: bool = F
 def move_over(source: Path, target: Path) -> None:
     """Rename a file or a folder, replacing any existing target.
 
-    A folder cannot replace another one atomically. If the process dies between the two renames, `restore_earlier`
+    A folder cannot replace another one atomically. If the process dies between the two renames, `restore_backups`
     restores the old folder.
     """
     if not target.is_dir():
         os.replace(source, target)
         return
-    earlier = target.with_name(f".{target.name}{_EARLIER}")
-    shutil.rmtree(earlier, ignore_errors=True)
-    os.replace(target, earlier)
+    backup = target.with_name(f".{target.name}{_BACKUP_SUFFIX}")
+    shutil.rmtree(backup, ignore_errors=True)
+    os.replace(target, backup)
     os.replace(source, target)
-    shutil.rmtree(earlier, ignore_errors=True)
+    shutil.rmtree(backup, ignore_errors=True)
 
 
-def restore_earlier(parent: Path) -> None:
+def restore_backups(parent: Path) -> None:
     """Restore the folders in `parent` that a dead process was replacing. Only their writer may call this."""
-    for earlier in parent.glob(f".*{_EARLIER}"):
-        target = parent / earlier.name.removeprefix(".").removesuffix(_EARLIER)
+    for backup in parent.glob(f".*{_BACKUP_SUFFIX}"):
+        target = parent / backup.name.removeprefix(".").removesuffix(_BACKUP_SUFFIX)
         if not target.exists():
-            os.replace(earlier, target)
+            os.replace(backup, target)
 
 
-def beside(path: Path) -> Path:
+def temporary_path(path: Path) -> Path:
     """Return a new hidden name in the same folder, `.NAME.PID.RANDOM`; PIDs alone may clash between hosts."""
     # The name may already have the file system's maximum length.
     return path.with_name(f".{path.name[:50]}.{os.getpid()}.{secrets.token_hex(4)}")
 
 
-def _sync(path: Path) -> None:
+def _fsync(path: Path) -> None:
     handle = os.open(path, os.O_RDONLY)
     try:
         os.fsync(handle)

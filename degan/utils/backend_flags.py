@@ -38,7 +38,7 @@ def _flags() -> dict[str, _Flag]:
     import torch.utils.deterministic
 
     cuda, mha = torch.backends.cuda, torch.backends.mha
-    found = {
+    flags = {
         "matmul_precision": _Flag(torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
         "deterministic": _Flag(torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
         "anomaly": _Flag(torch.is_anomaly_enabled, torch.autograd.set_detect_anomaly),
@@ -47,22 +47,22 @@ def _flags() -> dict[str, _Flag]:
         FILL: _Flag(*(functools.partial(access, torch.utils.deterministic, FILL) for access in (getattr, setattr))),
     }
     for name in ATTENTION:
-        found[f"{name}_sdp"] = _Flag(getattr(cuda, f"{name}_sdp_enabled"), getattr(cuda, f"enable_{name}_sdp"))
+        flags[f"{name}_sdp"] = _Flag(getattr(cuda, f"{name}_sdp_enabled"), getattr(cuda, f"enable_{name}_sdp"))
     for path in ATTRIBUTES:
         *owners, name = path.split(".")
         owner = functools.reduce(getattr, owners, torch.backends)
-        found[path] = _Flag(functools.partial(getattr, owner, name), functools.partial(setattr, owner, name))
-    return found
+        flags[path] = _Flag(functools.partial(getattr, owner, name), functools.partial(setattr, owner, name))
+    return flags
 
 
-def values() -> dict[str, Any]:
+def current_flags() -> dict[str, Any]:
     """Return this process's flag values by name."""
-    found = {}
+    result = {}
     for name, flag in _flags().items():
         # torch refuses to read a legacy TF32 flag after a newer one was set.
         with contextlib.suppress(RuntimeError, AttributeError):
-            found[name] = flag.get()
-    return found
+            result[name] = flag.get()
+    return result
 
 
 @contextlib.contextmanager
@@ -71,19 +71,19 @@ def passed_to_children() -> Iterator[None]:
     if "torch" not in sys.modules or VARIABLE in os.environ:
         yield
         return
-    os.environ[VARIABLE] = json.dumps(values())
+    os.environ[VARIABLE] = json.dumps(current_flags())
     try:
         yield
     finally:
         del os.environ[VARIABLE]
 
 
-def take_over() -> None:
+def apply_inherited() -> None:
     """Apply the inherited flags, if any."""
     if VARIABLE not in os.environ:
         return
     flags = _flags()
     for name, value in json.loads(os.environ[VARIABLE]).items():
         # Setting a flag to its current value would still mix torch's two TF32 APIs.
-        if name in flags and values().get(name) != value:
+        if name in flags and current_flags().get(name) != value:
             flags[name].set(value)

@@ -20,12 +20,12 @@ _ARGUMENTS_OF_TRAIN = {"--resume latest": "resume=True", "--resume": "resume=Tru
 _OPTION = re.compile(rf"(?<!\S)(?:{'|'.join(_ARGUMENTS_OF_TRAIN)})(?![\w-])")
 
 
-def as_called(text: str) -> str:
+def rewrite_commands(text: str) -> str:
     """Rewrite the commands in a text to the name by which degan was called."""
     name = os.environ.get(VARIABLE)
     if not name:
         return text
-    return _COMMAND.sub(lambda found: name if found[0].endswith("launch") else f"{name} ", text)
+    return _COMMAND.sub(lambda match: name if match[0].endswith("launch") else f"{name} ", text)
 
 
 @contextlib.contextmanager
@@ -46,6 +46,6 @@ def resume_option() -> str:
     return "the same command" if INVITED in os.environ else "--resume latest"
 
 
-def as_arguments(text: str) -> str:
+def options_as_arguments(text: str) -> str:
     """Replace the command-line options in a text with the arguments of `degan.train`."""
-    return _OPTION.sub(lambda found: _ARGUMENTS_OF_TRAIN[found[0]], text)
+    return _OPTION.sub(lambda match: _ARGUMENTS_OF_TRAIN[match[0]], text)

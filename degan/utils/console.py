@@ -15,10 +15,10 @@ from collections.abc import Callable
 from typing import Any, NoReturn, TextIO
 
 from degan.errors import UsageError, without_passwords
-from degan.utils.command_names import as_called
-from degan.utils.spelling import near
+from degan.utils.command_names import rewrite_commands
+from degan.utils.spelling import closest_match
 
-FIX = 2
+USAGE_ERROR = 2
 # The exit code of a worker that has lost all of its peers.
 ISOLATED = 3
 # A shell's exit codes for SIGINT and SIGPIPE.
@@ -28,19 +28,19 @@ INTERRUPTED, BROKEN_PIPE = 130, 141
 class Parser(argparse.ArgumentParser):
     """A parser whose errors are one line, with passwords removed."""
 
-    def __init__(self, *words: Any, **named: Any) -> None:
-        super().__init__(*words, **named)
-        self.prog, self.epilog = as_called(self.prog), as_called(self.epilog or "") or None
+    def __init__(self, *words: Any, **kwargs: Any) -> None:
+        super().__init__(*words, **kwargs)
+        self.prog, self.epilog = rewrite_commands(self.prog), rewrite_commands(self.epilog or "") or None
 
     def error(self, message: str) -> NoReturn:
         """Print a one-line error and exit with code 2."""
         hint = "--help shows the options"
         if typed := re.match(r"unrecognized arguments: (?:.*? )??(--[\w-]+)", message):
             options = [name for action in self._actions for name in action.option_strings]
-            if meant := near(typed[1], options, cutoff=0.7):
-                hint = f"did you mean {meant}?"
+            if suggestion := closest_match(typed[1], options, cutoff=0.7):
+                hint = f"did you mean {suggestion}?"
         print(f"{self.prog}: {without_passwords(message)}; {hint}", file=sys.stderr)
-        raise SystemExit(FIX)
+        raise SystemExit(USAGE_ERROR)
 
 
 def run(name: str, command: Callable[[], int]) -> int:
@@ -59,16 +59,16 @@ def run(name: str, command: Callable[[], int]) -> int:
         finally:
             _flush()
     except UsageError as error:
-        return _refuse(name, str(error))
+        return _report_error(name, str(error))
     except BrokenPipeError:
         return BROKEN_PIPE
     except KeyboardInterrupt:
         return INTERRUPTED
     except OSError as error:
-        return _refuse(name, as_line(error))
+        return _report_error(name, format_os_error(error))
 
 
-def as_line(error: OSError) -> str:
+def format_os_error(error: OSError) -> str:
     """Format an OS error as `FILE: No such file or directory`, sanitised like a `UsageError`."""
     where = f"{error.filename}: " if error.filename is not None else ""
     return str(UsageError(f"{where}{error.strerror or error}"))
@@ -76,17 +76,17 @@ def as_line(error: OSError) -> str:
 
 def redirect_to_devnull(stream: TextIO) -> None:
     """Redirect a stream to /dev/null after its reader has gone (`| head`, a closed terminal): each write would fail."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, stream.fileno())
-    os.close(nowhere)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, stream.fileno())
+    os.close(devnull)
 
 
-def _refuse(name: str, text: str) -> int:
+def _report_error(name: str, text: str) -> int:
     try:
         print(f"{name}: {text}", file=sys.stderr, flush=True)
     except OSError:
         redirect_to_devnull(sys.stderr)
-    return FIX
+    return USAGE_ERROR
 
 
 def _flush() -> None:

@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 # The other functions of `torch.nn.init` call these.
-DRAWS = frozenset(
+RANDOM_FUNCTIONS = frozenset(
     {"rand", "randn", "randint", "randperm", "rand_like", "randn_like", "randint_like"}
     | {"normal", "bernoulli", "multinomial", "poisson"}
     | {"uniform_", "normal_", "kaiming_uniform_", "bernoulli_", "random_", "exponential_", "log_normal_", "cauchy_"}
@@ -28,7 +28,7 @@ class _DrawnOnCpu(TorchFunctionMode):
     ) -> Any:
         # The call may use the default device, so only the result shows the device.
         result = func(*args, **(kwargs := kwargs or {}))
-        if getattr(func, "__name__", "") not in DRAWS or kwargs.get("generator") is not None:
+        if getattr(func, "__name__", "") not in RANDOM_FUNCTIONS or kwargs.get("generator") is not None:
             return result
         if not isinstance(result, torch.Tensor) or result.is_cpu or result.is_meta:
             return result

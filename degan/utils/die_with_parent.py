@@ -15,7 +15,7 @@ import sys
 
 PR_SET_PDEATHSIG = 1
 POLL_S = 0.2
-PASSED_ON = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")
+FORWARDED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")
 NOT_FOUND = 127
 
 
@@ -39,7 +39,7 @@ def watch(parent: int, command: list[str]) -> int:
     import subprocess
 
     process = subprocess.Popen(command)
-    for name in PASSED_ON:
+    for name in FORWARDED_SIGNALS:
         signal.signal(getattr(signal, name), lambda number, frame: process.send_signal(number))
     while True:
         try:

@@ -4,7 +4,7 @@ A file that a dataset keeps open (a raw file, tar, zip, npz, HDF5, sqlite) share
 A fork that seeks would make the others read the wrong samples, so each fork reopens such files.
 
 On a machine with an accelerator the first backward pass starts autograd's threads, even if it runs on the CPU, and no
-later fork can run a backward pass. So a process that will fork runs any training through `in_fork`.
+later fork can run a backward pass. So a process that will fork runs any training through `run_in_fork`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from degan.errors import UsageError
 from degan.utils import console
 from degan.utils.die_with_parent import die_with_parent
 
-FOLDER = "/proc/self/fd"
+FD_FOLDER = "/proc/self/fd"
 # The exit codes of a trial fork.
 CANNOT_REOPEN, CANNOT_TRAIN = 3, 4
 
@@ -68,7 +68,7 @@ def wait_for(pid: int) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def in_fork(work: Callable[[], object], command: str = "degan") -> None:
+def run_in_fork(work: Callable[[], object], command: str = "degan") -> None:
     """Run `work`, which must save its own result, in a fork. If the fork fails, this process exits in the same way."""
     code = wait_for(fork(lambda: console.run(command, lambda: 0 if work() else 0)))
     if code < 0:
@@ -80,11 +80,11 @@ def in_fork(work: Callable[[], object], command: str = "degan") -> None:
 def descriptors() -> dict[int, int]:
     """Map each open descriptor except the standard streams to its `st_mode`; {} without /proc."""
     modes = {}
-    for name in os.listdir(FOLDER) if os.path.isdir(FOLDER) else ():
+    for name in os.listdir(FD_FOLDER) if os.path.isdir(FD_FOLDER) else ():
         # The descriptor that has read the folder is closed by now.
         with contextlib.suppress(OSError):
             modes[int(name)] = os.fstat(int(name)).st_mode
-    return {number: mode for number, mode in modes.items() if number > 2}
+    return {fd: mode for fd, mode in modes.items() if fd > 2}
 
 
 def reopen_files() -> bool:
@@ -93,24 +93,24 @@ def reopen_files() -> bool:
     Returns:
         Whether all files could be reopened; those that could not are left unchanged.
     """
-    is_done = True
-    for number, mode in descriptors().items():
-        flags = fcntl.fcntl(number, fcntl.F_GETFL)
+    is_complete = True
+    for fd, mode in descriptors().items():
+        flags = fcntl.fcntl(fd, fcntl.F_GETFL)
         # Processes that write to one file, such as a log, need the shared offset.
         if not stat.S_ISREG(mode) or flags & os.O_ACCMODE == os.O_WRONLY:
             continue
         try:
-            reopened = os.open(f"{FOLDER}/{number}", flags & (os.O_ACCMODE | os.O_APPEND))
+            reopened = os.open(f"{FD_FOLDER}/{fd}", flags & (os.O_ACCMODE | os.O_APPEND))
         except OSError:
-            is_done = False
+            is_complete = False
             continue
-        os.lseek(reopened, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
-        os.dup2(reopened, number, os.get_inheritable(number))
+        os.lseek(reopened, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
+        os.dup2(reopened, fd, os.get_inheritable(fd))
         os.close(reopened)
-    return is_done
+    return is_complete
 
 
-def why_not_forked(before: Container[int]) -> str:
+def why_fork_is_unsafe(before: Container[int]) -> str:
     """Why a fork of this process could not train, such as "has used CUDA"; "" if it could.
 
     Args:
@@ -125,22 +125,22 @@ def why_not_forked(before: Container[int]) -> str:
         return f"has used the device {kind.type}"
     gc.collect()
     # LMDB keeps a table of its readers, which forks would share.
-    if any(os.readlink(f"{FOLDER}/{number}").endswith(("/lock.mdb", "-lock")) for number in descriptors()):
+    if any(os.readlink(f"{FD_FOLDER}/{fd}").endswith(("/lock.mdb", "-lock")) for fd in descriptors()):
         return "keeps an LMDB environment open"
-    opened = [mode for number, mode in descriptors().items() if number not in before]
+    opened = [mode for fd, mode in descriptors().items() if fd not in before]
     if any(stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) for mode in opened):
         return "keeps a connection open"
     # A fork does not need tqdm's monitor thread.
     threads = [one for one in threading.enumerate() if type(one).__module__ != "tqdm._monitor"]
     if threads != [threading.main_thread()]:
         return "has started threads"
-    if not os.path.isdir(FOLDER):
-        return f"may keep files open, which cannot be checked without {FOLDER}"
+    if not os.path.isdir(FD_FOLDER):
+        return f"may keep files open, which cannot be checked without {FD_FOLDER}"
     reasons = {0: "", CANNOT_REOPEN: "keeps a file open that cannot be opened again"}
-    return reasons.get(wait_for(fork(_trial)), "has run a backward pass")
+    return reasons.get(wait_for(fork(_probe_in_fork)), "has run a backward pass")
 
 
-def _trial() -> int:
+def _probe_in_fork() -> int:
     """Run the checks that need a fork. Reopening files in the parent would release its locks."""
     import torch
 

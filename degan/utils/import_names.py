@@ -26,7 +26,7 @@ NAMES = ("config", *IMPORTED)
 _moved: set[str] = set()
 
 
-def own_name(module: str) -> str:
+def import_name(module: str) -> str:
     """The name under which this process imports one of degan's modules."""
     return f"degan._{module}" if module.partition(".")[0] in _moved else module
 
@@ -45,8 +45,8 @@ def avoid_name_clashes() -> None:
 @contextlib.contextmanager
 def importing_from(folder: Path) -> Iterator[None]:
     """A context in which the modules of a folder come first, as for a script in it. Later imports find them too."""
-    taken = [name for name in NAMES if folder != HOME and _has_module(folder, name)]
-    for name in taken:
+    clashing = [name for name in NAMES if folder != HOME and _has_module(folder, name)]
+    for name in clashing:
         if name not in IMPORTED:
             if _is_loaded(name):
                 del sys.modules[name]
@@ -58,11 +58,13 @@ def importing_from(folder: Path) -> Iterator[None]:
     finally:
         sys.path.remove(str(folder))
         # As late as possible, so that a profile.py of the user does not replace the module that torch imports later.
-        rivals = [index for index, entry in enumerate(sys.path) if any(_has_module(Path(entry), one) for one in taken)]
-        sys.path.insert(min(rivals, default=len(sys.path)), str(folder))
+        clash_indices = [
+            index for index, entry in enumerate(sys.path) if any(_has_module(Path(entry), one) for one in clashing)
+        ]
+        sys.path.insert(min(clash_indices, default=len(sys.path)), str(folder))
 
 
-def plain_folders(name: str) -> list[str]:
+def namespace_folders(name: str) -> list[str]:
     """The folders of this name on `sys.path` that have no `__init__.py`.
 
     Python prefers an installed package to such a folder of the user, so the package adds them to its `__path__`.
@@ -91,9 +93,9 @@ def _move(name: str) -> None:
     _moved.add(name)
     if _is_loaded(name):
         for module in [one for one in sys.modules if one.partition(".")[0] == name]:
-            _rename(module, own_name(module))
+            _rename(module, import_name(module))
         return
-    spec = importlib.util.spec_from_file_location(own_name(name), HOME / name / "__init__.py")
+    spec = importlib.util.spec_from_file_location(import_name(name), HOME / name / "__init__.py")
     assert spec is not None and spec.loader is not None, f"degan is installed without its package {name}"
     sys.modules[spec.name] = package = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(package)
@@ -112,7 +114,7 @@ def _rename(old: str, new: str) -> None:
 
 
 def _redirect_imports() -> None:
-    plain_import = builtins.__import__
+    original_import = builtins.__import__
 
     def redirected(
         name: str,
@@ -125,8 +127,8 @@ def _redirect_imports() -> None:
         if package in _moved and not level and globals:
             importer = (globals.get("__package__") or "").partition(".")[0]
             if importer == "degan" or (importer in IMPORTED and importer not in _moved):
-                module = plain_import(own_name(name), globals, locals, fromlist)
-                return module if fromlist else sys.modules[own_name(package)]
-        return plain_import(name, globals, locals, fromlist, level)
+                module = original_import(import_name(name), globals, locals, fromlist)
+                return module if fromlist else sys.modules[import_name(package)]
+        return original_import(name, globals, locals, fromlist, level)
 
     builtins.__import__ = redirected

@@ -29,7 +29,7 @@ def _is_integer(vector: object) -> bool:
     return isinstance(vector, np.ndarray) and vector.dtype.kind in "biu" and vector.ndim == 1
 
 
-def packed(vectors: Named) -> Named:
+def pack_integers(vectors: Named) -> Named:
     """Replace the integer vectors with carriers; returns the argument itself if it has none."""
     if not isinstance(vectors, Mapping) or not any(map(_is_integer, vectors.values())):
         return vectors
@@ -43,8 +43,8 @@ def packed(vectors: Named) -> Named:
     return cast(Named, result)
 
 
-def unpacked(vectors: Named) -> Named:
-    """The inverse of `packed`."""
+def unpack_integers(vectors: Named) -> Named:
+    """The inverse of `pack_integers`."""
     if not any(map(is_carrier, vectors)):
         return vectors
     result = {}

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any, Literal, TextIO
 
 from degan.errors import without_passwords
-from degan.utils.command_names import as_called
+from degan.utils.command_names import rewrite_commands
 from degan.utils.console import redirect_to_devnull
 
 LOG = "log.txt"
@@ -37,7 +37,7 @@ EVENTS = "events.jsonl"
 EventName = Literal["started", "finished", "stopped", "failed", "lost", "warning"]
 # What a worker does instead of training steps.
 Activity = Literal["evaluation", "baseline"]
-WARNED = "! "
+WARNING_PREFIX = "! "
 Kind = Literal["stage", "progress", "event", "warning", "error"]
 LEVELS: dict[Kind, int] = {
     "stage": logging.INFO,
@@ -49,13 +49,13 @@ LEVELS: dict[Kind, int] = {
 _DATE = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d ")
 
 
-def dated(text: str) -> str:
+def add_timestamps(text: str) -> str:
     """Prefix each line with the current date and time, and end it with a newline."""
     now = time.strftime("%Y-%m-%d %H:%M:%S")
     return "".join(f"{now} {line}\n" for line in text.splitlines())
 
 
-def undated(line: str) -> str:
+def strip_timestamp(line: str) -> str:
     """A line of a log without its date and time."""
     return _DATE.sub("", line)
 
@@ -98,12 +98,12 @@ class JsonLines(logging.Formatter):
         return json.dumps(for_json(line | getattr(record, "fields", {})))
 
 
-class Piped(logging.Formatter):
-    """The format of output that a launcher reads: each line of a warning begins with `WARNED`."""
+class PipeFormatter(logging.Formatter):
+    """The format of output that a launcher reads: each line of a warning begins with `WARNING_PREFIX`."""
 
     def format(self, record: logging.LogRecord) -> str:
         lines = record.getMessage().split("\n")
-        return "\n".join(WARNED + line if record.levelno >= logging.WARNING else line for line in lines)
+        return "\n".join(WARNING_PREFIX + line if record.levelno >= logging.WARNING else line for line in lines)
 
 
 class TerminalHandler(logging.Handler):
@@ -147,24 +147,24 @@ class LogFile(logging.Handler):
         super().__init__()
         self.path: Path | None = None
         self._warn = warn
-        self._earlier: list[str] | None = []
+        self._buffered: list[str] | None = []
 
     def move_to(self, path: Path | None) -> None:
         """Write to this file from now on, starting with the buffered lines; None disables the file."""
         self.acquire()
         try:
-            earlier = "".join(self._earlier or [])
-            self.path, self._earlier = path, None
-            self._append(earlier)
+            buffered = "".join(self._buffered or [])
+            self.path, self._buffered = path, None
+            self._append(buffered)
         finally:
             self.release()
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._append(dated(record.getMessage()))
+        self._append(add_timestamps(record.getMessage()))
 
     def _append(self, lines: str) -> None:
-        if self._earlier is not None:
-            self._earlier.append(lines)
+        if self._buffered is not None:
+            self._buffered.append(lines)
         elif self.path is not None:
             try:
                 with open(self.path, "a", encoding="utf-8", errors="backslashreplace") as file:
@@ -184,19 +184,19 @@ class Log:
     """
 
     def __init__(self, screen: logging.Handler | None = None):
-        self._screen = screen or TerminalHandler()
+        self._terminal = screen or TerminalHandler()
         self._file = LogFile(self.warn)
         self._events: Path | None = None
         self._logger = logging.Logger("degan")
         self._logger.addHandler(self._file)
-        self._logger.addHandler(self._screen)
+        self._logger.addHandler(self._terminal)
 
     def log_to(self, path: Path) -> None:
         """Also log to this file, starting with the buffered lines; events go to `EVENTS` in the same folder."""
         self._file.move_to(path)
         self._events = path.with_name(EVENTS)
 
-    def forget_log(self) -> None:
+    def close_log(self) -> None:
         """Stop logging to files, because their folder is about to be removed."""
         self._file.move_to(None)
         self._events = None
@@ -234,7 +234,7 @@ class Log:
         if worker is not None:
             line["worker"] = worker
         if why:
-            line["why"] = as_called(without_passwords(why)).partition("\n")[0]
+            line["why"] = rewrite_commands(without_passwords(why)).partition("\n")[0]
         self._append_event(event, line)
 
     def record_activity(self, activity: Activity | None, done: float | None = None) -> None:
@@ -253,7 +253,7 @@ class Log:
 
     def show(self, text: str) -> None:
         """Show a text without logging it: a command's result, or progress that other files record."""
-        self._screen.handle(self._record("event", text, {}))
+        self._terminal.handle(self._record("event", text, {}))
 
     def note(self, text: str) -> None:
         """Log a text without showing it."""
@@ -275,7 +275,7 @@ class Log:
 
     def _record(self, kind: Kind, text: str, fields: dict[str, object]) -> logging.LogRecord:
         return logging.makeLogRecord(
-            {"levelno": LEVELS[kind], "levelname": kind, "msg": as_called(text), "fields": fields}
+            {"levelno": LEVELS[kind], "levelname": kind, "msg": rewrite_commands(text), "fields": fields}
         )
 
 

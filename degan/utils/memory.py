@@ -11,7 +11,7 @@ import numpy as np
 
 from degan.errors import UsageError
 
-HOST, GROUP, LIMITS = Path("/proc/meminfo"), Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
+HOST, CGROUP_FILE, CGROUP_ROOT = Path("/proc/meminfo"), Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 
 
 def free_bytes() -> int | None:
@@ -20,9 +20,9 @@ def free_bytes() -> int | None:
     try:
         lines = HOST.read_text(encoding="ascii").splitlines()
         bounds += [1024 * int(line.split()[1]) for line in lines if line.startswith("MemAvailable:")]
-        cgroup = next((line[3:] for line in GROUP.read_text().splitlines() if line.startswith("0::")), "/")
-        folder = LIMITS / cgroup.strip("/")
-        limits = [each / "memory.max" for each in (folder, *folder.parents) if each.is_relative_to(LIMITS)]
+        cgroup = next((line[3:] for line in CGROUP_FILE.read_text().splitlines() if line.startswith("0::")), "/")
+        folder = CGROUP_ROOT / cgroup.strip("/")
+        limits = [each / "memory.max" for each in (folder, *folder.parents) if each.is_relative_to(CGROUP_ROOT)]
         bounds += [int(text) for file in limits if file.is_file() and (text := file.read_text().strip()).isdigit()]
     except (OSError, ValueError, IndexError):
         pass

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 
 from degan.errors import UsageError, without_passwords
 
-VARIABLES = (
+RANK_VARIABLES = (
     *("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "MV2_COMM_WORLD_RANK"),
     "JOB_COMPLETION_INDEX",
 )
-SIZES = ("WORLD_SIZE", "SLURM_NTASKS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_COMM_WORLD_SIZE")
+SIZE_VARIABLES = ("WORLD_SIZE", "SLURM_NTASKS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_COMM_WORLD_SIZE")
 
 
 def worker_number(given: str | None, workers: int, environment: Mapping[str, str], host: str) -> tuple[int, str]:
@@ -27,26 +27,26 @@ def worker_number(given: str | None, workers: int, environment: Mapping[str, str
         UsageError: no number, one outside 0..workers-1, or variables that disagree.
     """
     if given is not None:
-        return _number(given, "the command line", workers), "the command line"
-    variables = {name: environment[name] for name in VARIABLES if environment.get(name)}
+        return _parse_number(given, "the command line", workers), "the command line"
+    variables = {name: environment[name] for name in RANK_VARIABLES if environment.get(name)}
     if variables:
-        numbers = {name: _number(text, f"the variable {name}", workers) for name, text in variables.items()}
+        numbers = {name: _parse_number(text, f"the variable {name}", workers) for name, text in variables.items()}
         if len(set(numbers.values())) > 1:
-            listed = ", ".join(f"{name} is {number}" for name, number in numbers.items())
+            listing = ", ".join(f"{name} is {number}" for name, number in numbers.items())
             first = next(iter(numbers))
             raise UsageError(
-                f'which worker is this? {listed}; give the number yourself: python -m degan.worker "${first}" ... '
+                f'which worker is this? {listing}; give the number yourself: python -m degan.worker "${first}" ... '
                 "(a launcher inside another one, such as torchrun under Slurm, renumbers them)"
             )
         name, number = next(iter(numbers.items()))
         return number, f"the variable {name}"
     ordinal = re.search(r"-(\d+)$", host.split(".", maxsplit=1)[0])
     if ordinal:
-        return _number(ordinal[1], f"the host name {host}", workers), f"the host name {host}"
+        return _parse_number(ordinal[1], f"the host name {host}", workers), f"the host name {host}"
     raise UsageError(f"which worker is this? give a number from 0 to {workers - 1}: python -m degan.worker 0 ...")
 
 
-def _number(text: str, source: str, workers: int) -> int:
+def _parse_number(text: str, source: str, workers: int) -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text.strip()):
         shown = without_passwords(text)
         shown = shown if len(shown) <= 40 else f"{shown[:40]}..."
@@ -61,6 +61,6 @@ def size_warnings(workers: int, environment: Mapping[str, str]) -> list[str]:
     """Return a warning for each scheduler variable whose world size differs from the experiment's."""
     return [
         f"{name} is {environment[name]!r}, but this experiment has {workers} workers; `peers` decides"
-        for name in SIZES
+        for name in SIZE_VARIABLES
         if environment.get(name, "").strip() not in ("", str(workers))
     ]

@@ -27,12 +27,12 @@ _COMMENT = re.compile("#(?!(?:REF|DIV/0|VALUE|NAME|NUM|NULL|N/A))")
 _NUMBER = re.compile(r"\s*(-?\d+(,\d+)?)?\s*")
 
 
-def read(path: Path, where: str, most_bytes: int = -1) -> str:
+def read(path: Path, where: str, max_bytes: int = -1) -> str:
     """Read a text file, and normalise its line endings to `\\n`.
 
     Args:
         where: the prefix of error messages: the setting or option, and the file.
-        most_bytes: a larger file is refused; -1 for no limit.
+        max_bytes: a larger file is refused; -1 for no limit.
 
     Raises:
         UsageError: the file cannot be read, is too large, or is not UTF-8 or UTF-16 text.
@@ -42,28 +42,28 @@ def read(path: Path, where: str, most_bytes: int = -1) -> str:
         if path.exists() and not path.is_file():
             raise UsageError(f"{where}: this is not a file")
         with open(path, "rb") as file:
-            content = file.read(most_bytes + 1 if most_bytes >= 0 else -1)
+            content = file.read(max_bytes + 1 if max_bytes >= 0 else -1)
     except FileNotFoundError:
         raise UsageError(f"{where}: there is no such file") from None
     except (OSError, ValueError) as error:
         raise UsageError(f"{where}: cannot be read ({getattr(error, 'strerror', None) or error})") from None
-    if 0 <= most_bytes < len(content):
-        raise UsageError(f"{where}: larger than {most_bytes} bytes; is it the right file?")
-    return decoded(content, where)
+    if 0 <= max_bytes < len(content):
+        raise UsageError(f"{where}: larger than {max_bytes} bytes; is it the right file?")
+    return decode_text(content, where)
 
 
-def decoded(content: bytes, where: str) -> str:
+def decode_text(content: bytes, where: str) -> str:
     """Decode a file's content as `read` does."""
-    mark, encoding = next(((mark, name) for mark, name in _BOMS if content.startswith(mark)), (b"", ""))
+    bom, encoding = next(((bom, name) for bom, name in _BOMS if content.startswith(bom)), (b"", ""))
     encoding = encoding or _guess_encoding(content)
     if encoding == "utf-8" and b"\0" in content:
         raise UsageError(f"{where}: this is not text; if it is UTF-16, save the file as UTF-8")
     try:
-        text = content[len(mark) :].decode(encoding)
+        text = content[len(bom) :].decode(encoding)
     except UnicodeDecodeError as error:
         if encoding != "utf-8":
             raise UsageError(f"{where}: damaged {encoding.upper()}; save the file again, as UTF-8") from None
-        start = error.start + len(mark)
+        start = error.start + len(bom)
         line = content[:start].replace(b"\r\n", b"\n").replace(b"\r", b"\n").count(b"\n") + 1
         raise UsageError(
             f"{where}: cannot read line {line}: the byte {content[start]:#x} is not UTF-8; the file is in a legacy "
@@ -84,7 +84,7 @@ def _guess_encoding(content: bytes) -> str:
     return "utf-8"
 
 
-def _separator_of(lines: list[str], candidates: str) -> str:
+def _guess_separator(lines: list[str], candidates: str) -> str:
     """The candidate that splits the first lines into the most cells. A decimal comma is no separator."""
     first = [line for line in lines[:1000] if line.strip() and not line.startswith("#")][:100]
     for separator in candidates.replace(",", "").replace(" ", ""):
@@ -111,7 +111,7 @@ def rows(text: str, where: str, separators: str = "\t;,") -> Iterator[tuple[int,
     if separator := next((one for one in separators if lines[0].lower() == f"sep={one}"), ""):
         lines[0] = ""
     else:
-        separator = _separator_of(lines, separators)
+        separator = _guess_separator(lines, separators)
     if separator == " ":
         lines = [" ".join(line.split()) for line in lines]
     while lines and not lines[-1].strip():

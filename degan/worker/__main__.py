@@ -12,9 +12,9 @@ import traceback
 import degan.settings
 from degan.errors import UsageError
 from degan.settings import code_option
-from degan.settings.peers_wording import in_degans_words
+from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import events, next_command
-from degan.utils.console import FIX, ISOLATED, Parser, open_streams
+from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
 from degan.utils.paths import run_folder
 from degan.utils.rank import size_warnings, worker_number
 from degan.worker import failures
@@ -59,11 +59,11 @@ def main(argv: list[str], origin: ProcessContext = OWN_PROCESS) -> int:
     """
     if not origin.is_thread:
         open_streams()
-    own_words, script_words = code_option.split_words(argv)
-    arguments = _parser().parse_args(own_words, argparse.Namespace(script_words=script_words))
+    own_args, script_args = code_option.split_script_args(argv)
+    arguments = _parser().parse_args(own_args, argparse.Namespace(script_words=script_args))
     console = Console(arguments.quiet, arguments.log_json, origin.stream)
     signals = origin.signals or Signals()
-    with console.taking_over(is_thread_only=origin.stream is not None), in_degans_words():
+    with console.taking_over(is_thread_only=origin.stream is not None), degan_wording():
         try:
             return _run(arguments, console, origin, signals)
         except IsolatedError as error:
@@ -81,7 +81,7 @@ def main(argv: list[str], origin: ProcessContext = OWN_PROCESS) -> int:
         except Exception as error:
             if (line := failures.explain(error)) is not None:
                 console.error(line)
-                return FIX
+                return USAGE_ERROR
             console.write("error", traceback.format_exc().rstrip())
             console.error("this is a bug, please report the lines above")
             return 1
@@ -97,7 +97,7 @@ def _run(
     if is_script and arguments.number is None and environment.is_under_torchrun():
         raise UsageError("under torchrun all ranks of a script are one worker; give its number: -m degan.worker 0 ...")
     number, source = worker_number(arguments.number, settings.places, os.environ, platform.node())
-    console.belong_to(number, settings.seats)
+    console.set_worker(number, settings.seats)
     out = run_folder(arguments.out, settings.name)
     console.adopt(out / f"w{number}")
     if arguments.number is None:
@@ -108,7 +108,7 @@ def _run(
         console.warn(line)
 
     # Under torchrun only rank 0 holds the startup lock.
-    starting = StartupLock(out / f"w{number}") if is_script and not environment.is_other_rank() else None
+    startup_lock = StartupLock(out / f"w{number}") if is_script and not environment.is_other_rank() else None
     # Torch takes seconds to load; a mistyped key is reported before that.
     console.write("stage", "starting: importing torch")
     from degan import user_code
@@ -117,21 +117,21 @@ def _run(
     from degan.worker.incarnation import Incarnation
 
     # A script chooses its device itself.
-    with current_for_code("cpu" if is_script else settings.device, settings.place_on_host(number)):
+    with current_for_code("cpu" if is_script else settings.device, settings.local_rank(number)):
         if origin.settings is None:
             user_code.use(arguments.code)
     if origin.settings is None and not is_script:
         user_code.check_used(settings)
-    backend_flags.take_over()
+    backend_flags.apply_inherited()
     settings = settings.of_run(out / f"w{number}").at_site(number)
     incarnation = Incarnation(settings, number, out, signals, console, origin, arguments.resume, arguments.takeover)
     if is_script:
         from degan.worker.script import run
 
-        command = [code_option.parted(arguments.code)[0], *settings.script.arguments, *arguments.script_words]
-        if starting is None:
+        command = [code_option.parse_option(arguments.code)[0], *settings.script.arguments, *arguments.script_words]
+        if startup_lock is None:
             return run.follow(incarnation, command)
-        code = run.run(incarnation, command, starting, arguments.dry_run)
+        code = run.run(incarnation, command, startup_lock, arguments.dry_run)
     elif arguments.dry_run:
         incarnation.dry_run()
     else:
@@ -141,7 +141,7 @@ def _run(
 
     # A launcher, `degan join` and `degan.train` print the closing advice themselves.
     if code == 0 and not (console.is_launched or origin.is_thread or settings.security.study):
-        end = events.end_of_worker(out / f"w{number}")
+        end = events.worker_end_event(out / f"w{number}")
         if end is not None and end.name == "stopped":
             console.log(next_command.after_stop(origin.command_line))
         elif line := next_command.after_finish(out, settings, arguments.code):

@@ -24,7 +24,7 @@ from degan.storage.runs import outgoing
 from degan.storage.runs.choice import BestRoundChoice, ValidationRecord, ValidationScore
 from degan.storage.runs.metrics import kind_of
 from degan.storage.runs.provenance import BEST
-from degan.storage.runs.verdict import LARGEST
+from degan.storage.runs.verdict import MAX_MAGNITUDE
 from degan.worker.setup import Setup
 from peers.bus.interface import Bus
 
@@ -52,8 +52,8 @@ class BestRound:
         self._settings = setup.settings
         self._home = home
         self._log = log
-        is_common = mode.bus is not None and outgoing.is_sent(self._settings, "validation")
-        self._board = ValidationBoard(mode.bus, self._settings, log, is_stopped) if is_common and mode.bus else None
+        is_shared = mode.bus is not None and outgoing.is_sent(self._settings, "validation")
+        self._board = ValidationBoard(mode.bus, self._settings, log, is_stopped) if is_shared and mode.bus else None
         self._curve: dict[int, float] = {}
         self.choice = BestRoundChoice()
 
@@ -73,7 +73,7 @@ class BestRound:
         if metric is not None and isinstance(metric.value, float):
             kind = kind_of(metric.name)
             previous = msgspec.structs.replace(previous, metric=kind.word, better=kind.better)
-            if abs(metric.value) < math.sqrt(LARGEST):
+            if abs(metric.value) < math.sqrt(MAX_MAGNITUDE):
                 score = ValidationScore(self._setup.worker, metric.value, sum(self._setup.found.valid))
                 self._curve[step] = metric.value
             else:
@@ -109,15 +109,15 @@ class BestRound:
                 f"ended early at {unit} {choice.ended:,}: {choice.stale} evaluations without progress (run.patience)"
             )
         if choice.best is not None:
-            whose = f", the mean of {len(choice.figures)} workers" if len(choice.figures) > 1 else ""
-            self._log(f"the best {unit} is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{whose}")
+            suffix = f", the mean of {len(choice.figures)} workers" if len(choice.figures) > 1 else ""
+            self._log(f"the best {unit} is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{suffix}")
         elif self._settings.run.patience:
             self._log("warning: run.patience has had no effect, because no worker had a validation metric")
 
     @property
     def values(self) -> dict[str, Any]:
         """The choice, as entries for `Checkpoint.values`."""
-        return {choices.IN_CHECKPOINT: msgspec.to_builtins(self.choice)} if self.choice.step else {}
+        return {choices.CHECKPOINT_KEY: msgspec.to_builtins(self.choice)} if self.choice.step else {}
 
     def _write(self) -> None:
         with contextlib.suppress(OSError):

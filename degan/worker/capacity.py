@@ -11,7 +11,7 @@ from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.training.device import is_cpu
 from degan.utils import memory
-from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
+from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
 
 log = logging.getLogger(__name__)
 
@@ -36,17 +36,22 @@ def finding(settings: Experiment, workers: int, values: int, redis_bytes: int = 
         return Finding("memory", WARN, "the free memory is unknown (no /proc/meminfo)")
 
     free += held_bytes
-    least = workers * MIN_VECTORS * 4 * values
-    most = workers * (MAX_VECTORS * 4 * values + redis_bytes)
+    min_bytes = workers * MIN_VECTORS * 4 * values
+    max_bytes = workers * (MAX_VECTORS * 4 * values + redis_bytes)
     what = f"the vectors of {workers} worker{'' if workers == 1 else 's'}"
     fix = "use smaller networks" if workers == 1 else "use smaller networks, or fewer workers on this host"
     if redis_bytes:
         what += " and their Redis"
-    if least > free and is_cpu(settings.device):
-        return Finding("memory", FAIL, f"{mib(free)} free; {what} take {mib(least)} to {mib(most)}", fix)
+    if min_bytes > free and is_cpu(settings.device):
+        return Finding(
+            "memory",
+            FAIL,
+            f"{format_bytes(free)} free; {what} take {format_bytes(min_bytes)} to {format_bytes(max_bytes)}",
+            fix,
+        )
 
-    seen = f"{mib(free)} free; {what} take up to {mib(most)}"
-    if most <= free:
+    seen = f"{format_bytes(free)} free; {what} take up to {format_bytes(max_bytes)}"
+    if max_bytes <= free:
         return Finding("memory", OK, seen)
     return Finding("memory", WARN, seen, f"{fix}, or lower bus.replay_bytes" if redis_bytes else fix)
 

@@ -16,16 +16,16 @@ from degan.data import sources
 from degan.data.base import Source
 from degan.errors import UsageError
 from degan.runtime import dispatch
-from degan.runtime.connect import visit_of
+from degan.runtime.connect import node_requirements
 from degan.runtime.requirements import Requirements, float_bytes
 from degan.settings.credentials import access_of
-from degan.settings.peers_wording import in_degans_words
-from degan.settings.schema.data import POINTS
+from degan.settings.peers_wording import degan_wording
+from degan.settings.schema.data import POINT_DATASETS
 from degan.storage.artifacts.learner_state import frozen_tensors, model_tensors
 from degan.training import build
 from degan.training.names import is_moment
 from degan.training.protocol import Learner
-from degan.utils.command_names import as_called
+from degan.utils.command_names import rewrite_commands
 from degan.worker import capacity, device_check
 from degan.worker.sections import Section
 from degan.worker.setup import check_fit
@@ -33,14 +33,14 @@ from launch.local import servers
 from peers.bus.redis.diagnosis import printable
 from peers.bus.redis.url import DatabaseAddress, RedisUrl
 from peers.doctor.checkup import look
-from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
+from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
 
-MAX_AT_ONCE = 32
+MAX_PARALLEL_CHECKS = 32
 # The channels to assume if the data is missing; 3 for any other dataset.
-CHANNELS = {"digits": 1, "mnist": 1, "fashion-mnist": 1, "femnist": 1}
+ASSUMED_CHANNELS = {"digits": 1, "mnist": 1, "fashion-mnist": 1, "femnist": 1}
 # Assumed for a dataset that is not downloaded yet. The numbers of users and films are MovieLens-small's.
-CLASSES = 10
-WITHOUT_IMAGES = {**dict.fromkeys(POINTS, (2,)), "movielens": (610, 9724)}
+ASSUMED_CLASSES = 10
+NON_IMAGE_SHAPES = {**dict.fromkeys(POINT_DATASETS, (2,)), "movielens": (610, 9724)}
 
 
 def check(settings: degan.settings.Experiment, file: str, out: Path) -> list[Section]:
@@ -50,29 +50,29 @@ def check(settings: degan.settings.Experiment, file: str, out: Path) -> list[Sec
         file: the experiment file that the settings were loaded from.
         out: the run folder that will be used.
     """
-    source, data = _data(settings)
-    learner = _learner(settings, source)
+    source, data = _check_data(settings)
+    learner = _build_learner(settings, source)
     needs = dispatch.needs(settings, learner)
-    guess = "" if source is not None else " (estimated, because the data is not here)"
-    networks = Finding("networks", OK, f"{learner.size:,} values{guess}; a worker needs {needs}")
-    findings = [_settings(settings, file), data, networks, device_check.finding(settings, source)]
+    note = "" if source is not None else " (estimated, because the data is not here)"
+    networks = Finding("networks", OK, f"{learner.size:,} values{note}; a worker needs {needs}")
+    findings = [_settings_finding(settings, file), data, networks, device_check.finding(settings, source)]
 
     nodes = _check_nodes(settings, needs)
-    here = sum(len(node.workers) for node in nodes if node.is_own) if nodes else settings.places
+    local_workers = sum(len(node.workers) for node in nodes if node.is_own) if nodes else settings.places
     if not nodes:
-        findings.append(_local_redis())
-    elif not here:
+        findings.append(_check_local_redis())
+    elif not local_workers:
         findings.append(Finding("this host", OK, "no node is on this host, so it runs no worker"))
 
-    findings.append(capacity.finding(settings, here, learner.size, needs.redis_bytes))
-    findings.append(_disk(settings, out, max(1, here), _checkpoint_bytes(learner)))
+    findings.append(capacity.finding(settings, local_workers, learner.size, needs.redis_bytes))
+    findings.append(_check_disk(settings, out, max(1, local_workers), _checkpoint_bytes(learner)))
     return [Section("this host", (), True, findings), *nodes]
 
 
 # --- nodes ------------------------------------------------------------------------------------------
 
 
-def _nodes(settings: degan.settings.Experiment) -> dict[str, tuple[int, ...]]:
+def _workers_by_node(settings: degan.settings.Experiment) -> dict[str, tuple[int, ...]]:
     """The URL of each node, once, with the node's workers; empty if `peers` is a number."""
     if isinstance(settings.peers, int):
         return {}
@@ -88,18 +88,21 @@ def _nodes(settings: degan.settings.Experiment) -> dict[str, tuple[int, ...]]:
 
 
 def _check_nodes(settings: degan.settings.Experiment, needs: Requirements) -> list[Section]:
-    nodes = _nodes(settings)
+    nodes = _workers_by_node(settings)
     is_own = {url: is_here(url) for url in nodes}
     # The doctor connects as the first worker of this host.
     access, run_key = access_of(settings, min((nodes[url][0] for url in nodes if is_own[url]), default=0))
 
     def check_node(url: str) -> Section:
-        with in_degans_words():
-            findings = look(visit_of(settings, url, needs, is_own[url], access, run_key))
-        named = [finding._replace(seen=as_called(finding.seen), fix=as_called(finding.fix)) for finding in findings]
-        return Section(str(RedisUrl.of(url)), nodes[url], is_own[url], named)
+        with degan_wording():
+            findings = look(node_requirements(settings, url, needs, is_own[url], access, run_key))
+        reworded = [
+            finding._replace(seen=rewrite_commands(finding.seen), fix=rewrite_commands(finding.fix))
+            for finding in findings
+        ]
+        return Section(str(RedisUrl.of(url)), nodes[url], is_own[url], reworded)
 
-    with ThreadPoolExecutor(max_workers=MAX_AT_ONCE) as pool:
+    with ThreadPoolExecutor(max_workers=MAX_PARALLEL_CHECKS) as pool:
         return list(pool.map(check_node, nodes))
 
 
@@ -122,7 +125,7 @@ def is_here(url: str) -> bool:
     return False
 
 
-def _local_redis() -> Finding:
+def _check_local_redis() -> Finding:
     """Check for the server program that the local launcher would start."""
     try:
         return Finding("redis", OK, printable(f"the local launcher would use {servers.find('auto').about()}"))
@@ -133,7 +136,7 @@ def _local_redis() -> Finding:
 # --- this host --------------------------------------------------------------------------------------
 
 
-def _settings(settings: degan.settings.Experiment, file: str) -> Finding:
+def _settings_finding(settings: degan.settings.Experiment, file: str) -> Finding:
     mode = settings.mode.__struct_config__.tag
     where = f"{settings.places} local workers" if isinstance(settings.peers, int) else f"{settings.places} workers"
     return Finding(
@@ -141,7 +144,7 @@ def _settings(settings: degan.settings.Experiment, file: str) -> Finding:
     )
 
 
-def _data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
+def _check_data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
     """Return the training data (None on failure) and a finding. Downloads nothing; image metadata is cached."""
     is_present = False
     try:
@@ -162,11 +165,11 @@ def _data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
     return source, Finding("data", OK, seen)
 
 
-def _learner(settings: degan.settings.Experiment, source: Source | None) -> Learner:
+def _build_learner(settings: degan.settings.Experiment, source: Source | None) -> Learner:
     """Build the networks that a worker trains, on the CPU."""
     side = settings.image_size
-    guessed = WITHOUT_IMAGES.get(settings.data.name) or (CHANNELS.get(settings.data.name, 3), side, side)
-    shape, classes = (guessed, CLASSES) if source is None else (source.sample_shape, len(source.classes))
+    guessed = NON_IMAGE_SHAPES.get(settings.data.name) or (ASSUMED_CHANNELS.get(settings.data.name, 3), side, side)
+    shape, classes = (guessed, ASSUMED_CLASSES) if source is None else (source.sample_shape, len(source.classes))
     return build.build(settings, shape, classes, 0, torch.device("cpu"))
 
 
@@ -179,7 +182,7 @@ def _checkpoint_bytes(learner: Learner) -> int:
     return networks + float_bytes(moments) + 8 * learner.size
 
 
-def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes: int) -> Finding:
+def _check_disk(settings: degan.settings.Experiment, out: Path, local_workers: int, saved_bytes: int) -> Finding:
     """Compare the checkpoints' size with the free space at the run folder, which need not exist yet."""
     run = settings.run
     kept = 0
@@ -187,7 +190,7 @@ def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes
         # The best checkpoint is kept in addition to the newest ones.
         kept = run.keep_checkpoints + bool(run.keep_best and run.evaluate_every)
     # One more checkpoint exists while it is written. The last one is written in any case.
-    needed_bytes = here * (kept + 1) * saved_bytes
+    needed_bytes = local_workers * (kept + 1) * saved_bytes
     folder = next((path for path in (out, *out.absolute().parents) if path.exists()), Path("/"))
     where = printable(str(folder))
     if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):
@@ -196,7 +199,9 @@ def _disk(settings: degan.settings.Experiment, out: Path, here: int, saved_bytes
         free = shutil.disk_usage(folder).free
     except OSError as error:
         return Finding("disk", WARN, printable(f"the free space is unknown ({where}: {error.strerror})"))
-    seen = f"{mib(free)} free in {where}; the checkpoints that are kept take about {mib(needed_bytes)}"
+    seen = (
+        f"{format_bytes(free)} free in {where}; the checkpoints that are kept take about {format_bytes(needed_bytes)}"
+    )
     if free < needed_bytes:
         return Finding("disk", FAIL, seen, "choose another --out, or lower run.keep_checkpoints")
     return Finding("disk", OK, seen)

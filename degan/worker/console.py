@@ -15,13 +15,13 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
-from degan.settings.seats import named
-from degan.utils.logs import EVENTS, LEVELS, LOG, JsonLines, Kind, Log, dated, ignoring_write_errors
+from degan.settings.seats import with_seat_names
+from degan.utils.logs import EVENTS, LEVELS, LOG, JsonLines, Kind, Log, add_timestamps, ignoring_write_errors
 
 BAR_COLUMNS = 24
 
 
-class _Screen(logging.Handler):
+class _StderrHandler(logging.Handler):
     """The logging handler for a worker's standard error.
 
     Attributes:
@@ -53,7 +53,7 @@ class _Screen(logging.Handler):
         if record.levelname == "error" and not self.is_log:
             # Like the error of every other command.
             return f"{text}\n"
-        return dated(text)
+        return add_timestamps(text)
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelname == "progress" and self.has_bar:
@@ -100,7 +100,7 @@ class Console(Log):
     """
 
     def __init__(self, is_quiet: bool = False, is_json: bool = False, stream: TextIO | None = None):
-        self._stderr = _Screen(is_quiet, is_json, stream)
+        self._stderr = _StderrHandler(is_quiet, is_json, stream)
         super().__init__(self._stderr)
         self._is_json = is_json
         self._seats: list[str] = []
@@ -113,23 +113,23 @@ class Console(Log):
         """Whether standard error goes to the worker's log, as under a launcher."""
         return self._stderr.is_log
 
-    def belong_to(self, worker: int, seats: list[str]) -> None:
+    def set_worker(self, worker: int, seats: list[str]) -> None:
         """Set the worker number for JSON lines, and the seat names that replace worker numbers in messages."""
         self._stderr.json_lines.worker = worker
         self._seats = seats
 
     def log_to(self, path: Path) -> None:
         """Append all lines to a file, the earlier ones included, unless standard error goes to that file."""
-        self._stderr.is_log = _is_same(path, self._stderr.stream)
+        self._stderr.is_log = _is_same_file(path, self._stderr.stream)
         if self._stderr.is_log:
-            self.forget_log()
+            self.close_log()
         else:
             super().log_to(path)
         self._record_in(path.parent)
 
     def adopt(self, folder: Path) -> None:
         """Record events in a worker's folder before it is locked, if a launcher has redirected standard error there."""
-        if _is_same(folder / LOG, self._stderr.stream):
+        if _is_same_file(folder / LOG, self._stderr.stream):
             self._record_in(folder)
 
     def _record_in(self, folder: Path) -> None:
@@ -142,13 +142,13 @@ class Console(Log):
     def write(self, kind: Kind, text: str, **fields: object) -> None:
         """Show and log a message, with worker numbers replaced by seat names."""
         if kind == "warning" and self.records_warnings:
-            self._warnings.append(named(text, self._seats))
+            self._warnings.append(with_seat_names(text, self._seats))
             self.record("warning", why=self._warnings[-1])
-        super().write(kind, named(text, self._seats), **fields)
+        super().write(kind, with_seat_names(text, self._seats), **fields)
 
     def error(self, text: str) -> None:
         """Show, log and record the error that ends the worker."""
-        self.record("failed", why=named(text, self._seats))
+        self.record("failed", why=with_seat_names(text, self._seats))
         super().error(f"degan.worker: {text}")
 
     @property
@@ -180,7 +180,7 @@ class Console(Log):
                 logging.captureWarnings(False)
 
 
-def _is_same(path: Path, stream: TextIO) -> bool:
+def _is_same_file(path: Path, stream: TextIO) -> bool:
     """Whether a stream goes to a file."""
     try:
         return os.path.samestat(os.fstat(stream.fileno()), path.stat())

@@ -16,7 +16,7 @@ import degan.settings
 from degan import user_code
 from degan.data import history
 from degan.errors import UsageError
-from degan.research.privacy.resumes import at_resume, with_resumes
+from degan.research.privacy.resumes import record_resume, with_resumes
 from degan.settings import Experiment, relative_paths
 from degan.settings.credentials import access_of
 from degan.settings.loading import FILE
@@ -28,7 +28,7 @@ from degan.storage.runs.lines import read_object
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
 from degan.worker.setup import Setup, shards_json
-from peers.bus.redis.client import server_of
+from peers.bus.redis.client import server_version
 from peers.errors import PeersError
 
 # A grid of samples is square.
@@ -52,7 +52,7 @@ def write_files(setup: Setup, run: Path, is_first: bool, is_start: bool = False)
     if setup.history is not None:
         write_atomically(home / history.FILE, msgspec.json.encode(setup.history))
     write_atomically(home / DATA, setup.found.as_json())
-    write_atomically(home / ENVIRONMENT, start_json(settings, setup.worker, setup.origin.command_line))
+    write_atomically(home / ENVIRONMENT, environment_json(settings, setup.worker, setup.origin.command_line))
 
     if is_first or not (run / SHARDS).exists():
         write_atomically(run / SHARDS, shards_json(setup))
@@ -69,11 +69,11 @@ def _write_reals(setup: Setup, path: Path, is_start: bool) -> None:
         return
     with contextlib.nullcontext() if is_start else setup.learner.observed(setup.origin.is_thread):
         if has_class_rows(setup):
-            sheet = _reals_by_class(setup)
+            image = _reals_by_class(setup)
         else:
-            sheet = grid(setup.sample_reals(GRID_COLUMNS**2), GRID_COLUMNS)
+            image = grid(setup.sample_reals(GRID_COLUMNS**2), GRID_COLUMNS)
     if not path.exists():
-        save_png(path, sheet)
+        save_png(path, image)
 
 
 def has_class_rows(setup: Setup) -> bool:
@@ -98,11 +98,11 @@ def _reals_by_class(setup: Setup) -> np.ndarray:
 def write_privacy(record: dict[str, Any], run: Path, step: int, has_joined: bool, log: Callable[[str], None]) -> None:
     """Record the privacy guarantee for training after `step`. A worker that joins a run repeats no step."""
     earlier = read_object(run / PRIVACY)
-    record = with_resumes(record, earlier) if has_joined else at_resume(record, earlier, step, log)
+    record = with_resumes(record, earlier) if has_joined else record_resume(record, earlier, step, log)
     write_atomically(run / PRIVACY, json.dumps(record))
 
 
-def start_json(settings: Experiment, worker: int, command_line: Sequence[str]) -> str:
+def environment_json(settings: Experiment, worker: int, command_line: Sequence[str]) -> str:
     """The text of environment.json; the launcher's records have the same keys.
 
     Args:
@@ -114,5 +114,5 @@ def start_json(settings: Experiment, worker: int, command_line: Sequence[str]) -
     kind = version = None
     if urls:
         with contextlib.suppress(UsageError, PeersError):
-            kind, version = server_of(urls[worker], access_of(settings, worker)[0])
+            kind, version = server_version(urls[worker], access_of(settings, worker)[0])
     return describe(command_line, {"kind": kind, "version": version, "urls": urls})

@@ -17,7 +17,7 @@ from degan.training.accumulation import Batches
 from degan.training.device import accelerators, make_current, pick_device
 from degan.training.random_generators import seeded
 from peers.bus.redis.diagnosis import printable
-from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
+from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
 
 # The number of samples for `adapt_to`; the whole dataset would take minutes.
 MAX_SAMPLES = 256
@@ -36,21 +36,21 @@ def finding(settings: Experiment, source: Source | None) -> Finding:
         return Finding("device", FAIL, why, fix)
     seen = f"auto: {device} would be used" if settings.device == "auto" else settings.device
     try:
-        seen += _about(device)
+        seen += _describe_gpu(device)
         if source is None:
             return Finding("device", OK, f"{seen}; no step was tried")
         with seeded(settings.seed, device):
-            step_s, is_finite = _step(settings, source, device)
+            step_s, is_finite = _try_step(settings, source, device)
     except (UsageError, RuntimeError, TypeError) as error:
         # Such as a torch without kernels for this GPU, or an operation that the backend lacks.
         why, _, fix = printable(str(error).strip().partition("\n")[0]).partition("; ")
-        return Finding("device", FAIL, f"{seen}; a step fails: {why}", fix or _fix(device))
+        return Finding("device", FAIL, f"{seen}; a step fails: {why}", fix or _suggest_fix(device))
     finally:
         device_memory.release()
 
     seen += f"; a first step took {step_s:.2g} s"
     if device.type == "cuda":
-        seen += f" and {mib(torch.cuda.max_memory_allocated(device))}"
+        seen += f" and {format_bytes(torch.cuda.max_memory_allocated(device))}"
     if not is_finite:
         return Finding("device", WARN, f"{seen}, and its gradient is not finite", "check the data and the loss")
     if settings.device == "auto" and device.type == "cpu" and (others := accelerators()):
@@ -58,19 +58,19 @@ def finding(settings: Experiment, source: Source | None) -> Finding:
     return Finding("device", OK, seen)
 
 
-def _about(device: torch.device) -> str:
+def _describe_gpu(device: torch.device) -> str:
     if device.type != "cuda":
         return ""
     gpu = torch.cuda.get_device_properties(device)
-    return f" ({gpu.name}, {mib(gpu.total_memory)})"
+    return f" ({gpu.name}, {format_bytes(gpu.total_memory)})"
 
 
-def _fix(device: torch.device) -> str:
+def _suggest_fix(device: torch.device) -> str:
     return "correct this" if device.type == "cpu" else "correct this, check torch and the driver, or set device: cpu"
 
 
 @device_memory.in_training
-def _step(settings: Experiment, source: Source, device: torch.device) -> tuple[float, bool]:
+def _try_step(settings: Experiment, source: Source, device: torch.device) -> tuple[float, bool]:
     """Run one training step; returns its time in seconds, and whether the gradient is finite."""
     make_current(device)
     learner = build.of_source(settings, source, 0, device)
@@ -79,15 +79,15 @@ def _step(settings: Experiment, source: Source, device: torch.device) -> tuple[f
     shard = Shard(source, indices, settings.seed, 0, size)
     learner.adapt_to(shard)
     batch = shard.next_batch()
-    whole = (0, learner.size)
+    section = (0, learner.size)
     if settings.optimiser.accumulate > 1:
         batch = Batches.of([batch, shard.next_batch()], not learner.sample_shape)
 
     began_s = time.perf_counter()
-    with learner.passes.on_trial(), loss_trial.watched():
-        gradient, _ = learner.gradients(whole, batch)
+    with learner.passes.trial_mode(), loss_trial.forbid_grad_scaler():
+        gradient, _ = learner.gradients(section, batch)
     if not learner.has_skipped:
-        learner.apply(whole, gradient)
+        learner.apply(section, gradient)
     # Waits for the device.
     is_finite = math.isfinite(float(gradient.sum()))
     return time.perf_counter() - began_s, is_finite

@@ -23,10 +23,10 @@ from degan.data.shard import Shard
 from degan.data.sources import dataset
 from degan.metrics import classifier, dinov2_metrics, utility
 from degan.metrics.dinov2 import Dinov2
-from degan.metrics.utility_evaluator import LEAST
+from degan.metrics.utility_evaluator import MIN_SAMPLES
 from degan.models.backbone import PretrainedNetwork
 from degan.reports.text import duration
-from degan.runtime.baseline import SEEDS
+from degan.runtime.baseline import NUM_SEEDS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.settings.schema.modes.cellular import Cellular
@@ -41,9 +41,9 @@ TIMED_CALLS, TIMED_IMAGES = 3, 16
 # Fixed costs: importing torch, starting a worker and writing its report; and a step's exchange and bookkeeping.
 START_S, STEP_S = 6.0, 0.004
 # A run takes a snapshot about every minute, up to this limit, and evaluates at every fifth snapshot.
-MAX_SNAPSHOTS, SNAPSHOTS_AN_EVALUATION = 30, 5
+MAX_SNAPSHOTS, SNAPSHOTS_PER_EVALUATION = 30, 5
 # Generating a sample costs about this fraction of training on one.
-DRAWING = 0.15
+SAMPLING_COST = 0.15
 
 
 class Machine(NamedTuple):
@@ -73,16 +73,16 @@ class Machine(NamedTuple):
     def __str__(self) -> str:
         return "workers with " + ("a GPU" if self.has_gpu else f"{self.cores:.2g} of the cores each")
 
-    def seconds_of(self, work: Callable[[], object], calls: int = TIMED_CALLS) -> float:
+    def median_time_s(self, work: Callable[[], object], calls: int = TIMED_CALLS) -> float:
         """The median time of a function on one worker's threads. The function must synchronise the device."""
         threads = torch.get_num_threads()
         times_s = []
         torch.set_num_threads(max(1, int(self.cores)))
         try:
             for _ in range(calls):
-                began = time.perf_counter()
+                started_s = time.perf_counter()
                 work()
-                times_s.append(time.perf_counter() - began)
+                times_s.append(time.perf_counter() - started_s)
         finally:
             torch.set_num_threads(threads)
         return float(np.median(times_s))
@@ -109,10 +109,10 @@ def image_s(settings: Pretrained, machine: Machine) -> float:
     """Time the feature extraction of one image on one worker, in seconds. The weights do not affect it."""
     backbone = PretrainedNetwork(2, fine_tune=False).backbone.to(machine.device)
     images = torch.rand(TIMED_IMAGES, 3, settings.image_size, settings.image_size, device=machine.device)
-    return machine.seconds_of(lambda: backbone(images).cpu()) / TIMED_IMAGES
+    return machine.median_time_s(lambda: backbone(images).cpu()) / TIMED_IMAGES
 
 
-def of_discriminant(one_image_s: float, training: int, held_out: int, machine: Machine) -> DurationPlan:
+def plan_pretrained(one_image_s: float, training: int, held_out: int, machine: Machine) -> DurationPlan:
     """Plan a pretrained classifier: training images are processed in parallel, held-out images in turn."""
     seconds = (START_S + one_image_s * training / machine.workers) * machine.slowdown + one_image_s * held_out
     what = f"for the features of {training + held_out:,} images"
@@ -130,40 +130,46 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
     shard = Shard(source, np.arange(size) % len(source), 0, 0, size)
     learner.adapt_to(shard)
     batch = shard.next_batch()
-    whole = (0, learner.size)
+    section = (0, learner.size)
 
     def step() -> None:
-        gradient, losses = learner.gradients(whole, batch)
-        learner.apply(whole, gradient)
+        gradient, losses = learner.gradients(section, batch)
+        learner.apply(section, gradient)
         float(next(iter(losses.values())))
 
     # The first step prepares the kernels.
     step()
-    batch_s = machine.seconds_of(step)
-    sample_s = DRAWING * batch_s / size
-    samples = run.evaluate_samples or LEAST
+    batch_s = machine.median_time_s(step)
+    sample_s = SAMPLING_COST * batch_s / size
+    samples = run.evaluate_samples or MIN_SAMPLES
     evaluation_s = samples * sample_s
     once_s = START_S
     shared_s = 0.0
     if "utility" in run.metrics:
-        training_s = machine.seconds_of(lambda: utility.train(batch.samples, batch.labels, len(source.classes)), 1)
-        evaluation_s += training_s + LEAST * sample_s
-        once_s += SEEDS * (2 * training_s + LEAST * sample_s) if run.has_verdict else training_s
+        training_s = machine.median_time_s(lambda: utility.train(batch.samples, batch.labels, len(source.classes)), 1)
+        evaluation_s += training_s + MIN_SAMPLES * sample_s
+        once_s += NUM_SEEDS * (2 * training_s + MIN_SAMPLES * sample_s) if run.has_verdict else training_s
     if "fd_dinov2" in run.metrics:
         network = Dinov2(machine.device)
         images = batch.samples[:4]
-        features_s = machine.seconds_of(lambda: network.features(images)) / len(images)
+        features_s = machine.median_time_s(lambda: network.features(images)) / len(images)
         evaluation_s += samples * features_s
-        shared_s = features_s * min(1.2 * len(source), dinov2_metrics.TRAINING + 2 * dinov2_metrics.HELD_OUT)
+        shared_s = features_s * min(
+            1.2 * len(source), dinov2_metrics.MAX_TRAIN_IMAGES + 2 * dinov2_metrics.MAX_HELD_OUT_IMAGES
+        )
     elif settings.classifier is None and run.evaluate_every:
-        judge = classifier.Classifier(source.sample_shape, len(source.classes))
-        some = batch.samples.cpu()
-        shared_s = machine.seconds_of(lambda: judge(some).sum().backward()) / size * classifier.samples_to_train(source)
+        metric_network = classifier.Classifier(source.sample_shape, len(source.classes))
+        cpu_samples = batch.samples.cpu()
+        shared_s = (
+            machine.median_time_s(lambda: metric_network(cpu_samples).sum().backward())
+            / size
+            * classifier.samples_to_train(source)
+        )
     slowdown = machine.slowdown
     return Costs(batch_s * slowdown, evaluation_s * slowdown, once_s * slowdown + shared_s)
 
 
-def planned(
+def plan_run(
     settings: Experiment, costs: Costs, machine: Machine, minutes: float, most_steps: int | None = None
 ) -> DurationPlan:
     """Plan a run of about `minutes`. At least half of that time is training, however long the rest takes."""
@@ -176,27 +182,27 @@ def planned(
     # A classifier's verdict trains a second model.
     step_s += batches * costs.batch_s * (settings.classifier is not None and run.has_verdict)
 
-    snapshots = min(max(round(minutes / SNAPSHOTS_AN_EVALUATION), 1) * SNAPSHOTS_AN_EVALUATION, MAX_SNAPSHOTS)
-    evaluations = snapshots // SNAPSHOTS_AN_EVALUATION if run.evaluate_every else 0
-    rest_s = costs.once_s + evaluations * costs.evaluation_s
-    steps = max(60 * minutes - rest_s, 30 * minutes) / step_s
+    snapshots = min(max(round(minutes / SNAPSHOTS_PER_EVALUATION), 1) * SNAPSHOTS_PER_EVALUATION, MAX_SNAPSHOTS)
+    evaluations = snapshots // SNAPSHOTS_PER_EVALUATION if run.evaluate_every else 0
+    overhead_s = costs.once_s + evaluations * costs.evaluation_s
+    steps = max(60 * minutes - overhead_s, 30 * minutes) / step_s
     steps = min(steps, most_steps or steps)
     period = max(1, int(float(f"{steps / snapshots:.2g}")))
     steps = snapshots * period if steps >= snapshots else max(1, round(steps))
 
-    seconds = steps * step_s + rest_s
+    seconds = steps * step_s + overhead_s
     students = ", and then the students' time" * isinstance(mode, OneShot)
     line = (
         f"the run takes about {duration(seconds)} on this machine ({duration(steps * step_s)} for its {steps:,} "
         f"steps){students}; --minutes N writes another length"
     )
-    every = SNAPSHOTS_AN_EVALUATION * period if evaluations else 0
+    every = SNAPSHOTS_PER_EVALUATION * period if evaluations else 0
     return DurationPlan(
         {"steps": steps, "snapshot_every": period, "evaluate_every": every}, steps * batches, seconds, line
     )
 
 
-def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> DurationPlan:
+def plan_experiment(settings: Experiment, workers: int, minutes: float | None) -> DurationPlan:
     """Plan a run of `workers` on this machine; without `minutes`, it has at most `run.steps` steps.
 
     Raises:
@@ -207,17 +213,17 @@ def of_experiment(settings: Experiment, workers: int, minutes: float | None) -> 
     source = data_set.read("train")
     if isinstance(settings.classifier, Pretrained):
         held_out = len(data_set.read("test")) + len(data_set.valid or ())
-        return of_discriminant(image_s(settings.classifier, machine), len(source), held_out, machine)
+        return plan_pretrained(image_s(settings.classifier, machine), len(source), held_out, machine)
     costs = costs_of(settings, source.resized(settings.image_size), machine)
-    return planned(settings, costs, machine, minutes or MINUTES, None if minutes else settings.run.steps)
+    return plan_run(settings, costs, machine, minutes or MINUTES, None if minutes else settings.run.steps)
 
 
-def _print() -> int:
+def _print_plan() -> int:
     text, workers, minutes = sys.argv[1:]
-    plan = of_experiment(degan.settings.build(degan.settings.parse(text)), int(workers), json.loads(minutes))
+    plan = plan_experiment(degan.settings.build(degan.settings.parse(text)), int(workers), json.loads(minutes))
     print(json.dumps(plan._asdict()))
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(console.run("degan", _print))
+    sys.exit(console.run("degan", _print_plan))

@@ -6,7 +6,7 @@ import errno
 
 from degan.errors import UsageError
 from degan.utils.command_names import resume_option
-from degan.utils.console import as_line
+from degan.utils.console import format_os_error
 
 # The fix for an OS error, by errno.
 FIXES = {
@@ -25,7 +25,7 @@ def explain(error: Exception) -> str | None:
     # `peers` explains socket errors.
     if isinstance(error, OSError) and (error.filename or not isinstance(error, ConnectionError | TimeoutError)):
         fix = FIXES.get(error.errno or 0, "correct this")
-        return f"{as_line(error)}; {fix}, and start the worker again with {resume_option()}"
+        return f"{format_os_error(error)}; {fix}, and start the worker again with {resume_option()}"
 
     # Neither Python nor torch on a CPU has an exception type for these.
     runtime_text = text if isinstance(error, RuntimeError) else ""

@@ -18,14 +18,14 @@ import numpy as np
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.checkpoints import MANIFEST, MODEL
-from peers.chaos.faults import BEGIN, LASTING, SAVING, VARIABLE, Fault, FaultPlan, Faults
+from peers.chaos.faults import BEGIN, ENV_VARIABLE, LASTING, SAVING, Fault, FaultPlan, Faults
 from peers.chaos.faulty_bus import inject
 from peers.errors import SetupError
 
 # The learner's methods that first apply received data: parameters, a model or network, and discriminator feedback.
-LOADS = ("load_parameters", "load", "generator_gradient")
+LOAD_METHODS = ("load_parameters", "load", "generator_gradient")
 # The learner's methods that compute gradients: the ones that a worker sends, and its local discriminator's.
-OWN = ("gradients", "feedback", "discriminator_gradient")
+GRADIENT_METHODS = ("gradients", "feedback", "discriminator_gradient")
 
 
 def script(environment: Mapping[str, str], settings: Experiment) -> Faults:
@@ -35,7 +35,7 @@ def script(environment: Mapping[str, str], settings: Experiment) -> Faults:
         UsageError: the script is invalid; the message quotes the bad item.
     """
     try:
-        return Faults.parse(environment.get(VARIABLE, ""), settings.places)
+        return Faults.parse(environment.get(ENV_VARIABLE, ""), settings.places)
     except SetupError as error:
         raise UsageError(str(error)) from None
 
@@ -100,30 +100,30 @@ class FaultInjector:
     def hold(self, learner: object, settings: Experiment) -> None:
         """Wrap the learner's methods with the fault injector."""
         is_parameters = not settings.mode.traits.exchanges_gradients
-        for name in LOADS if is_parameters else ("apply",):
+        for name in LOAD_METHODS if is_parameters else ("apply",):
             if hasattr(learner, name):
-                self._before(learner, name)
-        for name in OWN:
+                self._inject_before(learner, name)
+        for name in GRADIENT_METHODS:
             if hasattr(learner, name):
                 self._poison(learner, name)
 
-    def _before(self, learner: object, name: str) -> None:
+    def _inject_before(self, learner: object, name: str) -> None:
         original = getattr(learner, name)
 
-        def called(*arguments: Any, **named: Any) -> Any:
+        def wrapper(*arguments: Any, **kwargs: Any) -> Any:
             for fault in self._plan.due(self._step, "before_apply"):
                 self._act(fault)
-            return original(*arguments, **named)
+            return original(*arguments, **kwargs)
 
-        setattr(learner, name, called)
+        setattr(learner, name, wrapper)
 
     def _poison(self, learner: object, name: str) -> None:
         original = getattr(learner, name)
 
-        def called(*arguments: Any) -> tuple[np.ndarray, Any]:
+        def wrapper(*arguments: Any) -> tuple[np.ndarray, Any]:
             gradient, losses = original(*arguments)
             if self._is_poisoned:
                 gradient[...] = np.nan
             return gradient, losses
 
-        setattr(learner, name, called)
+        setattr(learner, name, wrapper)

@@ -24,7 +24,7 @@ from degan.storage.artifacts.checkpoints import MANIFEST, Checkpoint
 from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import locate
 from degan.storage.runs.lines import read_object
-from degan.training.frozen import frozen_in
+from degan.training.frozen import frozen_parameters
 from degan.training.names import CLASSIFIER
 from degan.training.protocol import Learner
 
@@ -49,23 +49,23 @@ def load(learner: Learner, settings: Experiment, source: Source, found: DatasetS
     manifest = read_object(file.parent / MANIFEST)
     values = manifest.get("values", {})
     if description.KEY in metadata:
-        described = description.of_metadata(metadata, file)
+        described = description.from_metadata(metadata, file)
         _check_settings(settings, degan.settings.agreed(described.experiment()), described.sample_shape, source)
         _check_scales(settings, found, {kind: str(one) for kind, one in described.preprocessing.scales.items()})
         if described.training.untrained:
-            raise _incomplete(file)
+            raise _incomplete_error(file)
     elif manifest:
         _check_settings(settings, manifest.get("agreed", {}), tuple(values.get("sample_shape", ())), source)
         if manifest.get("agreed", {}).get("keep_local") and "data" not in values:
-            raise _incomplete(file)
-    elif trained := _settings_of_its_run(settings):
+            raise _incomplete_error(file)
+    elif trained := _training_settings(settings):
         _check_settings(settings, trained, source.sample_shape, source)
     else:
         user_code.warn(
             f"init_from: {file.name} does not record its image size and preprocessing, so they are not checked; a file "
             "of degan export records them"
         )
-    _check_classes(named_classes.of_weights(file), source)
+    _check_classes(named_classes.from_weights(file), source)
 
     network = learner.modules[CLASSIFIER]
     prefix = f"{CLASSIFIER}."
@@ -73,9 +73,11 @@ def load(learner: Learner, settings: Experiment, source: Source, found: DatasetS
         tensors = {prefix + name: tensor for name, tensor in tensors.items()}
     try:
         home = file.parent.parent.parent
-        weights = learner_state.below(prefix, Checkpoint(0, tensors, {}, values, {}, home=home).completed(network))
+        weights = learner_state.strip_prefix(
+            prefix, Checkpoint(0, tensors, {}, values, {}, home=home).with_frozen(network)
+        )
         # A checkpoint leaves out the frozen parameters.
-        learner_state.load_tensors(network, frozen_in(network) | weights)
+        learner_state.load_tensors(network, frozen_parameters(network) | weights)
     except ValueError as error:
         raise UsageError(
             f"init_from: {file} does not fit this experiment's classifier ({str(error)[:300]}); use the classifier "
@@ -84,7 +86,7 @@ def load(learner: Learner, settings: Experiment, source: Source, found: DatasetS
     return file
 
 
-def _settings_of_its_run(settings: Experiment) -> dict[str, Any]:
+def _training_settings(settings: Experiment) -> dict[str, Any]:
     """The agreed settings of the run that trained the model, if this site has its folder; else empty."""
     for run in lineage.runs_of_initial_weights(settings.data):
         for file in run.glob(f"w[0-9]*/checkpoints/[0-9]*/{MANIFEST}"):
@@ -95,12 +97,12 @@ def _settings_of_its_run(settings: Experiment) -> dict[str, Any]:
 
 
 def _check_settings(settings: Experiment, trained: dict[str, Any], shape: tuple[int, ...], source: Source) -> None:
-    ours = degan.settings.agreed(settings)
-    for key in [*(key for key in ours if key.startswith("classifier.") and key in trained), *PREPROCESSING]:
-        if ours.get(key) != trained.get(key):
+    agreed = degan.settings.agreed(settings)
+    for key in [*(key for key in agreed if key.startswith("classifier.") and key in trained), *PREPROCESSING]:
+        if agreed.get(key) != trained.get(key):
             raise UsageError(
                 f"{key}: the model of init_from was trained with {trained.get(key)}, but this experiment has "
-                f"{ours.get(key)}; use the model's value"
+                f"{agreed.get(key)}; use the model's value"
             )
     if shape != source.sample_shape:
         raise UsageError(
@@ -109,9 +111,9 @@ def _check_settings(settings: Experiment, trained: dict[str, Any], shape: tuple[
         )
 
 
-def _check_scales(settings: Experiment, found: DatasetSummary, trained: dict[str, str]) -> None:
+def _check_scales(settings: Experiment, summary: DatasetSummary, trained: dict[str, str]) -> None:
     """Check the intensity scaling. With declared data, each site scales by its own bit depth, as in training."""
-    for kind, scale in () if settings.data.is_declared else found.scales.items():
+    for kind, scale in () if settings.data.is_declared else summary.scales.items():
         if trained.get(kind) != scale:
             raise UsageError(
                 f"data.window: this site would scale its {kind} by {scale}, but the model was trained with "
@@ -129,7 +131,7 @@ def _check_classes(names: tuple[str, ...], source: Source) -> None:
         user_code.warn(f"init_from: the model does not name its classes; assuming {few(source.class_names)}, in order")
 
 
-def _incomplete(file: Path) -> UsageError:
+def _incomplete_error(file: Path) -> UsageError:
     return UsageError(
         f"init_from: {file} is incomplete, because the layers of keep_local stayed at the sites; name a site's model"
     )

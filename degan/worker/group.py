@@ -21,7 +21,7 @@ from typing import NamedTuple, TextIO
 from degan.utils.console import open_streams
 from degan.worker.console import Console
 from degan.worker.process.signals import Signals, ThreadSignals
-from peers.vectors.turns import TURNS
+from peers.vectors.turns import VECTOR_LOCK
 
 POLL_S = 0.1
 
@@ -78,7 +78,7 @@ class WorkerThread:
 def run(jobs: Sequence[ThreadJob]) -> int:
     """Run the workers until all have ended, or are asked to leave; returns 0. Must be called from the main thread."""
     open_streams()
-    TURNS.begin()
+    VECTOR_LOCK.begin()
     signals = Signals()
     # The main thread only polls, so a signal need not interrupt it.
     signals.has_begun = True

@@ -26,7 +26,7 @@ from degan.runtime import final_model
 from degan.runtime.mode import Arrays, HasRounds, Mode
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.storage.artifacts.rebuilding import student_of
+from degan.storage.artifacts.rebuilding import load_student
 from degan.storage.runs import attendance, outgoing
 from degan.storage.runs.provenance import BEST, RESULT, Model
 from degan.training import build
@@ -74,16 +74,18 @@ class HandOver:
         settings = self._settings
         if mode.ends_alike:
             saved = mode.state()[0] if outgoing.has_noise(settings) and not settings.has_epsilon else {}
-            self._give_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
+            self._publish_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
         elif (
             mode.bus is not None
             and (settings.mode.traits.evolves or settings.mode.traits.distils)
             and outgoing.is_sent(settings, "final")
         ):
-            with self._warning_of("the organiser did not receive this site's model; repeat the command to send it"):
-                self._give_own(mode.bus)
+            with self._logging_bus_errors(
+                "the organiser did not receive this site's model; repeat the command to send it"
+            ):
+                self._publish_site_model(mode.bus)
 
-    def give_best(self, step: int, is_needed: bool = False, is_taken: bool = False) -> None:
+    def publish_best(self, step: int, is_needed: bool = False, is_taken: bool = False) -> None:
         """Publish the best round's model, unless it is the final one, and list both in the finish mark.
 
         Args:
@@ -95,74 +97,76 @@ class HandOver:
         best = self._best.choice.best
         if bus is None or not self._mode.ends_alike or best is None or (learner := self._best_learner(step)) is None:
             return
-        with self._warning_of("the others will not get the best model from this worker"):
+        with self._logging_bus_errors("the others will not get the best model from this worker"):
             holders = self._best.holders()
-            is_giver = not self._mode.is_shared or len(bus.servers) > 1 or bus.worker == min(holders, default=-1)
-            if best != step and (is_needed or is_giver or not holders):
-                self._give(bus, learner, {}, BEST)
+            is_publisher = not self._mode.is_shared or len(bus.servers) > 1 or bus.worker == min(holders, default=-1)
+            if best != step and (is_needed or is_publisher or not holders):
+                self._publish(bus, learner, {}, BEST)
             if best_models := final_model.models_of(self._settings, learner, {}, best, BEST):
-                final_model.mark(bus, self._settings, self._setup.facts, self._models(step, {}) | best_models, is_taken)
+                final_model.mark(
+                    bus, self._settings, self._setup.facts, self._model_digests(step, {}) | best_models, is_taken
+                )
 
-    def _give_final(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
-        """Publish the final model. See `give_best` for the flags, and `final_model.give` for `saved`."""
+    def _publish_final(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
+        """Publish the final model. See `publish_best` for the flags, and `final_model.give` for `saved`."""
         bus = self._mode.bus
         settings = self._settings
         if bus is None:
             return
-        with self._warning_of("a worker that was away will not get the final model from this one"):
+        with self._logging_bus_errors("a worker that was away will not get the final model from this one"):
             if settings.bus.keep_result_h and (is_needed or len(bus.servers) > 1):
-                self._give(bus, self._setup.learner, saved, RESULT, self._alone_steps())
-            final_model.mark(bus, settings, self._setup.facts, self._models(step, saved), is_taken)
+                self._publish(bus, self._setup.learner, saved, RESULT, self._alone_steps())
+            final_model.mark(bus, settings, self._setup.facts, self._model_digests(step, saved), is_taken)
 
-    def _give_own(self, bus: Bus) -> None:
+    def _publish_site_model(self, bus: Bus) -> None:
         """Publish this site's model, in a mode in which each site ends with a different model."""
         if self._settings.mode.traits.evolves:
-            self._give(bus, self._setup.learner, {}, RESULT)
+            self._publish(bus, self._setup.learner, {}, RESULT)
             final_model.mark(bus, self._settings, self._setup.facts)
             return
 
         # The finish mark was written with the bundle.
         shape = self._setup.learner.sample_shape
         classes = len(self._setup.classes)
-        network = student_of(self._settings, self._home, shape, classes)
+        network = load_student(self._settings, self._home, shape, classes)
         if network is not None and student.is_finished(self._settings, self._home):
             learner = self._new_learner()
             learner.modules[CLASSIFIER].load_state_dict(network.state_dict())
-            self._give(bus, learner, {}, RESULT)
+            self._publish(bus, learner, {}, RESULT)
 
-    def _give(self, bus: Bus, learner: Learner, saved: Arrays, board: str, alone_steps: int = 0) -> None:
+    def _publish(self, bus: Bus, learner: Learner, saved: Arrays, board: str, alone_steps: int = 0) -> None:
         setup = self._setup
         final_model.give(bus, self._settings, learner, setup.facts, saved, alone_steps, len(setup.classes), board)
 
     @contextlib.contextmanager
-    def _warning_of(self, consequence: str) -> Iterator[None]:
+    def _logging_bus_errors(self, consequence: str) -> Iterator[None]:
         """A context that logs a bus error instead of raising it, because the training is not at risk."""
         try:
             yield
         except BusError as error:
             self._log(f"{error}; {consequence}")
 
-    def offer_again(self, bus: Bus, step: int, saved: Arrays, is_taken: bool, take: Callable[[], object]) -> bool:
+    def offer_again(self, bus: Bus, step: int, saved: Arrays, is_taken: bool, fetch: Callable[[], object]) -> bool:
         """Publish the models again when a finished worker restarts; its learner holds the final one.
 
         Args:
-            take: finishes the worker with the others' model, if any; called if this worker had fetched a different
+            fetch: finishes the worker with the others' model, if any; called if this worker had fetched a different
                 model.
 
         Returns:
-            False if `take` has finished the worker.
+            False if `fetch` has finished the worker.
         """
-        self.take_best(bus, step)
-        models = self._models(step, saved)
+        self.fetch_best(bus, step)
+        models = self._model_digests(step, saved)
         if (learner := self._best_learner(step)) is not None and (best := self._best.choice.best) is not None:
             models |= final_model.models_of(self._settings, learner, {}, best, BEST)
         plan = final_model.reoffer(bus, self._settings, self._setup.learner, self._setup.facts, models)
-        if plan.warning and is_taken and take():
+        if plan.warning and is_taken and fetch():
             return False
 
         if plan.must_mark:
-            self._give_final(step, saved, plan.must_give, is_taken)
-            self.give_best(step, is_needed=True, is_taken=is_taken)
+            self._publish_final(step, saved, plan.must_give, is_taken)
+            self.publish_best(step, is_needed=True, is_taken=is_taken)
         if plan.warning:
             fix = f"to get the agreed model, move {self._checkpoints.path(step)} away and repeat the command"
             self._log(f"warning: {plan.warning}; {fix}")
@@ -172,7 +176,7 @@ class HandOver:
 
     # --- fetching -----------------------------------------------------------------------------
 
-    def take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin, int] | None:
+    def fetch_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin, int] | None:
         """Load the others' final model; returns its origin and its step, or None if they have not finished.
 
         Args:
@@ -181,15 +185,19 @@ class HandOver:
         """
         settings = self._settings
         setup = self._setup
-        taken = final_model.take(bus, settings, setup.learner, setup.facts, restore)
+        origin = final_model.take(bus, settings, setup.learner, setup.facts, restore)
         steps = final_model.vote(bus, settings).step or settings.run.steps
-        if taken is None and (taken := unmarked_result.take(bus, setup, restore)) and not outgoing.has_noise(settings):
+        if (
+            origin is None
+            and (origin := unmarked_result.take(bus, setup, restore))
+            and not outgoing.has_noise(settings)
+        ):
             # The organiser can read only the current format.
-            self._give_final(steps, {}, is_needed=True, is_taken=True)
+            self._publish_final(steps, {}, is_needed=True, is_taken=True)
 
         is_new_site = settings.security.study is not None and restore is None
-        if taken is None:
-            if is_new_site and (seats := final_model.finished_with_other_terms(bus, settings)):
+        if origin is None:
+            if is_new_site and (seats := final_model.finished_with_other_settings(bus, settings)):
                 self._log(
                     f"{', '.join(seats)} completed the study before its seats or timeouts changed; this site gets the "
                     "model when one of them repeats its command with a new invitation"
@@ -204,13 +212,15 @@ class HandOver:
                 "samples. To train again, the organiser changes a setting, such as seed, and invites all sites"
             )
         else:
-            self._log(f"the others have finished without this worker; it has the final model from worker {taken.giver}")
-        if taken.alone_steps:
+            self._log(
+                f"the others have finished without this worker; it has the final model from worker {origin.giver}"
+            )
+        if origin.alone_steps:
             unit = "rounds" if isinstance(self._mode, HasRounds) else "steps"
-            self._log(f"worker {taken.giver} has trained {taken.alone_steps} of the {steps} {unit} alone")
-        return taken, steps
+            self._log(f"worker {origin.giver} has trained {origin.alone_steps} of the {steps} {unit} alone")
+        return origin, steps
 
-    def take_best(self, bus: Bus, last_step: int) -> None:
+    def fetch_best(self, bus: Bus, last_step: int) -> None:
         """Fetch and save the best round's model if this worker lacks it. Its final checkpoint must exist."""
         best = self._best.choice.best
         if best is None or best in self._checkpoints.steps() or not outgoing.is_sent(self._settings, BEST):
@@ -221,17 +231,17 @@ class HandOver:
             setup = dataclasses.replace(self._setup, learner=learner)
             self._checkpoints.save(setup.checkpoint(best, ({}, {}), is_taken=True))
 
-    def mark_taken(self, bus: Bus, step: int) -> None:
+    def mark_fetched(self, bus: Bus, step: int) -> None:
         """Write the finish mark, after the fetched models have been saved."""
         with contextlib.suppress(BusError):
-            final_model.mark_taken(bus, self._settings, self._setup.facts, self._models(step, {}))
+            final_model.mark_fetched(bus, self._settings, self._setup.facts, self._model_digests(step, {}))
 
     # --- the models ---------------------------------------------------------------------------
 
-    def _models(self, step: int, saved: Arrays) -> dict[str, Model]:
+    def _model_digests(self, step: int, saved: Arrays) -> dict[str, Model]:
         """The digests for the finish mark; needed only if workers may be absent, or may stop early."""
-        is_kept = attendance.is_kept(self._settings) or self._settings.run.patience
-        return final_model.models_of(self._settings, self._setup.learner, saved, step) if is_kept else {}
+        needs_digests = attendance.has_dynamic_membership(self._settings) or self._settings.run.patience
+        return final_model.models_of(self._settings, self._setup.learner, saved, step) if needs_digests else {}
 
     def _best_learner(self, last_step: int) -> Learner | None:
         best = self._best.choice.best
@@ -251,9 +261,9 @@ class HandOver:
         try:
             learner = self._new_learner()
             checkpoint = self._checkpoints.load(step)
-            model = checkpoint.completed(next(iter(learner.modules.values())))
+            model = checkpoint.with_frozen(next(iter(learner.modules.values())))
             for name, module in learner.modules.items():
-                learner_state.load_tensors(module, learner_state.below(f"{name}.", model))
+                learner_state.load_tensors(module, learner_state.strip_prefix(f"{name}.", model))
         except (UsageError, ValueError) as error:
             self._log(f"the checkpoint of {self._settings.unit} {step} cannot be handed over: {error}")
             return None

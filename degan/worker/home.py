@@ -19,12 +19,12 @@ from degan.utils.logs import EVENTS, LOG, Log
 from degan.utils.pid_files import hold, holder
 
 # The time that a replaced worker has to end, after each signal.
-TAKEOVER_S = 10.0
+TAKEOVER_TIMEOUT_S = 10.0
 POLL_S = 0.1
 
 
 @contextlib.contextmanager
-def held(folder: Path, worker: int, log: Log) -> Iterator[None]:
+def locked(folder: Path, worker: int, log: Log) -> Iterator[None]:
     """Create and lock the folder, and log into it. It is removed again if the worker writes nothing else.
 
     Raises:
@@ -67,14 +67,14 @@ def lock(folder: Path, worker: int) -> IO[str]:
 
 def take_over(folder: Path, worker: int, log: Callable[[str], None]) -> None:
     """End the process that holds a folder, by SIGTERM and then SIGKILL. Raises UsageError if it survives."""
-    for ending in (signal.SIGTERM, signal.SIGKILL):
+    for signum in (signal.SIGTERM, signal.SIGKILL):
         pid = holder(folder / "pid")
         if pid is None:
             break
-        log(f"taking worker {worker} over from process {pid}, which gets a {ending.name}")
+        log(f"taking worker {worker} over from process {pid}, which gets a {signum.name}")
         with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, ending)
-        deadline = time.monotonic() + TAKEOVER_S
+            os.kill(pid, signum)
+        deadline = time.monotonic() + TAKEOVER_TIMEOUT_S
         while _is_held(folder, pid) and time.monotonic() < deadline:
             time.sleep(POLL_S)
     if folder.exists():
@@ -88,10 +88,10 @@ def _is_held(folder: Path, pid: int) -> bool:
 
 def _remove_if_unused(folder: Path, log: Log) -> None:
     with contextlib.suppress(OSError):
-        ours = {folder / "pid", folder / EVENTS} | ({log.log_file} if log.log_file else set())
-        if set(folder.iterdir()) <= ours:
-            log.forget_log()
-            for path in ours:
+        own_files = {folder / "pid", folder / EVENTS} | ({log.log_file} if log.log_file else set())
+        if set(folder.iterdir()) <= own_files:
+            log.close_log()
+            for path in own_files:
                 path.unlink(missing_ok=True)
             folder.rmdir()
             folder.parent.rmdir()

@@ -23,28 +23,28 @@ from degan.storage.runs import lock
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
 from degan.utils.console import open_streams
-from degan.utils.logs import LOG, undated
+from degan.utils.logs import LOG, strip_timestamp
 from degan.worker import __main__ as program
 from degan.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.worker.process.signals import CancelledError, Signals, ThreadSignals
 
 HOST = "127.0.0.1"
 # The number of log lines quoted in a failed worker's error, unless its own error is longer.
-LAST = 12
-ERROR = "degan.worker: "
+LOG_TAIL_LINES = 12
+ERROR_PREFIX = "degan.worker: "
 POLL_S = 0.1
 # How long to wait for cancelled workers. One that is still loading its data ends later, without touching its folder.
 CANCEL_S = 10.0
-PLAIN_EVERY_S = 10.0
+PLAIN_OUTPUT_INTERVAL_S = 10.0
 
 
 def run_one(settings: Experiment, worker: int, folder: Path, resume: bool) -> None:
     """Train one worker in the calling thread. Raises RunError."""
     from degan.training.device import current_restored
 
-    with file_of(settings) as file, _signals_restored(), current_restored():
-        if code := _work(worker, file, folder, resume, OWN_PROCESS):
-            raise RunError(f"worker {worker} ended with the code {code}" + last_lines(folder, worker))
+    with settings_file(settings) as file, _signals_restored(), current_restored():
+        if code := _run_worker(worker, file, folder, resume, OWN_PROCESS):
+            raise RunError(f"worker {worker} ended with the code {code}" + log_tails(folder, worker))
     check_trained(folder, worker)
 
 
@@ -66,18 +66,18 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
     log = Output()
     signals = Signals()
     errors = list[str]()
-    if held_out.has_one_shard(settings):
-        log.warn(f"warning: {held_out.ONE_SHARD}")
+    if held_out.has_identical_shards(settings):
+        log.warn(f"warning: {held_out.SAME_DATA_WARNING}")
     with lock.held(folder, log.warn):
-        with _on_one_redis(settings) as file, _warnings_shown():
+        with _serving_redis(settings) as file, _warnings_shown():
             workers = [_Thread(number, file, folder, resume, signals, errors) for number in range(settings.places)]
             board = ProgressBoard(RunFolder(folder), workers, settings.run.steps, settings)
-            with table.display(board, log, PLAIN_EVERY_S) as display:
+            with table.display(board, log, PLAIN_OUTPUT_INTERVAL_S) as display:
                 for worker in workers:
                     worker.start()
                 is_interrupted = _wait(workers, signals, display.update)
         if any(row.record.step for row in board.rows):
-            log.log(table.aligned(board.rows))
+            log.log(table.format_table(board.rows))
             pages.report(folder, log)
     if is_interrupted:
         if has_checkpoint(folder):
@@ -109,12 +109,12 @@ class _Thread(threading.Thread):
 
     def stage(self) -> str:
         """The worker's last log line."""
-        return undated("".join(self._stream.getvalue().splitlines()[-1:])).removeprefix("starting: ")
+        return strip_timestamp("".join(self._stream.getvalue().splitlines()[-1:])).removeprefix("starting: ")
 
     def run(self) -> None:
         origin = ProcessContext(signals=self.signals, stream=self._stream)
         try:
-            code = _work(self.number, self._file, self._folder, self._resume, origin)
+            code = _run_worker(self.number, self._file, self._folder, self._resume, origin)
         except CancelledError:
             return None
         except BaseException:  # An uncaught exception, `sys.exit` included, would end the thread silently.
@@ -127,7 +127,7 @@ class _Thread(threading.Thread):
         self._outcome = "finished"
 
     def _fail(self, how: str) -> None:
-        self._errors.append(f"worker {self.number} {how}:" + _ending(self._stream.getvalue().splitlines()))
+        self._errors.append(f"worker {self.number} {how}:" + _log_tail(self._stream.getvalue().splitlines()))
         self._outcome = "died"
         self._all_signals.is_leaving = True
 
@@ -157,9 +157,9 @@ def _cancel(workers: Sequence[_Thread]) -> None:
         worker.join(max(0.0, deadline_s - time.monotonic()))
 
 
-def _work(worker: int, file: Path, folder: Path, resume: bool, origin: ProcessContext) -> int:
-    words = [str(worker), "--config", str(file), "--out", str(folder), *(["--resume", "latest"] if resume else [])]
-    return program.main(words, origin)
+def _run_worker(worker: int, file: Path, folder: Path, resume: bool, origin: ProcessContext) -> int:
+    argv = [str(worker), "--config", str(file), "--out", str(folder), *(["--resume", "latest"] if resume else [])]
+    return program.main(argv, origin)
 
 
 def has_checkpoint(folder: Path, worker: int | None = None) -> bool:
@@ -170,25 +170,25 @@ def has_checkpoint(folder: Path, worker: int | None = None) -> bool:
 def check_trained(folder: Path, worker: int) -> None:
     """Raise RunError if a worker has no checkpoint; every worker saves at its end, even when it is stopped."""
     if not has_checkpoint(folder, worker):
-        raise RunError(f"worker {worker} ended before its first step" + last_lines(folder, worker))
+        raise RunError(f"worker {worker} ended before its first step" + log_tails(folder, worker))
 
 
-def last_lines(folder: Path, *workers: int | str) -> str:
+def log_tails(folder: Path, *workers: int | str) -> str:
     """The tails of the workers' logs, to append to an error."""
     logs = [folder / f"w{worker}" / LOG for worker in workers]
-    return "".join(_ending(log.read_text(errors="replace").splitlines()) for log in logs if log.exists())
+    return "".join(_log_tail(log.read_text(errors="replace").splitlines()) for log in logs if log.exists())
 
 
-def _ending(lines: Sequence[str]) -> str:
+def _log_tail(lines: Sequence[str]) -> str:
     """The last lines of a worker's log; a multi-line error in full, because its first line has the cause."""
-    lines = [undated(line) for line in lines]
-    marked = [number for number, line in enumerate(lines) if line.startswith((ERROR, "starting"))]
-    is_long_error = bool(marked) and lines[marked[-1]].startswith(ERROR) and marked[-1] < len(lines) - 1
-    return "".join(f"\n{line}" for line in lines[marked[-1] if is_long_error else -LAST :])
+    lines = [strip_timestamp(line) for line in lines]
+    markers = [number for number, line in enumerate(lines) if line.startswith((ERROR_PREFIX, "starting"))]
+    is_long_error = bool(markers) and lines[markers[-1]].startswith(ERROR_PREFIX) and markers[-1] < len(lines) - 1
+    return "".join(f"\n{line}" for line in lines[markers[-1] if is_long_error else -LOG_TAIL_LINES :])
 
 
 @contextlib.contextmanager
-def file_of(settings: Experiment) -> Iterator[Path]:
+def settings_file(settings: Experiment) -> Iterator[Path]:
     """Write the settings to a temporary file, from which the workers read them."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         file = Path(temporary, FILE)
@@ -197,7 +197,7 @@ def file_of(settings: Experiment) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def _on_one_redis(settings: Experiment) -> Iterator[Path]:
+def _serving_redis(settings: Experiment) -> Iterator[Path]:
     """Serve a Redis in a thread, and yield a settings file with its address."""
     from launch.local.fake import serving
 
@@ -208,7 +208,7 @@ def _on_one_redis(settings: Experiment) -> Iterator[Path]:
     values = dict(degan.settings.parse(degan.settings.dump(settings)))
     with serving() as port:
         peers = [f"redis://{HOST}:{port}"] * settings.places
-        with file_of(degan.settings.build(values | {"peers": peers})) as file:
+        with settings_file(degan.settings.build(values | {"peers": peers})) as file:
             yield file
 
 
@@ -230,11 +230,11 @@ def _warnings_shown() -> Iterator[None]:
 def _signals_restored() -> Iterator[None]:
     """Restore the signal handlers that a worker replaces."""
     names = signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP
-    before = {name: signal.getsignal(name) for name in names}
+    handlers = {name: signal.getsignal(name) for name in names}
     try:
         yield
     finally:
-        for name, handler in before.items():
+        for name, handler in handlers.items():
             # Outside the main thread nothing was replaced, and `signal.signal` would fail.
             if handler is not None and signal.getsignal(name) != handler:
                 signal.signal(name, handler)

@@ -12,19 +12,25 @@ from pathlib import Path
 import degan.settings
 from degan.errors import UsageError
 from degan.metrics import held_out
-from degan.research.privacy.start import at_start
+from degan.research.privacy.start import log_guarantee
 from degan.runtime import dispatch
 from degan.runtime.context import Context
 from degan.runtime.final_model import StopRequestedError
-from degan.runtime.guarantee import releases_of
-from degan.storage.artifacts.checkpoints import SEATS, Checkpoints, check_same_data, check_same_experiment, read
+from degan.runtime.guarantee import count_releases
+from degan.storage.artifacts.checkpoints import (
+    WORKER_COUNT_KEY,
+    Checkpoints,
+    check_same_data,
+    check_same_experiment,
+    read,
+)
 from degan.storage.runs import attendance
 from degan.storage.runs.outgoing import has_noise
 from degan.worker import capacity, home, model_testing, site_check, site_report, trackers, verdict
 from degan.worker.console import Console
 from degan.worker.evaluating_site import EvaluatingSite
 from degan.worker.faults import FaultInjector, script
-from degan.worker.isolation import AwaitedError
+from degan.worker.isolation import RecoverableIsolationError
 from degan.worker.loop import Loop
 from degan.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.worker.process.signals import Signals, ThreadSignals
@@ -77,7 +83,7 @@ class Incarnation:
         setup, _ = self._set_up()
         if settings.mode.is_own:
             rehearse(settings, setup.learner)
-        at_start(settings, log, releases=releases_of(settings, setup.learner))
+        log_guarantee(settings, log, releases=count_releases(settings, setup.learner))
         site_check.conclude(setup.found, log)
         self._private_site(setup, is_dry=True)
         who = settings.name_of(self.worker) + ("" if settings.seats else f" of {settings.places}")
@@ -109,7 +115,7 @@ class Incarnation:
             return self._test_only(setup)
         if self.worker == 0:
             # The guarantee covers all workers, so one records it.
-            setup.privacy = at_start(settings, log, releases=releases_of(settings, setup.learner))
+            setup.privacy = log_guarantee(settings, log, releases=count_releases(settings, setup.learner))
         if self.may_take_over:
             home.take_over(self.folder, self.worker, log)
 
@@ -127,14 +133,14 @@ class Incarnation:
             unit=settings.unit,
         )
         # Check before the rendezvous, so that the others do not wait for a worker that is refused.
-        steps = self._resumable(checkpoints, setup)
+        steps = self._resumable_steps(checkpoints, setup)
         site = self._private_site(setup)
 
         self.signals.check_cancelled()
         # Install the handlers before writing the pid, whose reader may send a signal.
         self.signals.install(is_site=settings.security.study is not None)
-        reading = contextlib.closing(setup.shard)
-        with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup), reading:
+        closing_shard = contextlib.closing(setup.shard)
+        with home.locked(self.folder, self.worker, self.console), self._reporting_failure(setup), closing_shard:
             mode = None
             progress = WorkerProgress(self.console, settings)
             try:
@@ -143,7 +149,7 @@ class Incarnation:
                 hooks = injector.begin, progress.note, progress.evaluating
                 loop = Loop(setup, mode, self.out, checkpoints, steps, self.signals, log, *hooks)
                 setup.watch(loop.record)
-                step = loop.run(may_be_late=self.resume is not None and attendance.is_kept(settings))
+                step = loop.run(may_be_late=self.resume is not None and attendance.has_dynamic_membership(settings))
             except StopRequestedError as error:
                 log(f"stopped while waiting for the others: {error}")
                 self.console.record("stopped")
@@ -152,14 +158,14 @@ class Incarnation:
                 if isinstance(error, DisagreementError | DuplicateError) and mode is not None and mode.bus is not None:
                     mode.bus.leave_notice(str(error))
                 raise UsageError(str(error)) from None
-            except (PeersError, AwaitedError) as error:
+            except (PeersError, RecoverableIsolationError) as error:
                 return self._after_losing_peers(error)
             finally:
                 progress.close()
                 if mode is not None:
                     mode.close()
 
-            report = functools.partial(site_report.leave, setup, self.out, step, self.console.warn)
+            report = functools.partial(site_report.publish, setup, self.out, step, self.console.warn)
             setup.finish(None if loop.has_left else step, report)
             self.console.record("stopped" if loop.has_left else "finished")
             report()
@@ -171,7 +177,7 @@ class Incarnation:
                 )
             else:
                 has_lone_models = settings.run.cross_test and not loop.has_left
-                exchange = model_testing.around_verdict(setup, self.folder, step, self.console, self._is_stopped)
+                exchange = model_testing.cross_testing(setup, self.folder, step, self.console, self._is_stopped)
                 with exchange if has_lone_models else contextlib.nullcontext():
                     (self.conclude or verdict.conclude)(setup, self.out, step, self.console, self.signals)
             if (settings.run.share_verdict or settings.run.cross_test) and not loop.has_left:
@@ -184,11 +190,11 @@ class Incarnation:
         if self.may_take_over:
             home.take_over(self.folder, self.worker, self.console.log)
         if self.resume is None:
-            self._resumable(Checkpoints(self.folder / "checkpoints", keep=1), setup)
+            self._resumable_steps(Checkpoints(self.folder / "checkpoints", keep=1), setup)
 
         site = EvaluatingSite(setup, self.out, self.console, self._is_stopped, self._test_setup)
         self.signals.install(is_site=self.settings.security.study is not None)
-        with home.held(self.folder, self.worker, self.console), self._reporting_failure(setup):
+        with home.locked(self.folder, self.worker, self.console), self._reporting_failure(setup):
             self.signals.has_begun = True
             try:
                 step = site.test(self.may_take_over)
@@ -201,7 +207,7 @@ class Incarnation:
             except PeersError as error:
                 return self._after_losing_peers(error)
             self.console.record("finished")
-            site_report.leave(site.setup, self.out, step, self.console.warn)
+            site_report.publish(site.setup, self.out, step, self.console.warn)
             return 0
 
     def _test_setup(self) -> Setup:
@@ -225,7 +231,7 @@ class Incarnation:
         except (Exception, SystemExit) as error:
             # A refused site may not hold the seat, and one that has lost the relay cannot report.
             if self.signals.has_begun and not isinstance(error.__context__, SetupError):
-                site_report.leave(setup, self.out, None, self.console.warn)
+                site_report.publish(setup, self.out, None, self.console.warn)
             raise
 
     def _set_up(self) -> tuple[Setup, FaultPlan]:
@@ -284,10 +290,10 @@ class Incarnation:
             tell=progress.tell,
         )
 
-    def _after_losing_peers(self, error: PeersError | AwaitedError) -> int | None:
+    def _after_losing_peers(self, error: PeersError | RecoverableIsolationError) -> int | None:
         """Log the consequence of a communication error; the return value is as for `live`."""
         is_leaving = self.signals.is_leaving
-        may_wait = isinstance(error, BusError | AwaitedError) and self.settings.bus.on_isolation == "wait"
+        may_wait = isinstance(error, BusError | RecoverableIsolationError) and self.settings.bus.on_isolation == "wait"
         if isinstance(error, LeaseExpiredError):
             if is_leaving:
                 self.console.log(f"{error}; stopping, as this worker was told to")
@@ -303,7 +309,7 @@ class Incarnation:
         self.console.log(f"{error}; {plan}")
         return None
 
-    def _resumable(self, checkpoints: Checkpoints, setup: Setup) -> list[int]:
+    def _resumable_steps(self, checkpoints: Checkpoints, setup: Setup) -> list[int]:
         """The steps that this worker may resume from, newest last. Raises UsageError for another run's checkpoints."""
         settings = self.settings
         log = self.console.log
@@ -314,7 +320,7 @@ class Incarnation:
             return []
 
         if self.resume == "latest":
-            steps = checkpoints.whole_steps()
+            steps = checkpoints.intact_steps()
         elif (path := Path(self.resume).resolve()).parent == checkpoints.folder.resolve():
             steps = [read(path).step]
         else:
@@ -325,9 +331,9 @@ class Incarnation:
 
         newest = checkpoints.load(steps[-1])
         check_same_experiment(newest, degan.settings.agreed(settings), str(checkpoints.folder / f"{newest.step:06d}"))
-        before = newest.agreed.get(SEATS, settings.workers)
-        if before != settings.workers:
-            dealt = "; the samples are split again" if settings.deals_samples else ""
-            log(f"the run had {before} workers, and has {settings.workers} from now on{dealt}")
+        previous_workers = newest.agreed.get(WORKER_COUNT_KEY, settings.workers)
+        if previous_workers != settings.workers:
+            note = "; the samples are split again" if settings.splits_one_dataset else ""
+            log(f"the run had {previous_workers} workers, and has {settings.workers} from now on{note}")
         check_same_data(newest.step, newest.values, setup.found, log, setup.history, setup.changes, settings.unit)
         return steps

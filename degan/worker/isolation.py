@@ -30,7 +30,7 @@ class IsolatedError(Exception):
     """The worker ends alone, because it has lost all of its peers. The message has the first step without them."""
 
 
-class AwaitedError(IsolatedError):
+class RecoverableIsolationError(IsolatedError):
     """An IsolatedError after which the worker waits for the others and continues."""
 
 
@@ -76,11 +76,11 @@ class Isolation:
                 self._since = step
                 self._since_s = now_s
                 self._lost = company.lost
-                self._log(f"alone since {self._unit} {step}: {self._who()} unreachable; {self._plan()}")
+                self._log(f"alone since {self._unit} {step}: {self._describe_lost()} unreachable; {self._plan()}")
             self.must_stop = self._stops and now_s - self._since_s >= self._timeout_s
         elif self._since is not None:
             self._stretches.append((self._since, self._step))
-            who = f"worker {_names(company.live)} is back" if company.live else "the others have finished"
+            who = f"worker {_join_numbers(company.live)} is back" if company.live else "the others have finished"
             self._log(f"{who}; trained alone from {self._unit} {self._since} to {self._step}")
             self._since = None
             self.must_stop = False
@@ -100,12 +100,14 @@ class Isolation:
                 parts = ", ".join(f"from {self._unit} {first} to {last}" for first, last in self._stretches)
                 self._log(f"trained alone {parts} (of {self._steps})")
             return
-        alone = f"trained alone since {self._unit} {self._since} (of {self._steps}): {self._who()} unreachable"
+        alone = (
+            f"trained alone since {self._unit} {self._since} (of {self._steps}): {self._describe_lost()} unreachable"
+        )
         if is_requested:
             self._log(alone)
         elif self.must_stop and self._step < self._steps:
             fix = "" if self._mode == "wait" else f"; start all workers again with {resume_option()}"
-            error = AwaitedError if self._mode == "wait" else IsolatedError
+            error = RecoverableIsolationError if self._mode == "wait" else IsolatedError
             raise error(
                 f"{alone} and did not come back within {self._timeout_s:g} s (connect_timeout_s); this worker stopped "
                 f"after {self._unit} {self._step}{fix}"
@@ -113,9 +115,9 @@ class Isolation:
         else:
             raise IsolatedError(f"{alone}; since then the model has learned from this worker's own data only")
 
-    def _who(self) -> str:
+    def _describe_lost(self) -> str:
         several = len(self._lost) > 1
-        return f"worker{'s' if several else ''} {_names(self._lost)} {'are' if several else 'is'}"
+        return f"worker{'s' if several else ''} {_join_numbers(self._lost)} {'are' if several else 'is'}"
 
     def _plan(self) -> str:
         if self._stops:
@@ -124,5 +126,5 @@ class Isolation:
         return "continuing alone (bus.on_isolation: go_on)"
 
 
-def _names(workers: tuple[int, ...]) -> str:
+def _join_numbers(workers: tuple[int, ...]) -> str:
     return ", ".join(map(str, workers))

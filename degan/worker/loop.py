@@ -27,7 +27,7 @@ from degan.utils.command_names import resume_option
 from degan.worker import describe
 from degan.worker.best_round import BestRound
 from degan.worker.hand_over import HandOver
-from degan.worker.isolation import AwaitedError, IsolatedError
+from degan.worker.isolation import IsolatedError, RecoverableIsolationError
 from degan.worker.membership import Membership
 from degan.worker.monitor import Monitor
 from degan.worker.process.cores import Cores
@@ -103,13 +103,13 @@ class Loop:
         """
         steps = self._settings.run.steps
         newest = max(self._resume_from, default=0)
-        has_finished = newest >= steps or choice.of_checkpoint(self._newest_values()).ended is not None
+        has_finished = newest >= steps or choice.from_checkpoint(self._newest_values()).ended is not None
         trained_on = self._newest_values().get("data_digest")
         self.is_outdated = has_finished and trained_on not in (None, self._setup.found.digest)
         if self._mode.bus is not None and self._mode.ends_alike:
-            if has_finished and attendance.is_kept(self._settings):
+            if has_finished and attendance.has_dynamic_membership(self._settings):
                 return self._offer_result(self._mode.bus, newest)
-            if not has_finished and (may_be_late or self._resume_from) and (last := self._take_result(self._mode.bus)):
+            if not has_finished and (may_be_late or self._resume_from) and (last := self._fetch_result(self._mode.bus)):
                 return last
 
         step = self._begin()
@@ -125,7 +125,7 @@ class Loop:
         except StalledError as error:
             if self._settings.bus.on_isolation == "wait":
                 self._save_last_round()
-                raise AwaitedError(str(error)) from None
+                raise RecoverableIsolationError(str(error)) from None
             if not self._mode.company().is_isolated:
                 raise
             fix = f"start all workers again with {resume_option()}"
@@ -147,7 +147,7 @@ class Loop:
         self._share_cores()
         if step == 0:
             monitor.show(step)
-        monitor.begin_line(step, self._trained_s)
+        monitor.begin_stats(step, self._trained_s)
         if stop.is_agreed:
             # The run that this worker has joined stops at exactly this step.
             return self._leave(step, StopDecision.STOP_TOGETHER)
@@ -171,26 +171,26 @@ class Loop:
                 self._log(str(error))
                 step -= 1
                 continue
-            company = mode.company()
-            self._membership.note(step, company, has_trained=bool(losses) or self._setup.shard.drawn != drawn)
-            stop.note_step(step, company, time.monotonic())
-            monitor.note_step(step, losses, company)
+            membership = mode.company()
+            self._membership.note(step, membership, has_trained=bool(losses) or self._setup.shard.drawn != drawn)
+            stop.note_step(step, membership, time.monotonic())
+            monitor.note_step(step, losses, membership)
             has_model = (is_sync_point or stop.is_agreed) and mode.synchronise(step)
             self._trained_s += time.monotonic() - began_s
 
             # After the synchronisation, so that the statistics include its bytes.
             if step % settings.run.log_every == 0 or step == steps or stop.answer(step) is StopDecision.GIVE_UP:
-                monitor.write_line(step, self._trained_s, stop.isolation.alone_steps)
+                monitor.write_stats(step, self._trained_s, stop.isolation.alone_steps)
                 self._membership.write()
 
             # Continue, stop together, or leave.
-            if (answer := stop.answer(step)) is not StopDecision.CONTINUE:
-                return self._leave(step, answer)
+            if (decision := stop.answer(step)) is not StopDecision.CONTINUE:
+                return self._leave(step, decision)
             if step == steps:
                 break
 
             # Evaluate, save sample images and checkpoint.
-            monitor.draw_early(step, self._trained_s)
+            monitor.save_early_samples(step, self._trained_s)
             if has_model:
                 monitor.show(step)
                 is_best = settings.run.keep_best and self._best.choice.best == step
@@ -199,7 +199,7 @@ class Loop:
             elif is_sync_point:
                 monitor.skip(step)
             if self._best.has_ended(step) and step % settings.run.log_every:
-                monitor.write_line(step, self._trained_s, stop.isolation.alone_steps)
+                monitor.write_stats(step, self._trained_s, stop.isolation.alone_steps)
         return self._finish(step)
 
     def _finish(self, step: int) -> int:
@@ -210,7 +210,7 @@ class Loop:
         self._hand_over.give_final(step)
         if step < self._settings.run.steps:
             # The round was evaluated, but the final exchange may have changed the model since.
-            monitor.show_early_end(step)
+            monitor.evaluate_early_end(step)
         else:
             monitor.show(step)
         # So that the log also warns of symptoms in the last evaluation.
@@ -218,7 +218,7 @@ class Loop:
         if not self.is_outdated:
             self._save(step)
         self._best.end()
-        self._hand_over.give_best(step)
+        self._hand_over.publish_best(step)
         self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
         return step
 
@@ -244,14 +244,14 @@ class Loop:
             describe.write_privacy(self._setup.privacy, self._run_folder, step, has_joined, self._log)
         return step
 
-    def _leave(self, step: int, answer: StopDecision) -> int:
+    def _leave(self, step: int, decision: StopDecision) -> int:
         """Leave the run before its end, and save."""
         # After a goodbye, a peer that still receives from this worker would not count it as lost.
-        if answer is not StopDecision.GIVE_UP:
-            self._mode.leave(is_together=answer is StopDecision.STOP_TOGETHER)
+        if decision is not StopDecision.GIVE_UP:
+            self._mode.leave(is_together=decision is StopDecision.STOP_TOGETHER)
         self._save(step)
         self.has_left = True
-        self._log(f"stopped after {self._settings.unit} {step}, {answer.value}; continue with {resume_option()}")
+        self._log(f"stopped after {self._settings.unit} {step}, {decision.value}; continue with {resume_option()}")
         return step
 
     def _drop_step(self, error: LeftError) -> int:
@@ -308,7 +308,7 @@ class Loop:
         where = str(self._checkpoints.folder / f"{step:06d}")
         check_same_experiment(checkpoint, degan.settings.agreed(self._settings), where)
         self._trained_s = float(checkpoint.values.get("trained_s", 0.0))
-        self._best.choice = choice.of_checkpoint(checkpoint.values)
+        self._best.choice = choice.from_checkpoint(checkpoint.values)
         return self._setup.restore(checkpoint)
 
     def _newest_values(self) -> dict[str, Any]:
@@ -321,16 +321,16 @@ class Loop:
         """Offer the final model again. A finished worker skips the rendezvous."""
         saved, _ = self._load(step)
         is_taken = bool(self._newest_values().get("is_taken"))
-        if self._hand_over.offer_again(bus, step, saved, is_taken, partial(self._take_result, bus)):
+        if self._hand_over.offer_again(bus, step, saved, is_taken, partial(self._fetch_result, bus)):
             self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
         return step
 
-    def _take_result(self, bus: Bus) -> int | None:
+    def _fetch_result(self, bus: Bus) -> int | None:
         """Finish with the others' final model; returns its step, or None if they have not finished."""
         restore = partial(self._load, self._resume_from[-1]) if self._resume_from else None
-        if (result := self._hand_over.take_final(bus, restore)) is None:
+        if (result := self._hand_over.fetch_final(bus, restore)) is None:
             return None
-        taken, steps = result
+        origin, steps = result
 
         describe.write_files(self._setup, self._run_folder, is_first=False)
         self._best.learn(bus, steps)
@@ -341,8 +341,8 @@ class Loop:
         self._checkpoints.save(
             self._setup.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **self._best.values)
         )
-        self._hand_over.take_best(bus, steps)
-        self._membership.note_taken(taken)
-        self._hand_over.mark_taken(bus, steps)
+        self._hand_over.fetch_best(bus, steps)
+        self._membership.note_fetched(origin)
+        self._hand_over.mark_fetched(bus, steps)
         self._log(f"finished after {steps} {self._settings.unit}s and {self._trained_s:.1f} s")
         return steps

@@ -38,8 +38,8 @@ class Membership:
         self._mode = mode
         self._home = home
         self._log = log
-        self._is_kept = attendance.is_kept(settings)
-        self._record = attendance.read(home, settings.run.log_every) if self._is_kept else attendance.Attendance()
+        self._is_tracked = attendance.has_dynamic_membership(settings)
+        self._record = attendance.read(home, settings.run.log_every) if self._is_tracked else attendance.Attendance()
         self._is_changed = self._had_peers = False
         self._watch: final_model.FinishWatch | None = None
 
@@ -54,7 +54,7 @@ class Membership:
         self._is_changed = True
 
         bus = self._mode.bus
-        if self._is_kept and bus is not None:
+        if self._is_tracked and bus is not None:
             self._had_peers = bool(self._mode.company().live)
             if bus.worker in final_model.marks(bus, self._settings):
                 # The run starts again, so the finish mark is outdated.
@@ -74,7 +74,7 @@ class Membership:
         mode = self._mode
         steps = self._settings.run.steps
         unit = self._settings.unit
-        if not self._settings.bus.never_alone(self._settings.workers) or self._watch is None:
+        if not self._settings.bus.waits_when_alone(self._settings.workers) or self._watch is None:
             return True
         if not isinstance(mode, AdmitsJoiners) or mode.serve(step):
             return True
@@ -90,9 +90,9 @@ class Membership:
             if self._settings.has_epsilon:
                 self._log(f"a site is missing after {unit} {step}; waiting for all (privacy.epsilon)")
             elif (privacy := self._settings.privacy).has_secure_sum:
-                least = privacy.least_sites(self._settings.workers)
+                min_sites = privacy.min_sites(self._settings.workers)
                 self._log(
-                    f"fewer than {least} sites are here after {unit} {step}; waiting for more (privacy.secure_sum)"
+                    f"fewer than {min_sites} sites are here after {unit} {step}; waiting for more (privacy.secure_sum)"
                 )
             else:
                 self._log(f"no other worker is here after {unit} {step}; waiting for one (bus.on_isolation: wait)")
@@ -106,7 +106,7 @@ class Membership:
 
     def note(self, step: int, company: MembershipView, has_trained: bool) -> None:
         """Record a step; `company` is the membership after it."""
-        if not self._is_kept:
+        if not self._is_tracked:
             return
         is_alone = not company.live and not company.has_finished and self._settings.workers > 1
         if is_alone:
@@ -118,15 +118,15 @@ class Membership:
             self._record.note(step, is_alone)
             self._is_changed = True
 
-    def note_taken(self, taken: final_model.ModelOrigin) -> None:
+    def note_fetched(self, origin: final_model.ModelOrigin) -> None:
         """Record that the worker ends with a final model fetched from another worker."""
-        self._record.giver, self._record.giver_alone_steps = taken
+        self._record.giver, self._record.giver_alone_steps = origin
         self._is_changed = True
         self.write()
 
     def write(self) -> None:
         """Write the record. With a full disk it stays as it was, and the next call tries again."""
-        if self._is_kept and self._is_changed:
+        if self._is_tracked and self._is_changed:
             with contextlib.suppress(OSError):
                 self._record.write(self._home)
                 self._is_changed = False

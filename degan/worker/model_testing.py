@@ -21,8 +21,8 @@ from degan.runtime.lone_board import LoneBoard
 from degan.storage.artifacts import learner_state, own_models
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.storage.runs import metrics, model_tests, outgoing, provenance
-from degan.storage.runs.model_tests import Estimate, ModelTest, Tested
-from degan.storage.runs.verdict import LARGEST
+from degan.storage.runs.model_tests import Estimate, ModelTest, TestedModel
+from degan.storage.runs.verdict import MAX_MAGNITUDE
 from degan.training import build
 from degan.training.names import CLASSIFIER
 from degan.training.protocol import Learner
@@ -32,7 +32,7 @@ from peers.bus.interface import Bus
 from peers.errors import PeersError
 
 
-def measured(setup: Setup, learner: Learner, model: Tested, step: int, owner: str = "") -> ModelTest:
+def evaluate_model(setup: Setup, learner: Learner, model: TestedModel, step: int, owner: str = "") -> ModelTest:
     """Test the learner's model on the worker's test set, which must not be empty. Raises UsageError."""
     evaluator = setup.evaluator
     assert isinstance(evaluator, TaskEvaluator), "the settings refuse a GAN"
@@ -44,7 +44,7 @@ def measured(setup: Setup, learner: Learner, model: Tested, step: int, owner: st
             # Resampling is slow, and the matrix shows only the primary metric.
             with evaluator.isolated(network):
                 bounds = None if owner and by_metric else intervals.of(statistic, cases.patients)
-            value, low, high = map(_finite, (statistic.value, *(bounds or (math.nan, math.nan))))
+            value, low, high = map(_finite_or_none, (statistic.value, *(bounds or (math.nan, math.nan))))
             by_metric[metrics.plain(name)] = Estimate(value, low, high, metrics.kind_of(name).better)
         return by_metric
 
@@ -69,7 +69,7 @@ def scratch_learner(setup: Setup) -> Learner:
 def load(learner: Learner, checkpoint: Checkpoint) -> None:
     """Load a checkpoint's classifier, without optimiser state. Raises ValueError: it does not fit."""
     network = learner.modules[CLASSIFIER]
-    learner_state.load_tensors(network, learner_state.below(f"{CLASSIFIER}.", checkpoint.completed(network)))
+    learner_state.load_tensors(network, learner_state.strip_prefix(f"{CLASSIFIER}.", checkpoint.with_frozen(network)))
 
 
 class CrossTest:
@@ -102,7 +102,7 @@ class CrossTest:
             self.board.share(len(setup.classes))
         else:
             self.board.withhold()
-        return self._tested(setup.worker)
+        return self._test_lone_model(setup.worker)
 
     def test_others(self, own: list[ModelTest], is_stopped: Callable[[], bool]) -> list[ModelTest]:
         """Return `own` plus tests of the others' lone models. An unavailable model keeps its earlier test."""
@@ -114,17 +114,17 @@ class CrossTest:
         by_owner = {one.owner: one for one in earlier if is_same_run and one.owner in self._seats}
         by_owner.pop(self._seats[self._setup.worker], None)
         for worker in self.board.models(is_stopped, self._console.log):
-            by_owner |= {one.owner: one for one in self._tested(worker)}
+            by_owner |= {one.owner: one for one in self._test_lone_model(worker)}
         return [*own, *(by_owner[seat] for seat in self._seats if seat in by_owner)]
 
-    def _tested(self, owner: int) -> list[ModelTest]:
+    def _test_lone_model(self, owner: int) -> list[ModelTest]:
         if not sum(self._setup.found.test):
             return []
-        return [measured(self._setup, self._learner, "alone", self._step, self._seats[owner])]
+        return [evaluate_model(self._setup, self._learner, "alone", self._step, self._seats[owner])]
 
 
 @contextlib.contextmanager
-def around_verdict(
+def cross_testing(
     setup: Setup, home: Path, step: int, console: Console, is_stopped: Callable[[], bool]
 ) -> Iterator[None]:
     """Wrap the computation of a training worker's verdict; on exit, exchange and test the lone models.
@@ -145,7 +145,7 @@ def around_verdict(
             return
         try:
             lone = cross.share_own()
-            joint = [measured(setup, setup.learner, "joint", step)] if sum(setup.found.test) else []
+            joint = [evaluate_model(setup, setup.learner, "joint", step)] if sum(setup.found.test) else []
             save(setup, home, cross.test_others([*joint, *lone], is_stopped), console)
         except (PeersError, UsageError, OSError) as error:
             console.warn(failure.format(error))
@@ -165,5 +165,5 @@ def save(setup: Setup, home: Path, tests: list[ModelTest], console: Console) -> 
     model_tests.write(home, setup.found.digest, tests)
 
 
-def _finite(value: float) -> float | None:
-    return float(value) if abs(value) <= LARGEST else None
+def _finite_or_none(value: float) -> float | None:
+    return float(value) if abs(value) <= MAX_MAGNITUDE else None

@@ -20,15 +20,15 @@ import torch
 from degan import user_code
 from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
-from degan.metrics.evaluators import conditional, utility_of
-from degan.metrics.metric import Metric, on_validation, score
+from degan.metrics.evaluators import conditional_generator, measure_utility
+from degan.metrics.metric import Metric, score, validation_metric
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.runtime.mode import Mode
 from degan.settings.schema.models import OwnTask
 from degan.storage.artifacts.class_grid import class_grid
 from degan.storage.artifacts.image_grids import grid, is_drawable, save_png
 from degan.storage.runs.folder import CONFUSION, NEAREST
-from degan.storage.runs.folds import POOLED
+from degan.storage.runs.folds import POOLED_CASES_KEY
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, is_custom, kind_of, plain
 from degan.training.names import CLASSIFIER, MODEL
@@ -50,7 +50,7 @@ SLOW_METRICS = frozenset({"fd_dinov2", "utility"})
 # At most this many workers evaluate the same model on the same test samples.
 MAX_REPLICAS = 16
 # A mode's cumulative timers: waiting for peers, and the main thread's time in the exchange.
-SPENT = ("wait_s", "exchange_s")
+MODE_TIMERS = ("wait_s", "exchange_s")
 
 
 class Monitor:
@@ -88,14 +88,14 @@ class Monitor:
         # The newest finite score, by step; lower is better.
         self._score: dict[int, float] = {}
         # The latest statistics record, and the latest metrics by name, for the progress display.
-        self._line: dict[str, Any] = {}
+        self._latest_stats: dict[str, Any] = {}
         self._metrics: dict[str, float] = {}
         # The step and timers at which the next record's interval begins, and the losses since then.
         self._since = 0
-        self._since_s: dict[str, float] = {}
+        self._interval_timers: dict[str, float] = {}
         self._losses: dict[str, list[float]] = defaultdict(list)
         # Training time, time waiting for data, and samples drawn before this incarnation's first step.
-        self._began = 0.0, 0.0, 0
+        self._initial_totals = 0.0, 0.0, 0
         self._has_advised = False
 
     def forget_after(self, step: int) -> None:
@@ -115,26 +115,28 @@ class Monitor:
 
     # --- statistics ---------------------------------------------------------------------------
 
-    def begin_line(self, step: int, trained_s: float) -> None:
+    def begin_stats(self, step: int, trained_s: float) -> None:
         """Start the first interval of statistics after `step`."""
         self._since = step
-        self._since_s = self._seconds(trained_s, self._mode.stats())
-        self._began = trained_s, self._setup.shard.wait_s, self._setup.shard.drawn
+        self._interval_timers = self._timers(trained_s, self._mode.stats())
+        self._initial_totals = trained_s, self._setup.shard.wait_s, self._setup.shard.drawn
 
     def note_step(self, step: int, losses: dict[str, float], company: MembershipView) -> None:
         """Record a step's losses. An algorithm may report a value in some steps only."""
         for name, value in losses.items():
             self._losses[name].append(value)
-        self._report(StepReport(step, losses, len(company.live), self._line, self._metrics))
+        self._report(StepReport(step, losses, len(company.live), self._latest_stats, self._metrics))
 
-    def write_line(self, step: int, trained_s: float, alone_steps: int) -> None:
+    def write_stats(self, step: int, trained_s: float, alone_steps: int) -> None:
         """Write a statistics record. Its losses and times are means over the steps since the previous record."""
         stats = self._mode.stats()
-        seconds = self._seconds(trained_s, stats)
+        seconds = self._timers(trained_s, stats)
         record = {"step": step, "time_s": round(trained_s, 3), "images": self._setup.shard.drawn}
         record |= {name: sum(values) / len(values) for name, values in self._losses.items()}
         record |= stats
-        record |= {name: (total - self._since_s[name]) / (step - self._since) for name, total in seconds.items()}
+        record |= {
+            name: (total - self._interval_timers[name]) / (step - self._since) for name, total in seconds.items()
+        }
         if alone_steps:
             record["alone_steps"] = alone_steps
         record |= self._advice(trained_s)
@@ -142,35 +144,35 @@ class Monitor:
         self._journal.stats(record)
         self._publish_newest(step)
         self._trackers.scalars(step, record)
-        self._line = record
+        self._latest_stats = record
         self._since = step
-        self._since_s = seconds
+        self._interval_timers = seconds
         self._losses.clear()
 
-    def _seconds(self, trained_s: float, stats: dict[str, Any]) -> dict[str, float]:
+    def _timers(self, trained_s: float, stats: dict[str, Any]) -> dict[str, float]:
         """The cumulative timers in seconds, by their keys in a statistics record."""
-        return {"step_s": trained_s, "data_s": self._setup.shard.wait_s} | {name: stats[name] for name in SPENT}
+        return {"step_s": trained_s, "data_s": self._setup.shard.wait_s} | {name: stats[name] for name in MODE_TIMERS}
 
     def _advice(self, trained_s: float) -> dict[str, int]:
         """The advised `data.num_workers` for a statistics record, if data loading is the bottleneck. Logs it once."""
         shard = self._setup.shard
         data = self._settings.data
-        took_s = trained_s - self._began[0]
-        wait_s = shard.wait_s - self._began[1]
-        drawn = shard.drawn - self._began[2]
-        workers = advised_workers(wait_s, took_s, drawn / data.batch_size, data.num_workers or 0)
+        elapsed_s = trained_s - self._initial_totals[0]
+        wait_s = shard.wait_s - self._initial_totals[1]
+        drawn = shard.drawn - self._initial_totals[2]
+        workers = advised_workers(wait_s, elapsed_s, drawn / data.batch_size, data.num_workers or 0)
         if workers is None:
             return {}
         if not self._has_advised:
             self._has_advised = True
-            share = f"{wait_s / took_s:.0%} of the training time is waiting for batches"
+            share = f"{wait_s / elapsed_s:.0%} of the training time is waiting for batches"
             self._log(f"warning: the data is the bottleneck: {share}; set data.num_workers to {workers}")
         return {"advised_num_workers": workers}
 
     def _publish_newest(self, step: int) -> None:
         """Publish the newest records at this worker's node."""
         if self._mode.bus is not None:
-            self._mode.bus.tell(self._details.added_to(self._journal.newest, step))
+            self._mode.bus.tell(self._details.add_to_status(self._journal.newest, step))
 
     # --- sync points --------------------------------------------------------------------------
 
@@ -202,7 +204,7 @@ class Monitor:
                     "at_sync", at_sync, user_code.SyncPoint(step, worker, metrics, networks, self._journal.folder)
                 )
 
-    def show_early_end(self, step: int) -> None:
+    def evaluate_early_end(self, step: int) -> None:
         """Sample from and evaluate the final model of a run that `run.patience` has ended."""
         if self._evaluates():
             with self._setup.learner.observed(self._setup.origin.is_thread):
@@ -212,7 +214,7 @@ class Monitor:
 
     def _evaluates(self) -> bool:
         """Whether this worker evaluates and saves samples. If many share a model and a test set, a few suffice."""
-        is_replica = self._mode.is_shared and self._settings.deals_samples and not self._mode.is_first()
+        is_replica = self._mode.is_shared and self._settings.splits_one_dataset and not self._mode.is_first()
         return not is_replica or self._setup.worker < MAX_REPLICAS
 
     def _is_due(self, step: int, every: int) -> bool:
@@ -224,11 +226,11 @@ class Monitor:
         evaluator = self._setup.evaluator
         shard = self._setup.shard
         metrics = []
-        if held_out.is_tested(self._settings, self._setup.found):
-            metrics = [*learner.measure(evaluator.evaluate), *utility_of(learner, evaluator, shard)]
+        if held_out.has_enough_test_samples(self._settings, self._setup.found):
+            metrics = [*learner.measure(evaluator.evaluate), *measure_utility(learner, evaluator, shard)]
         if isinstance(evaluator, TaskEvaluator):
             return metrics, learner.measure(evaluator.validate) if is_candidate else None
-        return metrics, on_validation(metrics)
+        return metrics, validation_metric(metrics)
 
     def evaluate(self, step: int, is_candidate: bool = False) -> None:
         """Evaluate the model, and record its metrics.
@@ -264,7 +266,7 @@ class Monitor:
     def _write_metrics(self, step: int, metrics: list[Metric]) -> None:
         extra_fields = {} if self._best.choice.best is None else {"best_step": self._best.choice.best}
         if self._settings.data.folds:
-            extra_fields[POOLED] = self._setup.found.in_folds
+            extra_fields[POOLED_CASES_KEY] = self._setup.found.in_folds
         for metric in metrics:
             name = plain(metric.name)
             seconds = round(metric.seconds, 3)
@@ -292,19 +294,19 @@ class Monitor:
 
     def draw(self, step: int, is_for_run: bool) -> None:
         """Save a grid of samples in the worker's folder; with `is_for_run` also in the run folder."""
-        sheet = self._grid()
-        if sheet is None:
+        image = self._grid()
+        if image is None:
             return
         name = f"fakes-{step:06d}.png"
-        if self._save_image(self._journal.folder / name, sheet):
+        if self._save_image(self._journal.folder / name, image):
             self._trackers.image(step, self._journal.folder / name)
         if is_for_run:
-            self._save_image(self._run_folder / name, sheet)
+            self._save_image(self._run_folder / name, image)
 
     def _grid(self) -> np.ndarray | None:
         """The samples as one image; None if they are neither images nor points."""
         learner = self._setup.learner
-        if describe.has_class_rows(self._setup) and (generator := conditional(learner)) is not None:
+        if describe.has_class_rows(self._setup) and (generator := conditional_generator(learner)) is not None:
 
             def take(label: int, count: int) -> torch.Tensor | None:
                 random = torch.Generator().manual_seed(spawn_seed(self._settings.seed, "grid", label))
@@ -315,7 +317,7 @@ class Monitor:
         samples = learner.show(describe.GRID_COLUMNS**2)
         return None if samples is None or not is_drawable(samples.shape[1:]) else grid(samples, describe.GRID_COLUMNS)
 
-    def draw_early(self, step: int, trained_s: float) -> None:
+    def save_early_samples(self, step: int, trained_s: float) -> None:
         """Show samples early if the first snapshot is far off. The training stays bitwise the same."""
         if step >= self._settings.run.snapshot_every or trained_s < self._next_grid_s:
             return
@@ -324,10 +326,10 @@ class Monitor:
             with self._setup.learner.observed(self._setup.origin.is_thread):
                 self.draw(step, is_for_run=True)
 
-    def _save_image(self, path: Path, sheet: np.ndarray) -> bool:
+    def _save_image(self, path: Path, image: np.ndarray) -> bool:
         """Returns whether the image was saved."""
         try:
-            save_png(path, sheet)
+            save_png(path, image)
         except OSError as error:
             self._log(f"cannot save an image in {path.parent}: {error.strerror or error}; continuing without it")
             return False

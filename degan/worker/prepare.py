@@ -23,7 +23,7 @@ from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.errors import DamagedError, DataError
 from degan.metrics import classifier, held_out
-from degan.metrics.evaluators import evaluator_of
+from degan.metrics.evaluators import create_evaluator
 from degan.models import pretrained
 from degan.runtime.task_check import check_task
 from degan.settings import code_option
@@ -32,13 +32,13 @@ from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
 from degan.training import build
 from degan.training.device import make_current, pick_device
 from degan.utils import backend_flags, console
-from degan.utils.logs import Log, Piped, TerminalHandler
+from degan.utils.logs import Log, PipeFormatter, TerminalHandler
 from degan.worker import capacity, trackers
 from degan.worker.process import inherited
 from degan.worker.rehearse import rehearse
-from degan.worker.setup import LoadedData, check_fit, learner_of, read
+from degan.worker.setup import LoadedData, build_learner, check_fit, read
 
-DOWNLOADED = ("mnist", "fashion-mnist", "cifar10")
+DOWNLOADABLE_DATASETS = ("mnist", "fashion-mnist", "cifar10")
 
 
 def main(argv: list[str]) -> int:
@@ -52,23 +52,23 @@ def _prepare(argv: list[str]) -> int:
     parser.add_argument("--code", metavar="FILE", help=code_option.HELP)
     parser.add_argument("--dry-run", action="store_true", help="check alone; download and train nothing")
     parser.add_argument("--run", metavar="DIR", type=Path, help="with --dry-run: the run that would be resumed")
-    words = parser.parse_args(argv)
-    if words.dry_run:
-        dry_run(words.config, words.code, words.run)
+    args = parser.parse_args(argv)
+    if args.dry_run:
+        dry_run(args.config, args.code, args.run)
     else:
-        prepare(words.config, words.code)
+        prepare(args.config, args.code)
     return 0
 
 
 def prepare(
-    file: str, code: str | None = None, apart: Callable[[Callable[[], object]], object] = lambda work: work()
+    file: str, code: str | None = None, run_isolated: Callable[[Callable[[], object]], object] = lambda work: work()
 ) -> tuple[degan.settings.Experiment, list[LoadedData]]:
     """Prepare an experiment whose workers all run on this host, and print the data's summary and the stages.
 
     Args:
         file: the experiment file.
         code: the file with custom networks and data.
-        apart: runs work that trains or starts threads; the fork server runs it in a child process.
+        run_isolated: runs work that trains or starts threads; the fork server runs it in a child process.
 
     Returns:
         The settings, and the data: one entry per worker if `data.root` is a list, else one entry for all.
@@ -77,25 +77,25 @@ def prepare(
         UsageError: the data is missing, one of the workers could not train with it, or the memory is too small.
     """
     # The launcher shows standard output as it comes.
-    screen = TerminalHandler(sys.stdout)
-    screen.setFormatter(Piped())
-    log = Log(screen)
+    handler = TerminalHandler(sys.stdout)
+    handler.setFormatter(PipeFormatter())
+    log = Log(handler)
     with log.taking_over():
         settings = degan.settings.load(file, code=code).of_run(Path(file).parent)
         log.show("preparing the data and the metrics")
-        sites = _checked(settings, code, log)
+        sites = _load_and_check(settings, code, log)
 
         # The hub's client has threads, which no fork of this process may inherit.
-        for name in pretrained.needed_by(settings):
-            apart(functools.partial(pretrained.load, name))
+        for name in pretrained.required_weights(settings):
+            run_isolated(functools.partial(pretrained.load, name))
         # With DINOv2 step 0 is not evaluated, so the first samples need not wait for the classifier.
         for worker, data in enumerate(sites):
             if settings.run.evaluate_every and settings.classifier is None and "fd_dinov2" not in settings.run.metrics:
-                apart(functools.partial(classifier.obtain, data.source))
+                run_isolated(functools.partial(classifier.load_or_train, data.source))
             if settings.classifier is not None and code:
-                apart(functools.partial(_check_task, settings.at_site(worker), data.source))
+                run_isolated(functools.partial(_check_task, settings.at_site(worker), data.source))
         if settings.mode.is_own:
-            apart(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source)))
+            run_isolated(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source)))
     return settings, [data._replace(generators=inherited.generators(data.generators) if code else ()) for data in sites]
 
 
@@ -108,7 +108,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
     log = Log(TerminalHandler(sys.stdout))
     with log.taking_over():
         settings = degan.settings.load(file, code=code).of_run(run or Path(file).parent)
-        if settings.data.download and settings.data.root and settings.data.name in DOWNLOADED:
+        if settings.data.download and settings.data.root and settings.data.name in DOWNLOADABLE_DATASETS:
             settings = msgspec.structs.replace(settings, data=msgspec.structs.replace(settings.data, download=False))
             try:
                 sources.dataset(settings.at_site(0).data).read("test")
@@ -116,7 +116,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
                 log.show("data: not checked, because the run would download it first")
                 return
 
-        sites = _checked(settings, code, log)
+        sites = _load_and_check(settings, code, log)
         data = sites[0]
         pick_device(settings.device)
         for worker, site in enumerate(sites if settings.classifier is not None and code else ()):
@@ -133,18 +133,18 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
                     check_same_data(step, values, data.found, log.show, data.history, data.changes, settings.unit)
 
 
-def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) -> list[LoadedData]:
+def _load_and_check(settings: degan.settings.Experiment, code: str | None, log: Log) -> list[LoadedData]:
     """Load the data, and check that all workers can train with it. Raises as `prepare`."""
     trackers.check(settings)
     user_code.use(code)
     user_code.check_used(settings)
-    backend_flags.take_over()
+    backend_flags.apply_inherited()
 
     sites = []
     for worker in range(len(settings.data.site_roots) or 1):
-        of_site = settings.at_site(worker)
-        sites.append(data := read(of_site))
-        warnings = [] if of_site.data.is_test_only else held_out.check(settings, data.found)
+        site_settings = settings.at_site(worker)
+        sites.append(data := read(site_settings))
+        warnings = [] if site_settings.data.is_test_only else held_out.check(settings, data.found)
         log.show("\n".join([*data.found.lines(), *warnings]))
         if worker >= settings.workers and data.found.classes != sites[0].found.classes:
             raise DataError(
@@ -156,11 +156,11 @@ def _checked(settings: degan.settings.Experiment, code: str | None, log: Log) ->
             "data: warning: the sites scale their images by different ranges, and a model records only that of its "
             "worker; declare data.window for one range, or predict with each site's own --worker"
         )
-    if held_out.has_one_shard(settings) and not settings.run.evaluate_only:
-        log.show(f"data: warning: {held_out.ONE_SHARD}")
+    if held_out.has_identical_shards(settings) and not settings.run.evaluate_only:
+        log.show(f"data: warning: {held_out.SAME_DATA_WARNING}")
     capacity.check(settings, settings.places, check_fit(settings, data.source))
     if settings.init_from:
-        learner_of(settings, data.source, data.found, 0, torch.device("cpu"), log.show)
+        build_learner(settings, data.source, data.found, 0, torch.device("cpu"), log.show)
     return sites
 
 
@@ -175,7 +175,7 @@ def _check_task(settings: degan.settings.Experiment, source: Source) -> None:
     if not isinstance(settings.classifier, Pretrained):
         # The loss may need standardised inputs.
         learner.adapt_to(shard)
-    check_task(learner, shard, evaluator_of(settings, None, device, source))
+    check_task(learner, shard, create_evaluator(settings, None, device, source))
 
 
 if __name__ == "__main__":

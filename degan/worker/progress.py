@@ -21,7 +21,7 @@ from degan.worker.console import Console
 LINE_S = 10.0
 DRAW_S = 1.0
 # The statistics about peers, and their names in a progress line.
-SHOWN = {"staleness_max": "staleness", "void_rounds": "void rounds"}
+PEER_STAT_LABELS = {"staleness_max": "staleness", "void_rounds": "void rounds"}
 
 
 class StepReport(NamedTuple):
@@ -51,20 +51,22 @@ class SymptomWatch:
         self._metrics: dict[str, float] = {}
         self._reported: set[str] = set()
 
-    def add(self, moment: StepReport) -> None:
+    def add(self, report: StepReport) -> None:
         """Add a new statistics record, or new metrics."""
-        if moment.line.get("step") != self._worker.step:
-            self._worker.add(moment.line)
-        if moment.metrics is not self._metrics:
-            self._metrics = moment.metrics
+        if report.line.get("step") != self._worker.step:
+            self._worker.add(report.line)
+        if report.metrics is not self._metrics:
+            self._metrics = report.metrics
             self._records.measures.clear()
-            for name, value in moment.metrics.items():
-                self._records.add_metric({"step": moment.step, "worker": 0, "metric": name, "value": value})
+            for name, value in report.metrics.items():
+                self._records.add_metric({"step": report.step, "worker": 0, "metric": name, "value": value})
 
     def new_symptoms(self) -> list[symptoms.Symptom]:
         """The symptoms that no earlier call has returned."""
-        new = [each for each in symptoms.of_run(self._records, self._settings) if each.what not in self._reported]
-        self._reported |= {each.what for each in new}
+        new = [
+            symptom for symptom in symptoms.detect(self._records, self._settings) if symptom.what not in self._reported
+        ]
+        self._reported |= {symptom.what for symptom in new}
         return new
 
 
@@ -86,7 +88,7 @@ class WorkerProgress:
         self._unit = settings.unit
         self._has_peers = not settings.mode.traits.trains_alone and settings.workers > 1
         self._lock = threading.Lock()
-        self._moment: StepReport | None = None
+        self._report: StepReport | None = None
         # What the worker does after its last step, if that takes long.
         self._stage = ""
         self._is_evaluating = False
@@ -104,21 +106,21 @@ class WorkerProgress:
     def start(self) -> None:
         self._thread.start()
 
-    def note(self, moment: StepReport) -> None:
+    def note(self, report: StepReport) -> None:
         """Record a step's report; called by the main thread after each step."""
         now = self._now()
         with self._lock:
-            before = self._moment
-            if before is None or moment.line is not before.line or moment.metrics is not before.metrics:
-                self._unseen.append(moment)
-            if before is None:
-                self._first = self._last = (moment.step, now)
-            self._moment = moment
-            self._newest = (moment.step, now)
-            self._peers = max(self._peers, moment.live_peers)
-            if moment.losses:
+            previous = self._report
+            if previous is None or report.line is not previous.line or report.metrics is not previous.metrics:
+                self._unseen.append(report)
+            if previous is None:
+                self._first = self._last = (report.step, now)
+            self._report = report
+            self._newest = (report.step, now)
+            self._peers = max(self._peers, report.live_peers)
+            if report.losses:
                 self._count += 1
-                for name, value in moment.losses.items():
+                for name, value in report.losses.items():
                     self._sums[name] = self._sums.get(name, 0.0) + value
 
     def tell(self, stage: str) -> None:
@@ -164,7 +166,7 @@ class WorkerProgress:
         for report in reports:
             self._watch.add(report)
         for symptom in self._watch.new_symptoms():
-            self._console.write("warning", symptom.own_sentence)
+            self._console.write("warning", symptom.log_sentence)
 
     def fields(self, is_line: bool) -> dict[str, Any]:
         """The values of a progress line; empty before the first step.
@@ -173,7 +175,7 @@ class WorkerProgress:
             is_line: whether the values go into a log line, which resets the averages of the rate and the losses.
         """
         with self._lock:
-            report = self._moment
+            report = self._report
             if report is None:
                 return {}
             (first, first_s), (last, last_s), (step, at_s) = self._first, self._last, self._newest
@@ -198,7 +200,9 @@ class WorkerProgress:
         fields |= metric_fields(report.metrics)
         if self._has_peers:
             fields |= {"live_peers": report.live_peers, "peers": self._peers}
-            fields |= {name: report.line[key] for key, name in SHOWN.items() if report.line.get(key) is not None}
+            fields |= {
+                name: report.line[key] for key, name in PEER_STAT_LABELS.items() if report.line.get(key) is not None
+            }
         return fields
 
 
@@ -211,9 +215,11 @@ def metric_fields(values: dict[str, float]) -> dict[str, Any]:
         if not parts.is_floor and not metrics.is_custom(name)
     }
     # Nested, because a custom metric's name may equal another field's name.
-    if custom := {metrics.plain(name): values[name] for name in metrics.shown(values) if metrics.is_custom(name)}:
+    if custom := {
+        metrics.plain(name): values[name] for name in metrics.displayed_names(values) if metrics.is_custom(name)
+    }:
         fields["custom_metrics"] = custom
-    if (name := metrics.deciding(values)) and not metrics.is_custom(name):
+    if (name := metrics.primary_metric(values)) and not metrics.is_custom(name):
         fields |= {"metric": name, names[name].family: values[name]}
         if name + metrics.FLOOR in values:
             fields["floor"] = values[name + metrics.FLOOR]
@@ -231,12 +237,12 @@ def _metric_text(fields: dict[str, Any]) -> str:
         remark = f"{floor}{parts.samples:,} samples"
     if kind.beside in fields:
         remark = f"{metrics.kind_of(kind.beside).word} {fields[kind.beside]:.4g}"
-    part = "test " if name in OF_TRAINING else ""
+    part = "test " if name in TRAINING_LABELS else ""
     return f"{part}{kind.word} {fields[parts.family]:.4g}" + (f" ({remark})" if remark else "")
 
 
 # Metrics of the training batches that share a name with a test metric.
-OF_TRAINING = {"accuracy": "train accuracy", "rmse": "train RMSE"}
+TRAINING_LABELS = {"accuracy": "train accuracy", "rmse": "train RMSE"}
 
 
 def text_of(fields: dict[str, Any], unit: str = "step") -> str:
@@ -248,11 +254,11 @@ def text_of(fields: dict[str, Any], unit: str = "step") -> str:
         parts.append(f"no new {unit} for {duration(fields['idle_s'])}")
     if "stage" in fields:
         return f"{parts[0]}  {fields['stage']}"
-    parts += [f"{OF_TRAINING.get(name, name)} {value:.3g}" for name, value in fields["losses"].items()]
+    parts += [f"{TRAINING_LABELS.get(name, name)} {value:.3g}" for name, value in fields["losses"].items()]
     if "metric" in fields:
         parts.append(_metric_text(fields))
     parts += [f"{name} {value:.4g}" for name, value in fields.get("custom_metrics", {}).items()]
     if "peers" in fields:
         parts.append(f"peers {fields['live_peers']} of {fields['peers']}")
-    parts += [f"{name} {fields[name]}" for name in SHOWN.values() if name in fields]
+    parts += [f"{name} {fields[name]}" for name in PEER_STAT_LABELS.values() if name in fields]
     return "  ".join(parts)

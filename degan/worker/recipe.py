@@ -26,7 +26,7 @@ from degan.data.splits import split
 from degan.errors import UsageError, WeightsError
 from degan.models import pretrained
 from degan.research.privacy.gaussian import mu_of
-from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, VALIDATION
+from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, VALIDATION_FRACTION
 from degan.settings.schema.data import Data, RunData
 from degan.settings.schema.models import RESNET, Pretrained
 from degan.settings.schema.modes import Mode
@@ -43,14 +43,14 @@ SIZES = 32, 64, 128, 256
 # With this many cores per worker, 64 pixels are about as fast as 32 on one core.
 MANY_CORES = 4
 # With fewer images the networks may memorise them.
-FEW = 1000
+FEW_IMAGES = 1000
 # A conditional GAN needs this many images in the median class; a smaller class gets a warning.
-MIN_OF_CLASS = 5
+MIN_IMAGES_PER_CLASS = 5
 # With fewer images of a class at each site, the mixture of lone generators did better than joint training.
-FEW_AT_A_SITE = 20
+FEW_IMAGES_PER_SITE = 20
 # The observed quality of generated photos, by the number of batches.
-STAGES = {0: "colours and rough shapes", 1000: "barely recognisable objects", 3000: "recognisable objects"}
-STAGES_WITH_CLASSES = {
+PHOTO_QUALITY = {0: "colours and rough shapes", 1000: "barely recognisable objects", 3000: "recognisable objects"}
+CONDITIONAL_QUALITY = {
     0: "blurred images with the colours of their class",
     300: "distinguishable classes",
     1500: "sharp images of each class",
@@ -58,36 +58,36 @@ STAGES_WITH_CLASSES = {
 # Smaller images are enlarged: the backbone halves them five times.
 CLASSIFIER_SIZES = 64, 96, 128, 160, 224
 # With more classes than this, their names are not written into the experiment file.
-MAX_DECLARED = 100
+MAX_DECLARED_CLASSES = 100
 # `new` warns if (patients of a class) * mu / sqrt(workers) is below this. A rule of thumb: 450 blood cells of a
 # class at four sites and epsilon 1 give 60, and there the classifier loses 11 points.
 MIN_SIGNAL = {"classifier": 60, "generator": 120}
 
 # Frozen features separate flat colours from generated ones at once, so a projected discriminator wins and the generator
 # does not learn. With class conditioning this DCGAN collapses to one image per class.
-DRAWINGS: dict[str, Any] = {
+DRAWING_SETTINGS: dict[str, Any] = {
     "conditional": False,
     "regularisation": {"spectral_norm": True},
     "optimiser": {"generator_lr": 0.001, "discriminator_lr": 0.001, "betas": [0, 0.99], "ema_decay": 0.99},
 }
-STAGES_OF_DRAWINGS = {
+DRAWING_QUALITY = {
     0: "colours and blobs",
     1000: "barely recognisable shapes",
     3500: "recognisable shapes, with rough edges",
 }
 # In drawings more than the fraction FLAT of the pixels match their neighbour's colour, within one level of 255.
-FLAT, LEVEL = 0.6, 2.5 / 255
+MIN_FLAT_FRACTION, FLAT_TOLERANCE = 0.6, 2.5 / 255
 SAMPLED_IMAGES = 64
 
 
 def are_drawings(source: Source) -> bool:
     """Whether the images are mostly flat colour, judged by evenly spaced samples."""
     images = source.take(np.linspace(0, len(source) - 1, SAMPLED_IMAGES).astype(np.int64))
-    is_flat = images.diff(dim=3).abs().amax(dim=1) <= LEVEL
-    return float(is_flat.float().mean()) > FLAT
+    is_flat = images.diff(dim=3).abs().amax(dim=1) <= FLAT_TOLERANCE
+    return float(is_flat.float().mean()) > MIN_FLAT_FRACTION
 
 
-def _experiment(name: str) -> dict[str, Any]:
+def _load_builtin(name: str) -> dict[str, Any]:
     parsed: dict[str, Any] = degan.settings.parse(degan.settings.find_experiment(name).read_text(encoding="utf-8"))
     return parsed
 
@@ -96,32 +96,32 @@ def blocks_for(
     found: DatasetSummary, workers: int, cores: float, has_gpu: bool, is_drawn: bool = False, mode: Mode | None = None
 ) -> dict[str, Any]:
     """The sections of an experiment that depend on the images, on the cores of each worker, and on the mode."""
-    photos = _experiment("photos")
+    photos = _load_builtin("photos")
     affordable = 256 if has_gpu else 64 if cores >= MANY_CORES else 32
-    size = max(size for size in SIZES if size <= max(SIZES[0], min(_side(found), affordable)))
+    size = max(size for size in SIZES if size <= max(SIZES[0], min(_typical_side(found), affordable)))
     images = sum(found.train)
     blocks = {
         "data": {"batch_size": max(2, min(photos["data"]["batch_size"], images // workers))},
         "model": {"name": "projected", "image_size": size, **({"width": 64} if has_gpu else {})},
-        "conditional": len(found.classes) > 1 and statistics.median(found.train) >= MIN_OF_CLASS,
+        "conditional": len(found.classes) > 1 and statistics.median(found.train) >= MIN_IMAGES_PER_CLASS,
         "loss": photos["loss"],
         "optimiser": photos["optimiser"],
         "run": {"evaluate_samples": 300, "metrics": ["fd_dinov2"]},
     }
     if is_drawn:
-        return blocks | DRAWINGS | {"model": {"name": "dcgan", "image_size": min(size, 64), "width": 16}}
+        return blocks | DRAWING_SETTINGS | {"model": {"name": "dcgan", "image_size": min(size, 64), "width": 16}}
     if blocks["conditional"] and not isinstance(mode, Cellular):
         return _with_classes(blocks, images, workers, mode)
-    return blocks | ({"regularisation": {"augment": ["translation"]}} if images < FEW else {})
+    return blocks | ({"regularisation": {"augment": ["translation"]}} if images < FEW_IMAGES else {})
 
 
 def _with_classes(blocks: dict[str, Any], images: int, workers: int, mode: Mode | None) -> dict[str, Any]:
     """Add the settings for sites whose classes may differ."""
-    blood = _experiment("blood")
+    blood = _load_builtin("blood")
     blocks = blocks | {key: blood[key] for key in ("class_statistics", "keep_local", "regularisation", "optimiser")}
     blocks["model"] = blood["model"] | blocks["model"]
     # DINOv2 takes a minute for each thousand images. It warns of copies, which matters where there are few.
-    metrics = ["utility", *(["fd_dinov2"] if images < FEW else [])]
+    metrics = ["utility", *(["fd_dinov2"] if images < FEW_IMAGES else [])]
     blocks["run"] = blocks["run"] | {"metrics": metrics, "baseline": True}
     if isinstance(mode, MultiDiscriminator):
         del blocks["regularisation"]
@@ -134,22 +134,24 @@ def _with_classes(blocks: dict[str, Any], images: int, workers: int, mode: Mode 
 
 def are_sites_small(found: DatasetSummary, workers: int) -> bool:
     """Whether an even split leaves each worker only a few images of a typical class."""
-    return statistics.median(found.train) < FEW_AT_A_SITE * workers
+    return statistics.median(found.train) < FEW_IMAGES_PER_SITE * workers
 
 
-def _small_classes(found: DatasetSummary) -> list[str]:
+def _small_class_warning(summary: DatasetSummary) -> list[str]:
     """A line that names the classes with too few images for a conditional generator, if there are any."""
-    small = [f"{name} ({n})" for name, n in zip(found.classes, found.train, strict=True) if n < MIN_OF_CLASS]
+    small = [
+        f"{name} ({n})" for name, n in zip(summary.classes, summary.train, strict=True) if n < MIN_IMAGES_PER_CLASS
+    ]
     if not small:
         return []
-    named = ", ".join(small[:5]) + (f" and {len(small) - 5} more" if small[5:] else "")
-    return [f"too few training images of {named}: samples would resemble them; add images, or remove the class"]
+    listing = ", ".join(small[:5]) + (f" and {len(small) - 5} more" if small[5:] else "")
+    return [f"too few training images of {listing}: samples would resemble them; add images, or remove the class"]
 
 
-def declaration(dataset: DataSet, found: DatasetSummary) -> dict[str, Any]:
+def declared_data(dataset: DataSet, found: DatasetSummary) -> dict[str, Any]:
     """The settings of `data` that let other sites map their images onto these."""
     declared: dict[str, Any] = {"channels": found.channels}
-    if 1 < len(found.classes) <= MAX_DECLARED:
+    if 1 < len(found.classes) <= MAX_DECLARED_CLASSES:
         declared["classes"] = list(found.classes)
     # Each site derives a standard range from its own bit depth, so only other ranges are declared.
     ranges = [(one.low, one.high) for one in dataset.scales.values() if not one.is_usual]
@@ -180,7 +182,7 @@ def recipe(
         UsageError: a run would stop, because the images cannot be read, or do not fit the workers or the networks.
     """
     base = {"name": "new", "peers": workers, "data": {"name": "folder", **given}, "model": {"name": "projected"}}
-    folder = _data_of(base, epsilon)
+    folder = _data_settings(base, epsilon)
     data_set = dataset(folder)
     summary = data_set.record(folder.name)
     source = data_set.read("train")
@@ -188,21 +190,21 @@ def recipe(
     guessed = summary.warnings
     if proposed:
         given = given | proposed
-        folder = _data_of(base | {"data": {"name": "folder", **given}}, epsilon)
+        folder = _data_settings(base | {"data": {"name": "folder", **given}}, epsilon)
         data_set = dataset(folder)
         summary = data_set.record(folder.name)
         source = data_set.read("train")
     split(folder.split, source.labels, workers, 0)
 
-    declared = declaration(data_set, summary)
+    declared = declared_data(data_set, summary)
     warnings = list(dict.fromkeys((*guessed, *summary.warnings)))
     base, minutes = base | {"data": {"name": "folder", **declared, **given}}, minutes or duration.MINUTES
     if classify or epsilon is not None:
         if epsilon is None:
-            result = _classifier(base, summary, data_set, minutes)
+            result = _classifier_recipe(base, summary, data_set, minutes)
             result["blocks"]["data"] |= declared
         else:
-            result = _private(folder, summary, source, workers, classify, epsilon)
+            result = _private_recipe(folder, summary, source, workers, classify, epsilon)
             warnings += result["warnings"]
         try:
             pretrained.fetch(RESNET)
@@ -211,7 +213,7 @@ def recipe(
         return result | {"mode": mode, "warnings": warnings, "proposed": proposed}
 
     try:
-        result = _gan(base, summary, mode, may_mix, minutes)
+        result = _gan_recipe(base, summary, mode, may_mix, minutes)
     except WeightsError as error:
         warnings.append(f"{error}; the file has a plain DCGAN")
         result = {"mode": mode, "blocks": {"data": {}}, "lines": [summary.summary()]}
@@ -223,57 +225,61 @@ def recipe(
     return result | {"warnings": warnings, "proposed": proposed}
 
 
-def _data_of(plain: dict[str, Any], epsilon: float | None) -> Data:
+def _data_settings(base: dict[str, Any], epsilon: float | None) -> Data:
     """The data as the run reads it: differential privacy changes which patients are held out."""
-    data = degan.settings.build(plain, False).data
+    data = degan.settings.build(base, False).data
     return data if epsilon is None else RunData(**msgspec.structs.asdict(data), private=True)
 
 
-def _side(found: DatasetSummary) -> float:
+def _typical_side(summary: DatasetSummary) -> float:
     """The geometric mean of the smallest and the largest image's side, so that one thumbnail does not decide."""
-    return math.sqrt(min(found.sizes[0]) * min(found.sizes[-1]))
+    return math.sqrt(min(summary.sizes[0]) * min(summary.sizes[-1]))
 
 
-def _classifier(plain: dict[str, Any], found: DatasetSummary, whole: DataSet, minutes: float) -> dict[str, Any]:
+def _classifier_recipe(
+    base: dict[str, Any], summary: DatasetSummary, data_set: DataSet, minutes: float
+) -> dict[str, Any]:
     """Choose the settings of a pretrained classifier, at the largest size that the images and `minutes` allow."""
-    machine = Machine.for_workers(plain["peers"])
-    classes = len(found.classes)
+    machine = Machine.for_workers(base["peers"])
+    classes = len(summary.classes)
     if classes < 2:
         raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
 
     smallest, *larger = CLASSIFIER_SIZES
     image_s = duration.image_s(Pretrained(image_size=smallest), machine)
-    training = len(whole.read("train"))
-    held_out = sum(found.test)
-    validating = len(whole.valid) if whole.valid else round(VALIDATION * training)
-    training -= 0 if whole.valid else validating
+    training = len(data_set.read("train"))
+    held_out = sum(summary.test)
+    validating = len(data_set.valid) if data_set.valid else round(VALIDATION_FRACTION * training)
+    training -= 0 if data_set.valid else validating
     plans = {
-        size: duration.of_discriminant(image_s * (size / smallest) ** 2, training, held_out + validating, machine)
+        size: duration.plan_pretrained(image_s * (size / smallest) ** 2, training, held_out + validating, machine)
         for size in CLASSIFIER_SIZES
     }
-    size = max([smallest, *(size for size in larger if size <= _side(found) and plans[size].seconds <= 60 * minutes)])
+    size = max(
+        [smallest, *(size for size in larger if size <= _typical_side(summary) and plans[size].seconds <= 60 * minutes)]
+    )
 
-    lines = [f"{found.summary()}: a discriminant on pretrained features of {size} x {size} pixels, for {machine}"]
+    lines = [f"{summary.summary()}: a discriminant on pretrained features of {size} x {size} pixels, for {machine}"]
     lines += [plans[size].line]
-    if any(size < other <= _side(found) for other in larger):
+    if any(size < other <= _typical_side(summary) for other in larger):
         lines += ["the images have more detail; --minutes N allows a larger size"]
     timeout = {"connect_timeout_s": max(CONNECT_TIMEOUT_S, round(3 * plans[size].seconds))}
     return {"blocks": {"data": {}, "classifier": {"image_size": size}, **timeout}, "lines": lines}
 
 
-def _private(
-    data: Data, found: DatasetSummary, source: Source, workers: int, classify: bool, epsilon: float
+def _private_recipe(
+    data: Data, summary: DatasetSummary, source: Source, workers: int, classify: bool, epsilon: float
 ) -> dict[str, Any]:
     """Choose the settings for differential privacy. Every setting derived from the images becomes public."""
-    classes = len(found.classes)
+    classes = len(summary.classes)
     if classify and classes < 2:
         raise UsageError(f"--classify needs two or more classes, and the images have {classes}; sort them into folders")
-    if found.scales and not data.window:
+    if summary.scales and not data.window:
         raise UsageError(
             "--epsilon: these images have more than 8 bits, and their range must not follow from the data; declare it, "
             "such as --set data.window=[0,4095]"
         )
-    if classes > MAX_DECLARED and not data.classes:
+    if classes > MAX_DECLARED_CLASSES and not data.classes:
         raise UsageError(
             f"--epsilon: the names of {classes:,} classes would become public; if the folders are patients, add --set "
             "data.group_by=folder --set data.label_column=none, and else list them with --set data.classes=[A,B]"
@@ -291,42 +297,44 @@ def _private(
             f"epsilon {epsilon:g} with {workers} workers it needs about {round(needed, -1):,.0f}"
         )
     what = "a private classifier on pretrained features" if classify else "a private generator of 32 x 32 pixels"
-    blocks = {"data": {"classes": list(found.classes), "channels": found.channels}}
-    return {"blocks": blocks, "lines": [f"{found.summary()}: {what}"], "warnings": warnings}
+    blocks = {"data": {"classes": list(summary.classes), "channels": summary.channels}}
+    return {"blocks": blocks, "lines": [f"{summary.summary()}: {what}"], "warnings": warnings}
 
 
-def _gan(plain: dict[str, Any], found: DatasetSummary, mode: str, may_mix: bool, minutes: float) -> dict[str, Any]:
-    """Choose the GAN settings for the base experiment `plain`; like `recipe`, without warnings. Raises WeightsError."""
-    folder = degan.settings.build(plain, False).data
-    machine = Machine.for_workers(plain["peers"])
+def _gan_recipe(
+    base: dict[str, Any], summary: DatasetSummary, mode: str, may_mix: bool, minutes: float
+) -> dict[str, Any]:
+    """Choose the GAN settings for the base experiment `base`; like `recipe`, without warnings. Raises WeightsError."""
+    folder = degan.settings.build(base, False).data
+    machine = Machine.for_workers(base["peers"])
     is_drawn = are_drawings(load(folder, SIZES[0], "train"))
-    mode_settings = degan.settings.build(plain | {"mode": {"name": mode}}, False).mode
-    blocks = blocks_for(found, machine.workers, machine.cores, machine.has_gpu, is_drawn, mode_settings)
-    is_mixed = may_mix and "class_statistics" in blocks and are_sites_small(found, machine.workers)
+    mode_settings = degan.settings.build(base | {"mode": {"name": mode}}, False).mode
+    blocks = blocks_for(summary, machine.workers, machine.cores, machine.has_gpu, is_drawn, mode_settings)
+    is_mixed = may_mix and "class_statistics" in blocks and are_sites_small(summary, machine.workers)
     mode = "mixture" if is_mixed else mode
-    if min(sum(found.train), sum(found.test)) < 2:
+    if min(sum(summary.train), sum(summary.test)) < 2:
         blocks["run"] |= {"evaluate_every": 0}
-    data = blocks["data"] | plain["data"]
+    data = blocks["data"] | base["data"]
     settings = degan.settings.build(
-        plain | blocks | {"data": data, "mode": {"name": mode, **blocks.get("mode", {})}}, False
+        base | blocks | {"data": data, "mode": {"name": mode, **blocks.get("mode", {})}}, False
     )
     source = load(settings.data, settings.image_size, "train")
     check_fit(settings, source)
 
     costs = duration.costs_of(settings, source, machine)
-    plan = duration.planned(settings, costs, machine, minutes)
+    plan = duration.plan_run(settings, costs, machine, minutes)
     blocks["run"] = plan.run | blocks["run"]
 
     size = settings.image_size
     what, stages = (
-        ("drawings, for a DCGAN", STAGES_OF_DRAWINGS) if is_drawn else ("photos, for a projected GAN", STAGES)
+        ("drawings, for a DCGAN", DRAWING_QUALITY) if is_drawn else ("photos, for a projected GAN", PHOTO_QUALITY)
     )
     if settings.regularisation.reconstruction:
-        stages = STAGES_WITH_CLASSES
+        stages = CONDITIONAL_QUALITY
     reached = max(batches for batches in stages if batches <= plan.batches)
     lines = [
-        f"{found.summary()}: {what} of {size} x {size} pixels, for {machine}",
-        *(_small_classes(found) if settings.conditional else []),
+        f"{summary.summary()}: {what} of {size} x {size} pixels, for {machine}",
+        *(_small_class_warning(summary) if settings.conditional else []),
         *(["the sites are small, so the mode is mixture; --mode partial_exchange trains one generator"] * is_mixed),
         plan.line,
         "the first image comes after about a minute; expect:",
@@ -338,11 +346,11 @@ def _gan(plain: dict[str, Any], found: DatasetSummary, mode: str, may_mix: bool,
     return {"mode": mode, "blocks": blocks, "lines": lines}
 
 
-def _print() -> int:
-    data, workers, mode, *more = sys.argv[1:]
-    print(json.dumps(recipe(degan.settings.parse(data), int(workers), mode, *map(json.loads, more))))
+def _print_recipe() -> int:
+    data, workers, mode, *extra_args = sys.argv[1:]
+    print(json.dumps(recipe(degan.settings.parse(data), int(workers), mode, *map(json.loads, extra_args))))
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(console.run("degan", _print))
+    sys.exit(console.run("degan", _print_recipe))

@@ -7,7 +7,7 @@ import threading
 import traceback
 
 from degan.runtime import dispatch, rehearsal
-from degan.runtime.driver import place_of
+from degan.runtime.driver import innermost_user_line
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
 
@@ -26,15 +26,15 @@ def rehearse(settings: Experiment, learner: Learner, slow_s: float = SLOW_S) -> 
     print(f"rehearsing {name} for a few steps, without data", flush=True)
 
     def print_location() -> None:
-        place = place_of(traceback.extract_stack(sys._current_frames()[thread]))
-        where = f"{place.file}, line {place.line}: {place.text}" if place else "a library"
+        location = innermost_user_line(traceback.extract_stack(sys._current_frames()[thread]))
+        where = f"{location.file}, line {location.line}: {location.text}" if location else "a library"
         print(f"{name} has not ended these steps after {slow_s:g} s; it is in {where}", flush=True)
 
-    watch = threading.Timer(slow_s, print_location)
-    watch.daemon = True
-    watch.start()
+    timer = threading.Timer(slow_s, print_location)
+    timer.daemon = True
+    timer.start()
     try:
         rehearsal.rehearse(settings, learner)
         dispatch.needs(settings, learner)
     finally:
-        watch.cancel()
+        timer.cancel()

@@ -44,8 +44,8 @@ def as_text(sections: Sequence[Section]) -> str:
         else:
             lines.append(f"this host, {platform.node()}")
         for check, state, seen, fix in section.findings:
-            lines += _wrapped(f"  {state:<4}  {check:<14}  ", seen)
-            lines += _wrapped(" " * 24 + "-> ", fix) if fix else []
+            lines += _wrap(f"  {state:<4}  {check:<14}  ", seen)
+            lines += _wrap(" " * 24 + "-> ", fix) if fix else []
         lines.append("")
     findings = [finding for section in sections for finding in section.findings]
     if any("redis-cli" in finding.fix for finding in findings):
@@ -55,7 +55,7 @@ def as_text(sections: Sequence[Section]) -> str:
     return "\n".join([*lines, counts])
 
 
-def _wrapped(first: str, text: str) -> list[str]:
+def _wrap(prefix: str, text: str) -> list[str]:
     return textwrap.wrap(
-        text, WIDTH, initial_indent=first, subsequent_indent=" " * len(first), break_on_hyphens=False
-    ) or [first]
+        text, WIDTH, initial_indent=prefix, subsequent_indent=" " * len(prefix), break_on_hyphens=False
+    ) or [prefix]

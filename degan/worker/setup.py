@@ -22,13 +22,13 @@ from degan import models, user_code
 from degan.data.base import Source
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
-from degan.data.pixels import WIDE
+from degan.data.pixels import WIDE_KINDS
 from degan.data.shard import Shard
 from degan.data.sources import dataset
 from degan.data.splits import check_all_held, class_counts, split
 from degan.errors import UsageError
 from degan.metrics.evaluate import Evaluator
-from degan.metrics.evaluators import evaluator_of
+from degan.metrics.evaluators import create_evaluator
 from degan.metrics.metric import Metric
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models import classifiers
@@ -37,24 +37,24 @@ from degan.runtime import dispatch
 from degan.runtime.mode import Arrays
 from degan.runtime.task_check import check_task
 from degan.settings.across_sites import check_model_given
-from degan.settings.code_option import NAMES
+from degan.settings.code_option import HOOKS
 from degan.settings.schema.data import Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn, OwnModel
 from degan.storage.artifacts import learner_state
-from degan.storage.artifacts.checkpoints import FROZEN, SEATS, Checkpoint, named_data
+from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, WORKER_COUNT_KEY, Checkpoint, data_identity
 from degan.storage.artifacts.image_grids import is_drawable
 from degan.storage.runs.named_classes import CLASS_NAMES
 from degan.training import build, class_weights, initial_weights, keep_local
 from degan.training.device import pick_device
-from degan.training.flat import count
+from degan.training.flat import count_parameters
 from degan.training.learner import GradientLearner
 from degan.training.loader import Loader
 from degan.training.names import DISCRIMINATOR, GENERATOR
 from degan.training.protocol import Learner
-from degan.training.random_generators import TURN, WorkerRandomState, seeded
+from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
 from degan.training.schedule import share
-from degan.utils.allocator import keep_large_memory
+from degan.utils.allocator import reuse_large_blocks
 from degan.utils.seeds import seed_libraries, spawn_seed
 from degan.worker import given_model
 from degan.worker.process import inherited
@@ -63,7 +63,7 @@ from degan.worker.process.origin import OWN_PROCESS, ProcessContext
 log = logging.getLogger(__name__)
 
 # The number of leading weights by which workers check that custom networks are initialised identically.
-COMPARED = 1000
+COMPARED_WEIGHTS = 1000
 
 
 class LoadedData(NamedTuple):
@@ -90,8 +90,8 @@ def read(settings: Experiment) -> LoadedData:
     data_set = dataset(settings.data)
     summary = data_set.record(settings.data.name)
     source = data_set.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
-    has_own_code = _has_own_networks(settings) or settings.data.name == "own"
-    generators = inherited.generators(source, data_set, *map(user_code.optional, NAMES)) if has_own_code else ()
+    has_user_code = _has_custom_networks(settings) or settings.data.name == "own"
+    generators = inherited.generators(source, data_set, *map(user_code.optional_part, HOOKS)) if has_user_code else ()
     valid = None if data_set.valid is None else data_set.valid.resized(settings.image_size)
     return LoadedData(summary, source, generators, data_set.history, data_set.changes, valid)
 
@@ -113,10 +113,10 @@ def check_fit(settings: Experiment, source: Source) -> int:
     else:
         networks = dict(zip((GENERATOR, DISCRIMINATOR), models.pair_of(settings, shape, classes), strict=True))
     keep_local.check(settings, networks)
-    return sum(map(count, networks.values()))
+    return sum(map(count_parameters, networks.values()))
 
 
-def learner_of(
+def build_learner(
     settings: Experiment,
     source: Source,
     found: DatasetSummary,
@@ -173,13 +173,13 @@ class Setup:
         Raises:
             UsageError: the data or the initial weights are missing, or the device does not exist.
         """
-        device = pick_device(settings.device, settings.place_on_host(worker))
+        device = pick_device(settings.device, settings.local_rank(worker))
         log.info("starting: reading the data")
         # Threads share one custom dataset, which may hold an open file with a shared position, so they read it in turn.
-        in_turn = origin.is_thread and settings.data.name == "own"
-        with seeded(settings.seed) if in_turn else contextlib.nullcontext():
-            found, source, generators, history, changes, valid = origin.data or read(settings)
-        if in_turn:
+        is_serialised = origin.is_thread and settings.data.name == "own"
+        with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
+            summary, source, generators, history, changes, valid = origin.data or read(settings)
+        if is_serialised:
             source = copy.copy(source)
         parts = split(settings.data.split, source.labels, settings.places, settings.seed, source.people)
         _check_classes(settings, source, parts)
@@ -192,12 +192,12 @@ class Setup:
                 "data: %d samples do not fill a batch of %d, so they are repeated", len(shard), settings.data.batch_size
             )
         log.info("starting: building the networks")
-        learner = learner_of(settings, source, found, worker, device, log.info)
+        learner = build_learner(settings, source, summary, worker, device, log.info)
         if trains:
-            with seeded(settings.seed) if in_turn else contextlib.nullcontext():
+            with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
                 learner.adapt_to(shard)
         learner.samples = len(shard)
-        evaluator = evaluator_of(settings, inception, device, source, valid, generators or ())
+        evaluator = create_evaluator(settings, inception, device, source, valid, generators or ())
         if trains and origin.data is None:
             # The fork server has already run this check.
             with seeded(settings.seed):
@@ -208,7 +208,7 @@ class Setup:
         if origin.is_thread:
             generator = WorkerRandomState(seed, device)
             learner.wrap(generator.hold)
-            if in_turn:
+            if is_serialised:
                 generator.hold(source)
         else:
             torch.manual_seed(seed)
@@ -217,20 +217,20 @@ class Setup:
             generators = None
         else:
             # The lock prevents reseeding during another thread's batch, which uses the same generators.
-            with TURN:
+            with RNG_LOCK:
                 seed_libraries(seed, generators)
         shard.reader = Loader(settings, worker, source, device, generators or ())
         if device.type == "cpu":
-            keep_large_memory()
+            reuse_large_blocks()
 
         counts = class_counts(source.labels, parts, len(source.classes)).tolist()
         if isinstance(settings.data.split, Own):
             # Only the other hosts know their own shards.
             counts = [row if number == worker and trains else [] for number, row in enumerate(counts)]
 
-        def sample_reals(wanted: int) -> torch.Tensor:
+        def sample_reals(size: int) -> torch.Tensor:
             random = np.random.default_rng(spawn_seed(settings.seed, "reals"))
-            return source.take(random.choice(len(source), min(wanted, len(source)), replace=False))
+            return source.take(random.choice(len(source), min(size, len(source)), replace=False))
 
         if isinstance(settings.model, OwnModel):
             check_range(learner.modules, sample_reals(64))
@@ -242,8 +242,8 @@ class Setup:
             evaluator=evaluator,
             classes=tuple(source.classes),
             counts=counts,
-            facts=_facts(settings, found, source, learner, shared_classes),
-            found=found,
+            facts=_facts(settings, summary, source, learner, shared_classes),
+            found=summary,
             sample_reals=sample_reals if trains and is_drawable(source.sample_shape) else None,
             origin=origin,
             generators=generators,
@@ -266,7 +266,7 @@ class Setup:
         all_values = {
             "counters": learner_state.counters(self.learner),
             "data": self.shard.state(),
-            **named_data(self.found),
+            **data_identity(self.found),
             "mode": mode_values,
             "sample_shape": list(self.learner.sample_shape),
             **values,
@@ -276,7 +276,7 @@ class Setup:
         frozen = learner_state.frozen_tensors(self.learner)
         saved_once = {}
         if frozen and self.learner.frozen is not None:
-            all_values[FROZEN] = self.learner.frozen.digest(frozen)
+            all_values[FROZEN_DIGEST_KEY] = self.learner.frozen.digest(frozen)
             saved_once = frozen if self.learner.frozen.is_saved_once else {}
         model = learner_state.model_tensors(self.learner, frozen)
         return Checkpoint(step, model, optimiser, all_values, degan.settings.agreed(self.settings), saved_once)
@@ -308,9 +308,9 @@ class Setup:
         """Whether the worker sets its own number of threads. Workers that are threads compute one at a time."""
         return not self.origin.is_thread
 
-    def _has_the_samples_of(self, checkpoint: Checkpoint) -> bool:
-        before = checkpoint.agreed.get(SEATS, self.settings.workers)
-        return before == self.settings.workers or not self.settings.deals_samples
+    def _has_same_shard(self, checkpoint: Checkpoint) -> bool:
+        previous_workers = checkpoint.agreed.get(WORKER_COUNT_KEY, self.settings.workers)
+        return previous_workers == self.settings.workers or not self.settings.splits_one_dataset
 
     def restore(self, checkpoint: Checkpoint) -> tuple[Arrays, dict[str, Any]]:
         """The inverse of `checkpoint`; returns the mode's state.
@@ -320,18 +320,18 @@ class Setup:
         """
         try:
             counters = checkpoint.values["counters"]
-            model = checkpoint.completed(next(iter(self.learner.modules.values())))
+            model = checkpoint.with_frozen(next(iter(self.learner.modules.values())))
             learner_state.load(self.learner, model, checkpoint.optimiser, counters)
             # After a change of the data or the number of workers, the shard has different samples and a new order.
             if checkpoint.values.get("data_digest", self.found.digest) != self.found.digest:
                 self.shard.continue_after(checkpoint.values["data"])
-            elif self._has_the_samples_of(checkpoint):
+            elif self._has_same_shard(checkpoint):
                 self.shard.load_state(checkpoint.values["data"])
             if self.generators is not None:
                 # The checkpoint restores torch's generator; without reseeding, the other generators would repeat the
                 # first steps' numbers.
                 seed = spawn_seed(self.settings.seed, "global", self.worker, checkpoint.step)
-                with TURN:
+                with RNG_LOCK:
                     seed_libraries(seed, self.generators)
         except (ValueError, KeyError) as error:
             which = f"{self.settings.unit} {checkpoint.step}"
@@ -343,11 +343,11 @@ class Setup:
 
 def _check_classes(settings: Experiment, source: Source, parts: Sequence[np.ndarray]) -> None:
     """Refuse a class that no worker holds, in a run whose result is a generator of all classes. Raises DataError."""
-    if settings.deals_samples and (settings.tracks_classes or "utility" in settings.run.metrics):
+    if settings.splits_one_dataset and (settings.tracks_classes or "utility" in settings.run.metrics):
         check_all_held(class_counts(source.labels, parts, len(source.classes)), source.classes)
 
 
-def _has_own_networks(settings: Experiment) -> bool:
+def _has_custom_networks(settings: Experiment) -> bool:
     return isinstance(settings.model or settings.classifier, AnyOwn)
 
 
@@ -366,7 +366,7 @@ def _data_facts(settings: Experiment, found: DatasetSummary, source: Source, cla
     }
     if not settings.data.is_declared:
         fix = "declare data.window, or data.channels to scale by bit depth"
-        facts |= {f"data (range of {kind})": f"{found.scales.get(kind, 'none')} ({fix})" for kind in WIDE}
+        facts |= {f"data (range of {kind})": f"{found.scales.get(kind, 'none')} ({fix})" for kind in WIDE_KINDS}
     return facts
 
 
@@ -377,10 +377,10 @@ def _facts(
     facts = _data_facts(settings, found, source, classes)
     if settings.init_from:
         facts["model (init_from)"] = initial_weights.digest(learner)
-    facts |= user_code.facts()
-    if _has_own_networks(settings):
+    facts |= user_code.code_metadata()
+    if _has_custom_networks(settings):
         # Custom networks may be initialised differently on each host. Rounding errors are ignored.
-        first = learner.parameters((0, min(learner.size, COMPARED)))
+        first = learner.parameters((0, min(learner.size, COMPARED_WEIGHTS)))
         facts["model (sum of the first weights)"] = round(float(first.sum(dtype=np.float64)), 4)
         facts |= learner.untrained_facts()
     return facts

@@ -36,10 +36,10 @@ def check_patients(setup: Setup, out: Path) -> None:
     Raises:
         DataError: the site has too few patients.
     """
-    if not (least := service_terms.min_patients()):
+    if not (minimum := service_terms.min_patients()):
         return
-    if (patients := setup.patients) < least:
+    if (patients := setup.patients) < minimum:
         (out / service_terms.TOO_FEW_PATIENTS).touch()
         raise DataError(
-            f"min_patients: this site's policy needs {least:,}, and it has {patients:,}; lower min_patients"
+            f"min_patients: this site's policy needs {minimum:,}, and it has {patients:,}; lower min_patients"
         )

@@ -15,7 +15,7 @@ from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import Tail
 from degan.storage.runs.records import Records, as_count
-from degan.storage.runs.site_details import ByClass, ClassResult, History, Versions, withheld
+from degan.storage.runs.site_details import ByClass, ClassResult, History, Versions, withheld_classes
 from degan.storage.runs.verdict import Verdict
 
 # The most points per curve. The curves are sent with every renewal of the lease.
@@ -37,7 +37,7 @@ class SiteDetails:
         self._tail = Tail(run / METRICS)
         self._records = Records()
 
-    def added_to(self, news: bytes, step: int) -> bytes:
+    def add_to_status(self, news: bytes, step: int) -> bytes:
         """Add a training site's details to `news`, which is `degan.storage.runs.journal.Journal.newest`."""
         if not (self._shares_curves or self._shares_classes):
             return news
@@ -54,13 +54,13 @@ class SiteDetails:
         self._read_new_lines()
         curves = {
             name: sorted(point for point in self._records.measures[name][self._worker].items() if point[0] <= step)
-            for name in facts.measured(self._records)
+            for name in facts.metric_names(self._records)
         }
         spans = attendance.read(self._home, self._log_every).took_part
         return History(
             step=step,
             took_part=[(first, min(last, step)) for first, last in spans if first <= step],
-            curves={name: _thinned(points) for name, points in curves.items() if points},
+            curves={name: _downsample(points) for name, points in curves.items() if points},
             is_thinned=any(len(points) > MAX_POINTS for points in curves.values()),
             versions=Versions(version_of("degan") or "", version_of("torch") or "", platform.python_version()),
         )
@@ -77,12 +77,12 @@ class SiteDetails:
         for metric in ("accuracy", metrics.UTILITY.key):
             name = metric + metrics.BY_CLASS
             line = self._records.details.get(name, {}).get(self._worker, {})
-            measured = as_count(line.get("step"))
+            measured_step = as_count(line.get("step"))
             # Step 0 is the untrained model. Records from earlier releases have no counts.
-            if measured and measured <= step and line.get("counts") and line.get("classes"):
-                values = self._records.lists[name][self._worker][measured]
+            if measured_step and measured_step <= step and line.get("counts") and line.get("classes"):
+                values = self._records.lists[name][self._worker][measured_step]
                 results = [ClassResult(*row) for row in zip(line["classes"], line["counts"], values, strict=True)]
-                return ByClass(step=measured, metric=metric, classes=_without_small_classes(results))
+                return ByClass(step=measured_step, metric=metric, classes=_without_small_classes(results))
         return None
 
     def _read_new_lines(self) -> None:
@@ -92,12 +92,12 @@ class SiteDetails:
                     self._records.add_metric(line)
 
 
-def _thinned(points: list[tuple[int, float | None]]) -> list[tuple[int, float | None]]:
+def _downsample(points: list[tuple[int, float | None]]) -> list[tuple[int, float | None]]:
     """At most `MAX_POINTS` evenly spaced points, including the first and the last."""
     stride = max(1, math.ceil((len(points) - 1) / (MAX_POINTS - 1)))
     return [*points[:-1:stride], points[-1]]
 
 
 def _without_small_classes(results: list[ClassResult]) -> list[ClassResult]:
-    hidden = withheld([one.samples or 0 for one in results])
+    hidden = withheld_classes([one.samples or 0 for one in results])
     return [ClassResult(one.name, None, None) if index in hidden else one for index, one in enumerate(results)]

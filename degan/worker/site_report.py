@@ -14,7 +14,7 @@ from degan.settings import Experiment
 from degan.storage.runs import attendance, choice, model_tests, outgoing, provenance, verdict
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.records import as_count, number
+from degan.storage.runs.records import as_count, as_finite
 from degan.storage.runs.sites import SiteReport
 from degan.worker.setup import Setup
 from degan.worker.site_details import SiteDetails
@@ -22,7 +22,7 @@ from peers.bus.interface import Bus
 from peers.errors import PeersError
 
 
-def leave(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]) -> None:
+def publish(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]) -> None:
     """Send the report, if this run sends one. The model is saved, so a failure is only a warning.
 
     Args:
@@ -38,7 +38,7 @@ def leave(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]
 
 
 def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
-    """Like `leave`, on an open bus. Raises PeersError."""
+    """Like `publish`, on an open bus. Raises PeersError."""
     settings = setup.settings
     if step is None:
         send_failure(bus, settings, run / f"w{setup.worker}", setup.facts)
@@ -49,40 +49,44 @@ def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
     if marked is not None and not marked.is_taken and record.giver is not None and not record.took_part:
         # This seat has trained in another folder, and that report describes the model.
         return
-    report = _report(setup, run, step)
+    report = _build_report(setup, run, step)
     # The metrics belong to the current weights, even if the finish mark lists different weights.
     has_model = marked is not None and final_model.BOARD in marked.models
     models = final_model.models_of(settings, setup.learner, {}, step) if has_model else {}
     models = {**marked.models, **models} if marked is not None and has_model else models
 
-    mine = provenance.of(settings, setup.worker, setup.facts, models, marked is not None and marked.is_taken)
-    _store(bus, report, mine)
+    own_provenance = provenance.of(settings, setup.worker, setup.facts, models, marked is not None and marked.is_taken)
+    _store(bus, report, own_provenance)
 
 
-def send_failure(bus: Bus, settings: Experiment, home: Path, facts: Mapping[str, Any] = provenance.NOTHING) -> None:
+def send_failure(bus: Bus, settings: Experiment, home: Path, facts: Mapping[str, Any] = provenance.EMPTY) -> None:
     """Report that the site has failed, unless it has finished: that report stays true. Raises PeersError."""
     if final_model.own_provenance(bus, settings) is None:
-        _store(bus, _failure(home, settings.run.log_every), provenance.of(settings, bus.worker, facts))
+        _store(bus, _failure_report(home, settings.run.log_every), provenance.of(settings, bus.worker, facts))
 
 
-def _store(bus: Bus, report: SiteReport, mine: provenance.Provenance) -> None:
-    bus.leave_report(msgspec.json.encode(msgspec.structs.replace(report, provenance=mine)), final_model.STUDY_MARK_S)
+def _store(bus: Bus, report: SiteReport, own_provenance: provenance.Provenance) -> None:
+    bus.leave_report(
+        msgspec.json.encode(msgspec.structs.replace(report, provenance=own_provenance)), final_model.STUDY_MARK_TTL_S
+    )
 
 
-def _failure(home: Path, log_every: int) -> SiteReport:
+def _failure_report(home: Path, log_every: int) -> SiteReport:
     took_part = attendance.read(home, log_every).took_part
     logged = [as_count(line.get("step")) or 0 for line in read_lines(home / STATS)] if (home / STATS).is_file() else []
     step = max([0, *logged, *(last for _, last in took_part)])
     return SiteReport(step=step, took_part=attendance.size(took_part), has_failed=True)
 
 
-def _report(setup: Setup, run: Path, step: int) -> SiteReport:
+def _build_report(setup: Setup, run: Path, step: int) -> SiteReport:
     settings = setup.settings
     home = run / f"w{setup.worker}"
     lines = read_lines(run / METRICS) if (run / METRICS).is_file() else []
     # A resumed run may have records of steps that it has not reached again.
-    reached = [line for line in lines if line.get("worker") == setup.worker and (number(line.get("step")) or 0) <= step]
-    numeric = [line for line in reached if number(line.get("value")) is not None]
+    reached = [
+        line for line in lines if line.get("worker") == setup.worker and (as_finite(line.get("step")) or 0) <= step
+    ]
+    numeric = [line for line in reached if as_finite(line.get("value")) is not None]
     record = choice.read(home)
     at_best = [line for line in numeric if record and line.get("step") == record.choice.best != step]
     shared_verdict = verdict.read(home) if outgoing.is_sent(settings, "verdict") else None
@@ -99,11 +103,11 @@ def _report(setup: Setup, run: Path, step: int) -> SiteReport:
         verdict=shared_verdict.as_shared() if shared_verdict else None,
         history=details.history(step),
         by_class=details.by_class(step, shared_verdict),
-        tests=_tests(setup, home) if outgoing.is_sent(settings, "tests") else [],
+        tests=_current_tests(setup, home) if outgoing.is_sent(settings, "tests") else [],
     )
 
 
-def _tests(setup: Setup, home: Path) -> list[model_tests.ModelTest]:
+def _current_tests(setup: Setup, home: Path) -> list[model_tests.ModelTest]:
     """The stored tests, if they were made with the current model and data."""
     tests = model_tests.read(home, setup.found.digest)
     return tests if tests and tests[0].weights == final_model.weights_digest(setup.settings, setup.learner) else []

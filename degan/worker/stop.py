@@ -56,22 +56,22 @@ class Stop:
         self.is_agreed = step < self._steps and self._mode.is_stopping(step)
 
     @property
-    def _is_asked(self) -> bool:
+    def _is_asked_to_stop(self) -> bool:
         bus = self._mode.bus
         return self._signals.is_together or (bus is not None and bus.is_asked_to_stop)
 
     @property
     def _is_leaving(self) -> bool:
-        return self._signals.is_leaving or (self._is_site and self._is_asked)
+        return self._signals.is_leaving or (self._is_site and self._is_asked_to_stop)
 
     @property
     def is_requested(self) -> bool:
         """Whether a user has asked for any kind of stop."""
-        return self._signals.is_leaving or self._is_asked
+        return self._signals.is_leaving or self._is_asked_to_stop
 
     def ask_peers(self, step: int) -> None:
         """Between steps: if the user wants all workers to stop, agree on a last step after `step`."""
-        if self._is_asked and not self._is_site and not self._has_asked_peers:
+        if self._is_asked_to_stop and not self._is_site and not self._has_asked_peers:
             self._mode.ask_to_stop(step)
             self._has_asked_peers = True
 

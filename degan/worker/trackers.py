@@ -26,7 +26,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics
-from degan.storage.runs.records import numbers
+from degan.storage.runs.records import finite_values
 
 # The module that each tracker needs; its extra has the tracker's name.
 PACKAGES = {"tensorboard": "tensorboard", "wandb": "wandb", "mlflow": "mlflow"}
@@ -66,14 +66,14 @@ class Trackers:
         self._described: set[str] = set()
         for name in settings.run.log:
             with self._guarded(name):
-                self._trackers[name] = _KINDS[name](settings, worker, run, step)
+                self._trackers[name] = _TRACKER_CLASSES[name](settings, worker, run, step)
 
     def scalars(self, step: int, values: Mapping[str, object]) -> None:
         """Log all finite numbers among the values."""
         if not self._trackers:
             return
-        finite = numbers({key: value for key, value in values.items() if key != "step"})
-        new = metrics.shown(finite.keys() - self._described)
+        finite = finite_values({key: value for key, value in values.items() if key != "step"})
+        new = metrics.displayed_names(finite.keys() - self._described)
         self._described.update(finite)
         for name, tracker in list(self._trackers.items()):
             with self._guarded(name):
@@ -106,8 +106,8 @@ def _tag(name: str) -> str:
     """A metric's name in a tracker; a custom one is reduced to the characters that all trackers accept."""
     if not metrics.is_custom(name):
         return name
-    word = metrics.plain(name)
-    return word if re.fullmatch(r"[\w -]+([./][\w -]+)*", word) else re.sub(r"[^\w -]", "_", word)
+    plain_name = metrics.plain(name)
+    return plain_name if re.fullmatch(r"[\w -]+([./][\w -]+)*", plain_name) else re.sub(r"[^\w -]", "_", plain_name)
 
 
 def _description(kind: metrics.MetricKind) -> str:
@@ -177,8 +177,8 @@ class _Mlflow:
         self._client = MlflowClient(f"sqlite:///{folder / DATABASE}")
         experiment = self._client.get_experiment_by_name(settings.name)
         home = (folder / "mlflow").as_uri()
-        number = experiment.experiment_id if experiment else self._client.create_experiment(settings.name, home)
-        self._run = self._client.create_run(number, run_name=f"w{worker}").info.run_id
+        experiment_id = experiment.experiment_id if experiment else self._client.create_experiment(settings.name, home)
+        self._run = self._client.create_run(experiment_id, run_name=f"w{worker}").info.run_id
         for key, value in degan.settings.agreed(settings).items():
             self._client.log_param(self._run, key.translate(str.maketrans("()", "--")), str(value)[:500])
 
@@ -198,7 +198,7 @@ class _Mlflow:
         self._client.set_terminated(self._run)
 
 
-_KINDS: dict[str, Callable[[Experiment, int, Path, int], Tracker]] = {
+_TRACKER_CLASSES: dict[str, Callable[[Experiment, int, Path, int], Tracker]] = {
     "tensorboard": _TensorBoard,
     "wandb": _Wandb,
     "mlflow": _Mlflow,

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from typing import Any
 
 import degan.settings
-from degan.data.pixels import WIDE
+from degan.data.pixels import WIDE_KINDS
 from degan.runtime import final_model
 from degan.runtime.connect import fingerprint
 from degan.settings.schema.data import Own
-from degan.settings.security import STORED_STUDY
+from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.artifacts.checkpoints import STUDY
 from degan.worker.setup import Setup
 from peers.bus.interface import Bus
@@ -25,26 +25,28 @@ from peers.wire.header import VERSION
 
 def take(bus: Bus, setup: Setup, prepare: Callable[[], object] | None) -> final_model.ModelOrigin | None:
     """Like `degan.runtime.final_model.take`; always None in a study that a later version created."""
-    if not (setup.settings.security.study or "").startswith(STORED_STUDY):
+    if not (setup.settings.security.study or "").startswith(LEGACY_STUDY_PREFIX):
         return None
 
     incarnations = {}
     for peer in set(range(setup.settings.workers)) - {bus.worker}:
         with contextlib.suppress(BusError):
             incarnations[peer] = bus.last(peer)
-    givers = {peer: incarnation for peer, incarnation in sorted(incarnations.items()) if incarnation}
-    return final_model.take_from(bus, setup.settings, givers, fingerprint(_agreement(setup)), setup.learner, prepare)
+    publishers = {peer: incarnation for peer, incarnation in sorted(incarnations.items()) if incarnation}
+    return final_model.take_from(
+        bus, setup.settings, publishers, fingerprint(_legacy_agreed_values(setup)), setup.learner, prepare
+    )
 
 
-def _agreement(setup: Setup) -> dict[str, Any]:
+def _legacy_agreed_values(setup: Setup) -> dict[str, Any]:
     agreed = {key: value for key, value in degan.settings.agreed(setup.settings).items() if key != STUDY}
     facts = dict(setup.facts)
-    found = setup.found
+    summary = setup.found
     names = list(setup.classes)
     if isinstance(setup.settings.data.split, Own):
         digest = hashlib.sha256("\n".join(names).encode()).hexdigest()
         facts["data (classes)"] = names if len(names) <= 20 else f"{len(names)} of sha256 {digest}"
-        facts["data (channels)"] = found.channels
+        facts["data (channels)"] = summary.channels
         # The stored fingerprint has these exact words.
-        facts |= {f"data (range of {kind})": found.scales.get(kind, "no such pictures") for kind in WIDE}
+        facts |= {f"data (range of {kind})": summary.scales.get(kind, "no such pictures") for kind in WIDE_KINDS}
     return agreed | facts | {"protocol": VERSION} | setup.learner.facts

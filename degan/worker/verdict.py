@@ -12,7 +12,7 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
-from degan.metrics.evaluators import conditional
+from degan.metrics.evaluators import conditional_generator
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.evaluating import evaluating
 from degan.reports import model_advice, verdict_text
@@ -50,8 +50,8 @@ def conclude(setup: Setup, run: Path, step: int, console: Console, signals: Sign
 
     console.record_activity("baseline")
     try:
-        verdict = _judge(setup, home, step, progress)
-        say(verdict, console)
+        verdict = _compute_verdict(setup, home, step, progress)
+        log_verdict(verdict, console)
         record.write(home, verdict)
     except (_StoppedError, UsageError, OSError) as error:
         console.warn(f"no verdict was saved: {error}; `degan evaluate {run} --baseline` computes it")
@@ -59,26 +59,26 @@ def conclude(setup: Setup, run: Path, step: int, console: Console, signals: Sign
         console.record_activity(None)
 
 
-def say(verdict: Verdict, console: Console) -> None:
+def log_verdict(verdict: Verdict, console: Console) -> None:
     """Log a worker's verdict, and which model it should use."""
-    mine = {verdict_text.ME: verdict}
-    lines = [*verdict_text.cautions(mine), verdict_text.sentence(mine), *model_advice.notes(mine)]
-    for line in filter(None, [*lines, model_advice.sentence(mine)]):
+    verdicts = {verdict_text.THIS_WORKER: verdict}
+    lines = [*verdict_text.cautions(verdicts), verdict_text.sentence(verdicts), *model_advice.notes(verdicts)]
+    for line in filter(None, [*lines, model_advice.sentence(verdicts)]):
         console.log(line)
 
 
-def _judge(setup: Setup, home: Path, step: int, progress: Callable[[float], None]) -> Verdict:
+def _compute_verdict(setup: Setup, home: Path, step: int, progress: Callable[[float], None]) -> Verdict:
     learner = setup.learner
     evaluator = setup.evaluator
     if reason := baseline.why_not(setup.settings, len(setup.classes), learner.sample_shape):
         return Verdict(step=step, why_not=reason)
     # Forks and threads share one loaded copy of the data; separate processes may each have their own.
-    if held_out.has_one_shard(setup.settings) and (setup.origin.data is not None or setup.origin.is_thread):
-        return Verdict(step=step, why_not=held_out.ONE_SHARD)
+    if held_out.has_identical_shards(setup.settings) and (setup.origin.data is not None or setup.origin.is_thread):
+        return Verdict(step=step, why_not=held_out.SAME_DATA_WARNING)
 
-    judge = baseline.VerdictEvaluator(setup.settings, setup.worker, home, step, setup.shard, progress)
-    if (generator := conditional(learner)) is not None and isinstance(evaluator, Evaluator):
-        return judge.of_generator(generator, evaluator.utility)
+    verdict_evaluator = baseline.VerdictEvaluator(setup.settings, setup.worker, home, step, setup.shard, progress)
+    if (generator := conditional_generator(learner)) is not None and isinstance(evaluator, Evaluator):
+        return verdict_evaluator.of_generator(generator, evaluator.utility)
     assert isinstance(evaluator, TaskEvaluator), "a generator without classes has a reason for no verdict"
     with evaluating(learner.modules[CLASSIFIER]) as network:
-        return judge.of_task(network, evaluator, learner.device)
+        return verdict_evaluator.of_task(network, evaluator, learner.device)

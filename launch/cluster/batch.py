@@ -34,13 +34,13 @@ from launch.hosts import agent
 from launch.local import servers
 
 JOB, PASSWORD, NODES = "job.yaml", "password", "nodes"
-UNFINISHED = 75
-ADDRESS_TIMEOUT_S, PART_S, POLL_S = 600.0, 120.0, 0.2
+EXIT_UNFINISHED = 75
+ADDRESS_TIMEOUT_S, PEERS_EXIT_TIMEOUT_S, POLL_S = 600.0, 120.0, 0.2
 # All tasks receive these, so all workers stop after the same step. Slurm signals only this process if it tracks
 # processes by cgroups. Otherwise it signals the worker too, which would then stop without agreeing on a step.
 STOP_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
 # A script would mistake the job's other tasks for its ranks. Lightning ignores Slurm in a job with this name.
-ONE_TASK = {"SLURM_JOB_NAME": "interactive", "SLURM_NTASKS": "1", "SLURM_NPROCS": "1", "SLURM_PROCID": "0"}
+SINGLE_TASK_ENV = {"SLURM_JOB_NAME": "interactive", "SLURM_NTASKS": "1", "SLURM_NPROCS": "1", "SLURM_PROCID": "0"}
 
 
 def main(argv: list[str]) -> int:
@@ -48,44 +48,44 @@ def main(argv: list[str]) -> int:
     return console.run("launch.batch", lambda: _run(Path(argv[0]), argv[1:]))
 
 
-def _run(run: Path, words: list[str]) -> int:
-    for one in STOP_SIGNALS:
-        signal.signal(one, _exit_unfinished)
+def _run(run: Path, worker_args: list[str]) -> int:
+    for signum in STOP_SIGNALS:
+        signal.signal(signum, _exit_unfinished)
     settings = degan.settings.load(run / JOB)
     number, _ = worker_number(None, settings.places, os.environ, socket.gethostname())
     # A requeued job has new addresses.
-    meeting = run / NODES / "-".join(os.environ.get(name, "0") for name in ("SLURM_JOB_ID", "SLURM_RESTART_COUNT"))
-    meeting.mkdir(parents=True, exist_ok=True)
+    rendezvous = run / NODES / "-".join(os.environ.get(name, "0") for name in ("SLURM_JOB_ID", "SLURM_RESTART_COUNT"))
+    rendezvous.mkdir(parents=True, exist_ok=True)
     local_folder = Path(tempfile.mkdtemp(prefix="degan-"))
     try:
         password = (run / PASSWORD).read_text()
         program = agent.describe()["redis"]
         if program is None:
-            raise UsageError(f"{socket.gethostname()}: {servers.MISSING['redis']}")
+            raise UsageError(f"{socket.gethostname()}: {servers.INSTALL_HINTS['redis']}")
         port = agent.start_redis(str(local_folder), program, password)["port"]
         urls = _exchange_addresses(
-            meeting, number, settings.places, f"redis://:{password}@{socket.gethostname()}:{port}"
+            rendezvous, number, settings.places, f"redis://:{password}@{socket.gethostname()}:{port}"
         )
-        mine = degan.settings.changed(settings, peers=urls)
-        write_atomically(local_folder / SETTINGS, degan.settings.dump(mine), mode=PRIVATE)
-        os.environ.update(ONE_TASK if settings.is_script else {})
+        node_settings = degan.settings.changed(settings, peers=urls)
+        write_atomically(local_folder / SETTINGS, degan.settings.dump(node_settings), mode=PRIVATE)
+        os.environ.update(SINGLE_TASK_ENV if settings.is_script else {})
         signals = list[int]()
-        code = _work(number, local_folder / SETTINGS, run, words, signals.append)
+        code = _work(number, local_folder / SETTINGS, run, worker_args, signals.append)
         # The others may still read from this node's Redis.
-        (meeting / f"{number}.ended").touch()
-        _await([meeting / f"{other}.ended" for other in range(settings.places)], PART_S)
+        (rendezvous / f"{number}.ended").touch()
+        _wait_for_files([rendezvous / f"{other}.ended" for other in range(settings.places)], PEERS_EXIT_TIMEOUT_S)
         # A worker that is still starting has no handler for the signal, and has nothing to save.
-        has_ended_on_request = code in (0, -signal.SIGUSR2) and _step(run, number) < choice.last_step(
+        has_ended_on_request = code in (0, -signal.SIGUSR2) and _last_logged_step(run, number) < choice.last_step(
             run, settings.run.steps
         )
         # Requeue a script only after a signal: if it left its loop by itself, it would do so again.
-        return UNFINISHED if has_ended_on_request and (signals or not settings.is_script) else code
+        return EXIT_UNFINISHED if has_ended_on_request and (signals or not settings.is_script) else code
     finally:
         agent.end(str(local_folder), is_done=False)
         shutil.rmtree(local_folder, ignore_errors=True)
 
 
-def _step(run: Path, number: int) -> int:
+def _last_logged_step(run: Path, number: int) -> int:
     """The newest step of a worker; 0 before its first log record."""
     stats = run / f"w{number}" / STATS
     lines = read_lines(stats) if stats.exists() else []
@@ -94,22 +94,22 @@ def _step(run: Path, number: int) -> int:
 
 def _exit_unfinished(number: int, frame: FrameType | None) -> None:
     """Signal handler until the worker starts: exit with the code that requeues the job."""
-    sys.exit(UNFINISHED)
+    sys.exit(EXIT_UNFINISHED)
 
 
-def _exchange_addresses(meeting: Path, number: int, workers: int, url: str) -> list[str]:
+def _exchange_addresses(rendezvous: Path, number: int, workers: int, url: str) -> list[str]:
     """Publish this node's address, and wait for the others'."""
-    write_atomically(meeting / str(number), url, mode=PRIVATE)
-    files = [meeting / str(other) for other in range(workers)]
-    if missing := _await(files, ADDRESS_TIMEOUT_S):
+    write_atomically(rendezvous / str(number), url, mode=PRIVATE)
+    files = [rendezvous / str(other) for other in range(workers)]
+    if missing := _wait_for_files(files, ADDRESS_TIMEOUT_S):
         raise UsageError(
-            f"task {missing[0].name} did not report its address within {ADDRESS_TIMEOUT_S:.0f} s in {meeting}; "
+            f"task {missing[0].name} did not report its address within {ADDRESS_TIMEOUT_S:.0f} s in {rendezvous}; "
             "check that it has started, and that all nodes share this folder"
         )
     return [file.read_text() for file in files]
 
 
-def _await(files: list[Path], timeout_s: float) -> list[Path]:
+def _wait_for_files(files: list[Path], timeout_s: float) -> list[Path]:
     """Wait until all files exist; returns the files that are still missing at the timeout."""
     deadline = time.monotonic() + timeout_s
     while missing := [file for file in files if not file.exists()]:
@@ -120,20 +120,24 @@ def _await(files: list[Path], timeout_s: float) -> list[Path]:
 
 
 def _work(
-    number: int, settings: Path, run: Path, words: list[str], note_signal: Callable[[int], None] = lambda number: None
+    number: int,
+    settings: Path,
+    run: Path,
+    worker_args: list[str],
+    note_signal: Callable[[int], None] = lambda number: None,
 ) -> int:
     resume = ["--resume", "latest"] if any((run / f"w{number}" / "checkpoints").glob("[0-9]*")) else []
     files = ["--config", str(settings), "--out", str(run)]
-    command = [sys.executable, "-m", "degan.worker", str(number), *files, *words, *resume]
-    asked = list[int]()
-    for one in STOP_SIGNALS:
-        signal.signal(one, lambda number, frame: asked.append(number))
-    command = processes.ignoring([signal.SIGUSR1, signal.SIGTERM], command)
-    process = processes.start(command, None, None, bond=processes.Bond.IN_OUR_GROUP, environment=os.environ)
+    command = [sys.executable, "-m", "degan.worker", str(number), *files, *worker_args, *resume]
+    received_signals = list[int]()
+    for signum in STOP_SIGNALS:
+        signal.signal(signum, lambda number, frame: received_signals.append(number))
+    command = processes.ignore_signals([signal.SIGUSR1, signal.SIGTERM], command)
+    process = processes.start(command, None, None, bond=processes.Lifetime.IN_OUR_GROUP, environment=os.environ)
     while process.poll() is None:
-        if asked:
-            note_signal(asked[0])
-            asked.clear()
+        if received_signals:
+            note_signal(received_signals[0])
+            received_signals.clear()
             process.send_signal(signal.SIGUSR2)
         time.sleep(POLL_S)
     return process.returncode

@@ -24,8 +24,8 @@ from degan.settings import code_option
 from degan.settings.loading import FILE as SETTINGS
 from launch import package
 from launch.cluster import manifests
-from launch.hosts.nodes import new_password, plain_conf
-from launch.local.plan import experiment_of
+from launch.hosts.nodes import new_password, password_conf
+from launch.local.plan import load_experiment
 
 # The image's own user, used if root writes the folder.
 USER = "1000:1000"
@@ -51,9 +51,9 @@ def run(
         UsageError: a value is invalid, or the folder already exists.
     """
     manifests.check_gpus(gpus)
-    experiment = experiment_of(file, workers, overrides, code)
-    if wrong := [mount for mount in mounts if [part[:1] for part in mount.split(":")] != ["/", "/"]]:
-        raise UsageError(f"--mount {wrong[0]}: expected /HOST/PATH:/PATH")
+    experiment = load_experiment(file, workers, overrides, code)
+    if invalid := [mount for mount in mounts if [part[:1] for part in mount.split(":")] != ["/", "/"]]:
+        raise UsageError(f"--mount {invalid[0]}: expected /HOST/PATH:/PATH")
     target = Path(out or f"{experiment.name}-compose")
     user = f"{os.getuid()}:{os.getgid()}" if os.getuid() else USER
     texts = files(experiment, new_password(), mounts, gpus, user, code)
@@ -84,15 +84,15 @@ def files(
 ) -> dict[str, str]:
     """The content of the folder's files, by name."""
     urls = [f"redis://:{password}@redis-{number}:{manifests.PORT}" for number in range(experiment.places)]
-    user_code = code_option.parcel(code, experiment)
-    for_workers = {SETTINGS: degan.settings.dump(degan.settings.changed(experiment, peers=urls)), **user_code.files}
+    user_code = code_option.pack(code, experiment)
+    worker_files = {SETTINGS: degan.settings.dump(degan.settings.changed(experiment, peers=urls)), **user_code.files}
     services = manifests.render(
         "compose.yaml",
         # Compose project names allow fewer characters than experiment names.
         name=re.sub(r"[^a-z0-9_-]", "-", experiment.name.lower()),
         workers=experiment.places,
         user=user,
-        files=for_workers,
+        files=worker_files,
         words=user_code.words("/run/secrets"),
         is_script=experiment.is_script,
         mounts=mounts,
@@ -100,7 +100,7 @@ def files(
     )
     return {
         "compose.yaml": services,
-        "Dockerfile": manifests.render("Dockerfile", needed=package.needed(), user=user),
-        "redis.conf": plain_conf(manifests.PORT, password),
-        **for_workers,
+        "Dockerfile": manifests.render("Dockerfile", needed=package.dependencies(), user=user),
+        "redis.conf": password_conf(manifests.PORT, password),
+        **worker_files,
     }

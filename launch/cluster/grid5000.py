@@ -17,7 +17,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings import code_option, script
 from launch.cluster import manifests
-from launch.local.plan import experiment_of
+from launch.local.plan import load_experiment
 
 # Seconds before the end of the reservation at which the workers save, and their folders are copied.
 EARLY_S = 300
@@ -43,7 +43,7 @@ def run(
         UsageError: a value is invalid, or the file already exists.
     """
     file = degan.settings.file_for(file, os.environ, code)
-    experiment = experiment_of(file, workers, overrides, code)
+    experiment = load_experiment(file, workers, overrides, code)
     script.check_steps(experiment)
     if not re.fullmatch(r"[a-z0-9-]+", cluster):
         raise UsageError(f"--cluster {cluster}: expected the name of a cluster, such as paravance")
@@ -53,9 +53,9 @@ def run(
     if network and not re.fullmatch(r"\d+(\.\d+)?(us|ms|s),\d+(\.\d+)?[kmg]?bit", network):
         raise UsageError(f"--network {network}: expected DELAY,RATE, such as 10ms,100mbit")
     target = Path(out or f"{experiment.name}-grid5000.py")
-    words = [part for setting in overrides for part in ("--set", setting)]
-    words += code_option.words(code)
-    manifests.write_new(target, program(experiment, [*([file] if file else []), *words], cluster, walltime, network))
+    args = [part for setting in overrides for part in ("--set", setting)]
+    args += code_option.to_args(code)
+    manifests.write_new(target, program(experiment, [*([file] if file else []), *args], cluster, walltime, network))
     print(f"python {shlex.quote(str(target))}")
     return 0
 

@@ -17,10 +17,10 @@ from degan.settings.loading import FILE as SETTINGS
 from degan.utils.atomic import PRIVATE
 from launch.cluster import manifests
 from launch.hosts.nodes import new_password
-from launch.local.plan import experiment_of
+from launch.local.plan import load_experiment
 
 # A pod may have to wait for a node.
-CONNECT_S = 3600.0
+CONNECT_TIMEOUT_S = 3600.0
 
 
 def run(
@@ -45,7 +45,7 @@ def run(
         UsageError: the name is invalid for a Kubernetes object, a value is invalid, or the file already exists.
     """
     manifests.check_gpus(gpus)
-    experiment = experiment_of(file, workers, overrides, code)
+    experiment = load_experiment(file, workers, overrides, code)
     name = experiment.name
     if not re.fullmatch(r"[a-z]([a-z0-9-]{0,40}[a-z0-9])?", name):
         raise UsageError(f"name: {name} cannot name a Job; use lowercase letters, digits and dashes: --set name=my-run")
@@ -59,12 +59,12 @@ def run(
             raise UsageError(f"--mount {mount}: {claims[path]} is at {path} already; give each claim a path of its own")
 
     target = Path(out or f"{name}.yaml")
-    manifests.write_new(target, text_of(experiment, image, new_password(), claims, gpus, code), PRIVATE)
+    manifests.write_new(target, render_manifests(experiment, image, new_password(), claims, gpus, code), PRIVATE)
     print(f"kubectl apply -f {shlex.quote(str(target))}")
     return 0
 
 
-def text_of(
+def render_manifests(
     experiment: degan.settings.Experiment,
     image: str,
     password: str,
@@ -75,8 +75,8 @@ def text_of(
     """Render the manifests of a run; `claims` maps mount paths to claims."""
     name = experiment.name
     urls = [f"redis://:{password}@{name}-{number}.{name}:{manifests.PORT}" for number in range(experiment.places)]
-    settings = degan.settings.changed(experiment, peers=urls, connect_timeout_s=CONNECT_S)
-    user_code = code_option.parcel(code, experiment)
+    settings = degan.settings.changed(experiment, peers=urls, connect_timeout_s=CONNECT_TIMEOUT_S)
+    user_code = code_option.pack(code, experiment)
     return manifests.render(
         "kubernetes.yaml",
         name=name,

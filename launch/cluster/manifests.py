@@ -19,7 +19,7 @@ import yaml
 
 from degan.errors import UsageError
 from degan.utils.atomic import write_atomically
-from degan.utils.command_names import as_called
+from degan.utils.command_names import rewrite_commands
 
 # The port of the Redis in each container.
 PORT = 6379
@@ -38,7 +38,7 @@ def render(template: str, **values: object) -> str:
         keep_trailing_newline=True,
     )
     environment.filters.update(quoted=lambda word: shlex.quote(str(word)), scalar=scalar, block=block)
-    return environment.get_template(f"{template}.j2").render(values, launcher=as_called("python -m launch"))
+    return environment.get_template(f"{template}.j2").render(values, launcher=rewrite_commands("python -m launch"))
 
 
 def scalar(text: str) -> str:

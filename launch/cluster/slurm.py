@@ -11,7 +11,7 @@ from pathlib import Path
 import degan.settings
 from degan.errors import UsageError
 from degan.settings import code_option
-from degan.storage.runs.folder import glance
+from degan.storage.runs.folder import read_latest
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
@@ -19,7 +19,7 @@ from launch import processes
 from launch.cluster import batch, manifests
 from launch.hosts.nodes import new_password
 from launch.interrupts import Interrupts
-from launch.local.plan import experiment_of
+from launch.local.plan import load_experiment
 
 SCRIPT, OUTPUT = "job.sh", "slurm.txt"
 POLL_S = 5.0
@@ -49,7 +49,7 @@ def run(
     Raises:
         UsageError: the folder has a run already, or Slurm is missing or refuses the job.
     """
-    experiment = experiment_of(file, workers, overrides, code)
+    experiment = load_experiment(file, workers, overrides, code)
     folder = run_folder(out, experiment.name).absolute()
     script = folder / SCRIPT
     is_submitted = is_submitted or is_awaited or resume
@@ -58,20 +58,20 @@ def run(
     if resume:
         if not script.exists():
             raise UsageError(f"{folder} holds no job to submit again (no {SCRIPT}); leave out --resume")
-        before = _queued_job(folder)
-        if before is None:
+        job = _queued_job(folder)
+        if job is None:
             return _submit(script, folder, is_awaited, log)
         if not is_awaited:
-            raise UsageError(f"job {before} of {folder} is still in the queue; wait for its end, or scancel {before}")
-        log.show(f"job {before} is still in the queue; its output is {folder / OUTPUT}")
-        return _wait(before, folder, log)
+            raise UsageError(f"job {job} of {folder} is still in the queue; wait for its end, or scancel {job}")
+        log.show(f"job {job} is still in the queue; its output is {folder / OUTPUT}")
+        return _wait(job, folder, log)
     if folder.exists() and any(folder.iterdir()):
         resume_hint = ", or resume its job: --resume" if script.exists() else ""
         raise UsageError(f"{folder} is not empty; choose another --out{resume_hint}")
-    options = processes.words_of("--sbatch", sbatch)
+    options = processes.split_args("--sbatch", sbatch)
     if not_options := [option for option in options if not option.startswith("-")]:
         raise UsageError(f"--sbatch: {not_options[0]!r} is not an option; write --partition=gpu, with an equals sign")
-    parcel = code_option.parcel(code, experiment)
+    parcel = code_option.pack(code, experiment)
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomically(folder / batch.PASSWORD, new_password(), mode=PRIVATE)
@@ -79,7 +79,7 @@ def run(
     (folder / batch.JOB).write_text(degan.settings.dump(settings), encoding="utf-8")
     for name, content in parcel.files.items():
         (folder / name).write_text(content, encoding="utf-8")
-    text = script_of(experiment, folder, options, parcel.words(str(folder)))
+    text = render_script(experiment, folder, options, parcel.words(str(folder)))
     write_atomically(script, text, mode=0o755)
     if not is_submitted:
         log.show(f"sbatch {shlex.quote(str(script))}")
@@ -87,7 +87,7 @@ def run(
     return _submit(script, folder, is_awaited, log)
 
 
-def script_of(
+def render_script(
     experiment: degan.settings.Experiment,
     folder: Path,
     options: Sequence[str],
@@ -103,16 +103,16 @@ def script_of(
         options=options,
         python=python,
         words=words,
-        unfinished=batch.UNFINISHED,
+        unfinished=batch.EXIT_UNFINISHED,
     )
 
 
 def _submit(script: Path, folder: Path, is_awaited: bool, log: Log) -> int:
     """Submit a job, and wait for it if asked. Raises UsageError."""
-    ended = processes.run(["sbatch", "--parsable", str(script)])
-    if ended.code:
-        raise UsageError(f"sbatch refuses {script}: {' '.join(ended.errors.split()) or ended.code}")
-    job = ended.output.strip().partition(";")[0]
+    result = processes.run(["sbatch", "--parsable", str(script)])
+    if result.code:
+        raise UsageError(f"sbatch refuses {script}: {' '.join(result.errors.split()) or result.code}")
+    job = result.output.strip().partition(";")[0]
     # The tasks exchange their addresses there.
     (folder / batch.NODES / f"{job}-0").mkdir(parents=True, exist_ok=True)
     log.show(f"submitted as job {job}; its output is {folder / OUTPUT}")
@@ -131,7 +131,7 @@ def _wait(job: str, folder: Path, log: Log) -> int:
             interrupts.wait(POLL_S)
         if interrupts.count:
             return interrupts.exit_code
-    run = glance(folder) if any(folder.glob("w[0-9]*")) else None
+    run = read_latest(folder) if any(folder.glob("w[0-9]*")) else None
     if run is not None and all((one.step or 0) >= (run.planned_steps or 0) for one in run.workers.values()):
         return 0
     log.error(f"job {job} ended before the run had finished: {' '.join(processes.last_lines(folder / OUTPUT, 1))}")
@@ -146,5 +146,5 @@ def _queued_job(folder: Path) -> str | None:
 
 def _is_queued(job: str) -> bool:
     """Whether Slurm still has a job, running or waiting; True if it does not answer."""
-    answer = processes.run(["squeue", "--noheader", "--jobs", job])
-    return bool(answer.output.strip()) or answer.code != 0 and "Invalid job id" not in answer.errors
+    result = processes.run(["squeue", "--noheader", "--jobs", job])
+    return bool(result.output.strip()) or result.code != 0 and "Invalid job id" not in result.errors

@@ -31,13 +31,13 @@ class _LiveFolder:
     def __init__(self, folder: Path, settings: Experiment, digests: Mapping[str, str]) -> None:
         self.settings = settings
         self._mirror = Mirror(folder, settings, digests)
-        self.holding = contextlib.ExitStack()
+        self.folder_lock = contextlib.ExitStack()
 
     def note(self, look: Mapping[str, Any]) -> None:
-        if all(one["state"] in remote.AWAY for one in look["workers"]):
-            self.holding.close()
+        if all(one["state"] in remote.DISCONNECTED for one in look["workers"]):
+            self.folder_lock.close()
         elif not lock.is_held(self._mirror.folder):
-            self.holding.enter_context(lock.held(self._mirror.folder, lambda warning: None))
+            self.folder_lock.enter_context(lock.held(self._mirror.folder, lambda warning: None))
         self._mirror.note(look)
 
 
@@ -65,7 +65,7 @@ class Follower:
         # By experiment number; None is the run that the file itself describes.
         self._folders: dict[int | None, _LiveFolder] = {}
         # The states of an experiment's sites when it was last mirrored after its end.
-        self._settled: dict[int, object] = {}
+        self._final_site_states: dict[int, object] = {}
         (first,) = remote.looks(file)
         self.note(first)
         threading.Thread(target=self._follow, daemon=True).start()
@@ -75,25 +75,25 @@ class Follower:
         with self._lock:
             self._closed.set()
             for one in self._folders.values():
-                one.holding.close()
+                one.folder_lock.close()
 
     def _follow(self) -> None:
         while not self._closed.is_set():
             with contextlib.suppress(UsageError):
-                for look in remote.looks(self._file, LOOK_S):
+                for snapshot in remote.looks(self._file, LOOK_S):
                     if self._closed.is_set():
                         return
-                    self.note(look)
-                    self.note_experiments()
+                    self.note(snapshot)
+                    self.mirror_experiments()
             self._closed.wait(LOOK_S)
 
     def note(self, look: Mapping[str, Any]) -> None:
         """Record what is new in a snapshot of the run that the file itself describes."""
         # In a study with a queue, the file's own run exists only if sites have used `degan join`.
         if None in self._folders or experiments.has_records(look) or not organiser.submissions(self._file):
-            self._note(None, self._settings, look)
+            self._mirror_snapshot(None, self._settings, look)
 
-    def note_experiments(self) -> None:
+    def mirror_experiments(self) -> None:
         """Read the queue, and mirror the experiments that may have changed, the newest first. Raises UsageError."""
         if not organiser.submissions(self._file):
             return
@@ -103,15 +103,15 @@ class Follower:
             return
         for progress in reversed([one for one in overview.experiments if one.submission.kind == TRAIN]):
             number = progress.submission.number
-            if experiments.has_begun(progress) and self._settled.get(number) != progress.sites:
-                known = self._folders.get(number)
-                settings = known.settings if known else organiser.settings_of(self._file, number)
-                look = experiments.snapshot(self._file, progress, settings)
-                self._note(number, settings, look)
-                is_idle = all(one["state"] in remote.AWAY for one in look["workers"])
-                self._settled[number] = progress.sites if progress.is_over and is_idle else None
+            if experiments.has_begun(progress) and self._final_site_states.get(number) != progress.sites:
+                live_folder = self._folders.get(number)
+                settings = live_folder.settings if live_folder else organiser.settings_of(self._file, number)
+                snapshot = experiments.snapshot(self._file, progress, settings)
+                self._mirror_snapshot(number, settings, snapshot)
+                is_idle = all(one["state"] in remote.DISCONNECTED for one in snapshot["workers"])
+                self._final_site_states[number] = progress.sites if progress.is_over and is_idle else None
 
-    def _note(self, number: int | None, settings: Experiment, look: Mapping[str, Any]) -> None:
+    def _mirror_snapshot(self, number: int | None, settings: Experiment, snapshot: Mapping[str, Any]) -> None:
         with self._lock:
             if self._closed.is_set():
                 return
@@ -119,8 +119,8 @@ class Follower:
                 folder = self.folder.with_name(settings.name)
                 self._folders[number] = _LiveFolder(folder, settings, self._digests(number))
                 if number is not None:
-                    experiments.recall(settings, folder)
-            self._folders[number].note(look)
+                    experiments.restore_site_reports(settings, folder)
+            self._folders[number].note(snapshot)
 
     def _digests(self, number: int | None) -> dict[str, str]:
         if number is not None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from markupsafe import Markup
 
 from degan.reports.blocks import Cell, Row, Table
-from degan.reports.page import html_of
+from degan.reports.page import render_blocks
 from launch.status import queue
 from launch.study.organiser import Overview
-from launch.study.relay_queue import OUT
+from launch.study.relay_queue import DROPPED_OUT
 
-TONES = {"finished": "good", "blocked": "bad", queue.WORDS["waiting"]: "doubt", "-": "none"} | dict.fromkeys(OUT, "bad")
+TONES = {"finished": "good", "blocked": "bad", queue.STATE_LABELS["waiting"]: "doubt", "-": "none"} | dict.fromkeys(
+    DROPPED_OUT, "bad"
+)
 
 
 def html_of_queue(study: str, overview: Overview) -> Markup:
@@ -21,4 +23,4 @@ def html_of_queue(study: str, overview: Overview) -> Markup:
         for number, *states, settings in reversed(texts)
     ]
     table = Table([*head[:-1], Cell(head[-1], css="left")], rows, f"The queue of {study}", css="stacked")
-    return html_of([table, Table((), [[note] for note in notes], css="notes") if notes else None])
+    return render_blocks([table, Table((), [[note] for note in notes], css="notes") if notes else None])

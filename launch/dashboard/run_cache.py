@@ -17,22 +17,22 @@ from markupsafe import Markup
 
 from degan.errors import UsageError
 from degan.reports.compare_data import labels
-from degan.reports.overview import row_of
-from degan.reports.run_page import parts_of, subtitle
+from degan.reports.overview import render_row
+from degan.reports.run_page import render_sections, subtitle
 from degan.reports.text import count, many
 from degan.storage.runs import state
-from degan.storage.runs.folder import METRICS, STATS, Run, RunReader, glance, stamp
+from degan.storage.runs.folder import METRICS, STATS, Run, RunReader, change_stamp, read_latest
 
 # The interval at which a run's files are polled.
 LOOK_S = 1.0
-# The interval for directories and ended runs grows by LOOK_S for every RUNS_A_LOOK runs.
-RUNS_A_LOOK = 200
+# The interval for directories and ended runs grows by LOOK_S for every RUNS_PER_POLL runs.
+RUNS_PER_POLL = 200
 # A page that takes more CPU time to render is redrawn less often, except for its status: workers may need the CPU.
-DRAW_S = 0.25
+RENDER_BUDGET_S = 0.25
 # After this time the list is served with the rows read so far; the others follow.
-READ_S = 2.0
+READ_BUDGET_S = 2.0
 # The number of cached pages; each may have megabytes of images.
-KEPT_PAGES = 4
+MAX_CACHED_PAGES = 4
 NO_RUN = "No run yet. A run appears here when its workers have written their first lines."
 
 
@@ -75,33 +75,33 @@ class CachedPage:
         self._run: Run | None = None
         self._stamp: object = None
         self._is_drawn = False
-        self._looked_s = self._draw_at_s = -math.inf
+        self._polled_s = self._draw_at_s = -math.inf
         self._lock = threading.Lock()
 
     def parts(self) -> dict[str, Part]:
         """The sections. Raises UsageError or OSError if the folder is gone or is not a run."""
         with self._lock:
-            if time.monotonic() - self._looked_s >= LOOK_S:
-                self._look()
-                self._looked_s = time.monotonic()
+            if time.monotonic() - self._polled_s >= LOOK_S:
+                self._refresh()
+                self._polled_s = time.monotonic()
         return self._parts.now()
 
-    def _look(self) -> None:
-        now = stamp(self._reader.folder)
-        if self._run is None or now != self._stamp:
+    def _refresh(self) -> None:
+        current_stamp = change_stamp(self._reader.folder)
+        if self._run is None or current_stamp != self._stamp:
             self._run = self._reader.read()
-            self._stamp = now
+            self._stamp = current_stamp
             self._is_drawn = False
             self.title = self._run.name
             self.subtitle = subtitle(self._run)
         if self._is_drawn or time.monotonic() < self._draw_at_s:
             # A worker that is killed changes no file.
-            self._parts.put(parts_of(self._run, ["state"]))
+            self._parts.put(render_sections(self._run, ["state"]))
             return
         began_s = time.thread_time()
-        self._parts.put(parts_of(self._run))
+        self._parts.put(render_sections(self._run))
         self._is_drawn = True
-        self._draw_at_s = time.monotonic() + LOOK_S * (time.thread_time() - began_s) / DRAW_S
+        self._draw_at_s = time.monotonic() + LOOK_S * (time.thread_time() - began_s) / RENDER_BUDGET_S
 
 
 @dataclass
@@ -136,13 +136,13 @@ class RunCache:
         self._pages: OrderedDict[Path, CachedPage] = OrderedDict()
         self._list = Parts()
         self._list.put({"count": Markup("Reading")})
-        # `_lock` guards the rows and the pages; `_reading` is held by the one thread that reads rows.
+        # `_lock` guards the rows and the pages; `_read_lock` is held by the one thread that reads rows.
         self._lock = threading.Lock()
-        self._reading = threading.Lock()
+        self._read_lock = threading.Lock()
 
     def folder(self, name: str) -> Path:
         """The folder of a run. Raises KeyError: there is no such run."""
-        return (self._rows.get(name) or self._listed(LOOK_S)[name]).folder
+        return (self._rows.get(name) or self._list_runs(LOOK_S)[name]).folder
 
     def page(self, name: str) -> CachedPage:
         """The page of a run. Raises KeyError: there is no such run."""
@@ -150,61 +150,61 @@ class RunCache:
         with self._lock:
             page = self._pages.setdefault(folder, CachedPage(folder))
             self._pages.move_to_end(folder)
-            while len(self._pages) > KEPT_PAGES:
+            while len(self._pages) > MAX_CACHED_PAGES:
                 self._pages.popitem(last=False)
         return page
 
     def overview(self) -> dict[str, Part]:
         """The list as read so far: one part for each row (empty if the run is gone), `count` and any `queue`."""
-        self.read_rows(READ_S)
+        self.read_rows(READ_BUDGET_S)
         if queues := self._queues():
             self._list.put({"queue": queues})
         return self._list.now()
 
     def read_rows(self, limit_s: float = threading.TIMEOUT_MAX) -> None:
         """Read the rows that are due, or wait for the thread that is reading them, for about `limit_s` at most."""
-        asked_s = time.monotonic()
-        if not self._reading.acquire(timeout=limit_s):
+        began_s = time.monotonic()
+        if not self._read_lock.acquire(timeout=limit_s):
             return
         try:
-            rows = self._listed(self._interval_s)
+            rows = self._list_runs(self._interval_s)
             unread = sum(row.stamp is None for row in rows.values())
             for name, row in sorted(rows.items(), key=lambda item: item[1].due_s):
-                if row.due_s > asked_s:
+                if row.due_s > began_s:
                     break
                 unread -= row.stamp is None
                 self._read_row(name, row)
-                of_all = f"{count(len(rows) - unread)} of " if unread else ""
-                self._list.put({"count": Markup(of_all + many(len(rows), "run"))})
-                if time.monotonic() - asked_s > limit_s:
+                prefix = f"{count(len(rows) - unread)} of " if unread else ""
+                self._list.put({"count": Markup(prefix + many(len(rows), "run"))})
+                if time.monotonic() - began_s > limit_s:
                     break
             if not rows:
                 self._list.put({"count": Markup(NO_RUN)})
         finally:
-            self._reading.release()
+            self._read_lock.release()
 
     @property
     def _interval_s(self) -> float:
-        return LOOK_S * (1 + len(self._rows) // RUNS_A_LOOK)
+        return LOOK_S * (1 + len(self._rows) // RUNS_PER_POLL)
 
     def _read_row(self, name: str, row: ListEntry) -> None:
-        before, row.stamp = row.stamp, stamp(row.folder)
+        before, row.stamp = row.stamp, change_stamp(row.folder)
         if row.is_running or row.stamp != before:
             html = Markup()
             row.is_running = False
             # A run that is deleted meanwhile is left out.
             with contextlib.suppress(UsageError, OSError):
-                run = glance(row.folder)
-                now = state.of_run(run)
-                html = row_of(name, run, now)
-                row.is_running = now.name == "running"
+                run = read_latest(row.folder)
+                run_state = state.run_state(run)
+                html = render_row(name, run, run_state)
+                row.is_running = run_state.name == "running"
             self._list.put({f"run-{name}": html})
         row.due_s = time.monotonic() + (LOOK_S if row.is_running else self._interval_s)
 
-    def _listed(self, age_s: float) -> dict[str, ListEntry]:
-        """The rows by name, from a directory listing that is at most `age_s` old."""
+    def _list_runs(self, max_age_s: float) -> dict[str, ListEntry]:
+        """The rows by name, from a directory listing that is at most `max_age_s` old."""
         with self._lock:
-            if time.monotonic() - self._listed_s < age_s:
+            if time.monotonic() - self._listed_s < max_age_s:
                 return self._rows
             folders = list({folder.resolve(): folder for root in self._roots for folder in _runs_in(root)}.values())
             rows = {}

@@ -41,7 +41,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from degan.errors import UsageError
 from degan.reports.compare_data import groups, read
 from degan.reports.compare_page import compare_page
-from degan.reports.page import page_of, render
+from degan.reports.page import render, render_page
 from degan.storage.runs import images
 from degan.storage.runs.folder import read_run
 from degan.utils.logs import Log
@@ -49,14 +49,16 @@ from launch.dashboard.follower import Follower
 from launch.dashboard.run_cache import Part, RunCache
 
 COMMAND = "degan dashboard"
-POLICY = "default-src 'none'; img-src 'self' data:; style-src 'unsafe-inline'; script-src 'self'; connect-src 'self'"
+CONTENT_SECURITY_POLICY = (
+    "default-src 'none'; img-src 'self' data:; style-src 'unsafe-inline'; script-src 'self'; connect-src 'self'"
+)
 HEADERS = {"Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff", "Cache-Control": "no-store"}
 # The intervals of polling for changes, and of keep-alive messages on an idle connection.
-LOOK_S, ALIVE_S = 1.0, 15.0
-GONE = (KeyError, UsageError, OSError)
+LOOK_S, KEEP_ALIVE_S = 1.0, 15.0
+NOT_FOUND_ERRORS = (KeyError, UsageError, OSError)
 
 
-def build(shelf: RunCache, token: str | None = None, hosts: list[str] | None = None) -> Starlette:
+def build(cache: RunCache, token: str | None = None, hosts: list[str] | None = None) -> Starlette:
     """Build the Starlette application.
 
     Args:
@@ -66,41 +68,43 @@ def build(shelf: RunCache, token: str | None = None, hosts: list[str] | None = N
 
     # Starlette calls a plain function in a thread, so that reading a run does not block other visitors.
     def overview(request: Request) -> Response:
-        return _live("overview.html", "Runs", "", shelf.overview())
+        return _live_page("overview.html", "Runs", "", cache.overview())
 
     def run(request: Request) -> Response:
-        page = shelf.page(request.path_params["name"])
+        page = cache.page(request.path_params["name"])
         parts = page.parts()
-        return _live("live.html", page.title, page.subtitle, parts)
+        return _live_page("live.html", page.title, page.subtitle, parts)
 
     async def events(request: Request) -> Response:
         name = request.path_params.get("name")
         last_id = request.headers.get("Last-Event-ID") or request.query_params.get("since", "")
         since = int(last_id) if last_id.isdecimal() and len(last_id) < 20 else 0
-        find = shelf.overview if name is None else lambda: shelf.page(name).parts()
-        return StreamingResponse(_changes(request, find, since), media_type="text/event-stream", headers=HEADERS)
+        get_parts = cache.overview if name is None else lambda: cache.page(name).parts()
+        return StreamingResponse(
+            _stream_changes(request, get_parts, since), media_type="text/event-stream", headers=HEADERS
+        )
 
     def samples(request: Request) -> Response:
-        folder = shelf.folder(request.path_params["name"])
+        folder = cache.folder(request.path_params["name"])
         path = images.newest_samples(folder)
-        if path is None or not _is_in(folder, path):
-            return _absent()
+        if path is None or not _is_inside(folder, path):
+            return _not_found()
         # The URL contains the step, so a browser may cache the image.
         headers = HEADERS | {"Cache-Control": "private, max-age=600"}
         return Response(images.read_png(path), media_type="image/png", headers=headers)
 
     def file(request: Request) -> Response:
-        folder = shelf.folder(request.path_params["name"])
+        folder = cache.folder(request.path_params["name"])
         wanted = request.path_params["file"]
-        if wanted not in read_run(folder, with_images=False).files or not _is_in(folder, folder / wanted):
-            return _absent()
+        if wanted not in read_run(folder, with_images=False).files or not _is_inside(folder, folder / wanted):
+            return _not_found()
         return FileResponse(folder / wanted, media_type="text/plain", headers=HEADERS)
 
     def compare(request: Request) -> Response:
         names = request.query_params.getlist("run")
         if len(set(names)) < 2:
             return _error(400, "Choose at least two runs", "Go back, and tick the runs to compare.")
-        entries = read([shelf.folder(name) for name in names])
+        entries = read([cache.folder(name) for name in names])
         return _page(compare_page(entries, groups(entries)))
 
     def script(request: Request) -> Response:
@@ -120,48 +124,48 @@ def build(shelf: RunCache, token: str | None = None, hosts: list[str] | None = N
     middleware = [Middleware(TrustedHostMiddleware, allowed_hosts=hosts, www_redirect=False)] if hosts else []
     if token is not None:
         middleware.append(Middleware(TokenMiddleware, token=token))
-    handlers = dict.fromkeys(GONE, lambda request, error: _absent())
+    handlers = dict.fromkeys(NOT_FOUND_ERRORS, lambda request, error: _not_found())
     return Starlette(routes=routes, middleware=middleware, exception_handlers=handlers)
 
 
-def _newest(parts: Mapping[str, Part]) -> int:
+def _newest_version(parts: Mapping[str, Part]) -> int:
     return max(part.version for part in parts.values())
 
 
-async def _changes(request: Request, find: Callable[[], dict[str, Part]], since: int) -> AsyncIterator[str]:
+async def _stream_changes(request: Request, get_parts: Callable[[], dict[str, Part]], since: int) -> AsyncIterator[str]:
     """Stream the parts that have changed since a version, until the browser disconnects."""
     sent_s = time.monotonic()
     while not await request.is_disconnected():
         try:
-            parts = await run_sync(find)
-        except GONE:
+            parts = await run_sync(get_parts)
+        except NOT_FOUND_ERRORS:
             yield "event: gone\ndata: \n\n"
             return
         changed = {name: part.html for name, part in parts.items() if part.version > since}
         if changed:
-            since = _newest(parts)
+            since = _newest_version(parts)
             yield f"id: {since}\ndata: {json.dumps(changed)}\n\n"
             sent_s = time.monotonic()
-        elif time.monotonic() - sent_s > ALIVE_S:
+        elif time.monotonic() - sent_s > KEEP_ALIVE_S:
             yield ": alive\n\n"
             sent_s = time.monotonic()
         await anyio.sleep(LOOK_S)
 
 
-def _is_in(folder: Path, path: Path) -> bool:
+def _is_inside(folder: Path, path: Path) -> bool:
     """Whether a file is inside a folder after resolving symbolic links."""
     return path.resolve().is_relative_to(folder.resolve())
 
 
-def _live(template: str, title: str, subtitle: str, parts: Mapping[str, Part]) -> Response:
+def _live_page(template: str, title: str, subtitle: str, parts: Mapping[str, Part]) -> Response:
     html = render(
         template,
         title=title,
         subtitle=subtitle,
         command=COMMAND,
-        policy=POLICY,
+        policy=CONTENT_SECURITY_POLICY,
         parts={name: part.html for name, part in parts.items()},
-        version=_newest(parts),
+        version=_newest_version(parts),
     )
     return _page(html)
 
@@ -171,12 +175,12 @@ def _page(html: str, status: int = 200) -> Response:
     return HTMLResponse(html.encode(errors="backslashreplace"), status, headers=HEADERS)
 
 
-def _absent() -> Response:
+def _not_found() -> Response:
     return _error(404, "Not found", "There is no such run or file; it may have been deleted.")
 
 
 def _error(status: int, title: str, text: str) -> Response:
-    return _page(page_of(title, text, COMMAND), status)
+    return _page(render_page(title, text, COMMAND), status)
 
 
 class TokenMiddleware:
@@ -193,14 +197,14 @@ class TokenMiddleware:
         request = Request(scope)
         # Cookies are shared between a host's ports, so each dashboard, also through SSH, needs its own cookie name.
         cookie = f"degan-token-{request.url.port or 80}"
-        answer: ASGIApp = self._app
+        handler: ASGIApp = self._app
         if not self._is_valid(request.cookies.get(cookie, "")):
-            answer = _error(403, "Token required", "Open the address that the dashboard has printed.")
+            handler = _error(403, "Token required", "Open the address that the dashboard has printed.")
             if self._is_valid(request.query_params.get("token", "")):
-                answer = RedirectResponse(request.url.remove_query_params("token"), 303, headers=HEADERS)
+                handler = RedirectResponse(request.url.remove_query_params("token"), 303, headers=HEADERS)
                 # With "strict", a link from an email would not send the cookie.
-                answer.set_cookie(cookie, self._token, httponly=True, samesite="lax")
-        await answer(scope, receive, send)
+                handler.set_cookie(cookie, self._token, httponly=True, samesite="lax")
+        await handler(scope, receive, send)
 
     def _is_valid(self, token: str) -> bool:
         return hmac.compare_digest(token.encode(), self._token.encode())
@@ -227,25 +231,25 @@ def serve(roots: list[str], bind: str, port: int, log: Log, nodes: Sequence[str]
         return _serve(RunCache(folders, lambda: Markup().join(one.queue for one in followers)), bind, port, log)
 
 
-def _serve(shelf: RunCache, bind: str, port: int, log: Log) -> int:
+def _serve(cache: RunCache, bind: str, port: int, log: Log) -> int:
     is_local = bind == "localhost" or _is_loopback(bind)
     token = None if is_local else secrets.token_urlsafe(16)
     try:
         family = socket.AF_INET6 if ":" in bind else socket.AF_INET
-        listening = socket.create_server((bind, port), family=family, reuse_port=False)
+        listener = socket.create_server((bind, port), family=family, reuse_port=False)
     except OSError as error:
         why = os.strerror(error.errno) if error.errno else error
         raise UsageError(f"cannot listen on {bind}, port {port}: {why}; choose another --port") from None
     host = f"[{bind}]" if ":" in bind else bind
     # Other machines cannot connect to a wildcard address.
-    shown = socket.gethostname() if bind in ("0.0.0.0", "::") else host
-    log.show(f"http://{shown}:{listening.getsockname()[1]}/{'' if token is None else f'?token={token}'}")
+    url_host = socket.gethostname() if bind in ("0.0.0.0", "::") else host
+    log.show(f"http://{url_host}:{listener.getsockname()[1]}/{'' if token is None else f'?token={token}'}")
     # Checking the Host header prevents DNS rebinding.
-    app = build(shelf, token, ["localhost", "127.0.0.1", "[::1]", host] if is_local else None)
+    app = build(cache, token, ["localhost", "127.0.0.1", "[::1]", host] if is_local else None)
     # Reading many runs takes a while, so start before the user opens the page.
-    threading.Thread(target=shelf.read_rows, daemon=True).start()
+    threading.Thread(target=cache.read_rows, daemon=True).start()
     settings = uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=1, server_header=False)
-    uvicorn.Server(settings).run(sockets=[listening])
+    uvicorn.Server(settings).run(sockets=[listener])
     return 0
 
 

@@ -44,9 +44,9 @@ HOME = Path("~/.degan")
 FILES = "files"
 START_S = 20.0
 # The maximum file content in one response; the rest follows in the next one.
-MOST_BYTES = 4_000_000
+MAX_RESPONSE_BYTES = 4_000_000
 # Saves the exit code of the wrapped command, since no process may be waiting when a worker exits.
-KEEP_CODE = 'out=$1; shift; "$@"; echo $? > "$out"'
+SAVE_EXIT_CODE_SCRIPT = 'out=$1; shift; "$@"; echo $? > "$out"'
 
 
 def describe() -> dict[str, Any]:
@@ -95,16 +95,16 @@ def start_redis(folder: str, program: str, password: str, port: int = 0) -> dict
     home = Path(folder) / "redis"
     home.mkdir(exist_ok=True)
     try:
-        with socket.create_server(("", port)) as free:
-            port = free.getsockname()[1]
+        with socket.create_server(("", port)) as probe:
+            port = probe.getsockname()[1]
     except OSError as error:
         raise UsageError(f"port {port} cannot be used: {error.strerror}; choose another port, or omit it") from None
-    conf = nodes.plain_conf(port, password) + f'daemonize no\ndir "{home}"\n'
+    conf = nodes.password_conf(port, password) + f'daemonize no\ndir "{home}"\n'
     write_atomically(home / "redis.conf", conf, mode=PRIVATE)
     # A scheduler sends the workers' checkpoint signal to all processes of a job, so Redis must ignore it.
-    command = processes.ignoring([signal.SIGUSR1, signal.SIGUSR2], [program, str(home / "redis.conf")])
+    command = processes.ignore_signals([signal.SIGUSR1, signal.SIGUSR2], [program, str(home / "redis.conf")])
     with open(home / "log.txt", "ab") as log:
-        process = _detached(command, log, home / "pid")
+        process = _start_detached(command, log, home / "pid")
     deadline = time.monotonic() + START_S
     while True:
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 1.0):
@@ -122,13 +122,13 @@ def start_worker(
     for name, text in files.items():
         write_atomically(home / Path(name).name, text, mode=PRIVATE)
     (home / f"w{number}.exit").unlink(missing_ok=True)
-    command = ["sh", "-c", KEEP_CODE, "sh", str(home / f"w{number}.exit")]
+    command = ["sh", "-c", SAVE_EXIT_CODE_SCRIPT, "sh", str(home / f"w{number}.exit")]
     command += [*(["env", "DEGAN_LAUNCHED=1"] if is_script else []), sys.executable, "-m", "degan.worker"]
-    work = home / FILES / f"w{number}" if is_script else home
-    work.mkdir(parents=True, exist_ok=True)
+    work_dir = home / FILES / f"w{number}" if is_script else home
+    work_dir.mkdir(parents=True, exist_ok=True)
     with open(home / f"w{number}.txt", "wb") as output:
         command += [str(number), "--config", str(home / SETTINGS), *words]
-        _detached(command, output, home / f"w{number}.session", work)
+        _start_detached(command, output, home / f"w{number}.session", work_dir)
     return {}
 
 
@@ -140,25 +140,25 @@ def look(folder: str, workers: list[int], known: dict[str, Sequence[int]]) -> di
             creates a new file, which begins with its earlier lines.
     """
     home = Path(folder)
-    remaining_bytes = MOST_BYTES
+    remaining_bytes = MAX_RESPONSE_BYTES
     # Read the states first: a worker that has exited by now has written all its lines.
-    states = {str(number): _state(home, number) for number in workers}
-    news: dict[str, dict[str, Any]] = {}
+    states = {str(number): _worker_state(home, number) for number in workers}
+    new_lines: dict[str, dict[str, Any]] = {}
     for name in (METRICS, *(f"w{number}/{file}" for number in workers for file in (STATS, LOG, EVENTS))):
         with contextlib.suppress(OSError), open(home / "run" / name, "rb") as file:
-            inode, (before, size) = os.fstat(file.fileno()).st_ino, known.get(name, (0, 0))
-            start = file.seek(size if before == inode else 0)
+            inode, (known_inode, size) = os.fstat(file.fileno()).st_ino, known.get(name, (0, 0))
+            start = file.seek(size if known_inode == inode else 0)
             # Send only complete lines, because several hosts' lines are merged into one file.
             data = file.read(remaining_bytes)
             if data := data[: data.rfind(b"\n") + 1]:
                 remaining_bytes -= len(data)
-                news[name] = {"file": inode, "start": start, "data": base64.b64encode(data).decode()}
+                new_lines[name] = {"file": inode, "start": start, "data": base64.b64encode(data).decode()}
     has_redis = holder(home / "redis" / "pid") is not None
     redis_log = None if has_redis else processes.last_lines(home / "redis" / "log.txt", 3)
-    return {"states": states, "redis": redis_log, "news": news}
+    return {"states": states, "redis": redis_log, "news": new_lines}
 
 
-def _state(home: Path, number: int) -> dict[str, Any]:
+def _worker_state(home: Path, number: int) -> dict[str, Any]:
     code = None
     with contextlib.suppress(OSError, ValueError):
         code = int((home / f"w{number}.exit").read_text())
@@ -181,9 +181,10 @@ def end(folder: str, is_done: bool, kept: Sequence[str] = ()) -> dict[str, Any]:
     The `kept` files of `run` stay, as do the results that are never copied. The response lists the latter as `left`.
     """
     home = Path(folder)
-    held, deadline = [home / "redis" / "pid", *home.glob("w*.session")], time.monotonic() + processes.KILLED_S
+    pid_files = [home / "redis" / "pid", *home.glob("w*.session")]
+    deadline = time.monotonic() + processes.KILL_TIMEOUT_S
     killed: set[int] = set()
-    while (pids := {pid for path in held if (pid := holder(path))}) and time.monotonic() < deadline:
+    while (pids := {pid for path in pid_files if (pid := holder(path))}) and time.monotonic() < deadline:
         for pid in pids:
             with contextlib.suppress(OSError):
                 os.killpg(pid, signal.SIGKILL)
@@ -194,7 +195,7 @@ def end(folder: str, is_done: bool, kept: Sequence[str] = ()) -> dict[str, Any]:
             # Reap this agent's children, or they remain as zombies.
             os.waitpid(pid, os.WNOHANG)
     if is_done and home.parent == HOME.expanduser():
-        left = _results_in(home)
+        left = _host_only_results(home)
         _remove(home, {*(home / "run" / name for name in kept), *left.values()})
         packages = Path(__file__).resolve().parents[2]
         if packages.parent == home.parent and not any(home.parent.glob(f"*/{SETTINGS}")):
@@ -205,11 +206,11 @@ def end(folder: str, is_done: bool, kept: Sequence[str] = ()) -> dict[str, Any]:
     return {}
 
 
-def _results_in(home: Path) -> dict[str, Path]:
+def _host_only_results(home: Path) -> dict[str, Path]:
     """Return the folders with results that are never copied from this host, keyed by a description of their content."""
-    found = {"the script's own files": home / FILES} if any(home.glob(f"{FILES}/w*/*")) else {}
+    results = {"the script's own files": home / FILES} if any(home.glob(f"{FILES}/w*/*")) else {}
     # A personal model is loaded through its run folder.
-    return found | ({"the personal models": home / "run"} if any(home.glob("run/w*/personal")) else {})
+    return results | ({"the personal models": home / "run"} if any(home.glob("run/w*/personal")) else {})
 
 
 def _remove(path: Path, kept: set[Path]) -> None:
@@ -231,14 +232,16 @@ ACTIONS: dict[str, Callable[..., dict[str, Any]]] = {
 }
 
 
-def _detached(command: list[str], output: IO[bytes], held: Path, folder: Path | None = None) -> processes.Child:
-    """Start a detached process that holds the pid file `held`, by default in that file's folder."""
-    folder = folder or held.parent
-    file = hold(held)
+def _start_detached(
+    command: list[str], output: IO[bytes], pid_file: Path, folder: Path | None = None
+) -> processes.Child:
+    """Start a detached process that holds the pid file `pid_file`, by default in that file's folder."""
+    folder = folder or pid_file.parent
+    file = hold(pid_file)
     if file is None:
-        raise UsageError(f"process {holder(held)} still runs in {held.parent}")
+        raise UsageError(f"process {holder(pid_file)} still runs in {pid_file.parent}")
     with file:
-        process = processes.start(command, output, bond=processes.Bond.FREE, passed=[file.fileno()], folder=folder)
+        process = processes.start(command, output, bond=processes.Lifetime.FREE, passed=[file.fileno()], folder=folder)
         hand_over(file, process.pid)
     return process
 
@@ -247,7 +250,7 @@ def _pack(folder: str, output: int, real_images: bool = False) -> dict[str, Any]
     """Send a run folder as a tar archive, and return the withheld files. Files may change in the meantime."""
     message = boot.Message(output)
     try:
-        names, kept = export.choose(Path(folder), real_images)
+        names, withheld = export.choose(Path(folder), real_images)
         export.record(Path(folder), names)
         with tarfile.open(fileobj=cast("Any", message), mode="w|") as archive:
             for name in names:
@@ -255,7 +258,7 @@ def _pack(folder: str, output: int, real_images: bool = False) -> dict[str, Any]
                     archive.add(Path(folder, name), str(name), recursive=False)
     finally:
         message.end()
-    return {"kept": list(map(str, kept))}
+    return {"kept": list(map(str, withheld))}
 
 
 def main() -> int:
@@ -265,12 +268,12 @@ def main() -> int:
     os.dup2(2, 1)
     boot.write_message(output, root=str(Path(__file__).resolve().parents[2]))
     for request in boot.requests():
-        do = request.pop("do")
+        action = request.pop("do")
         try:
-            answer = _pack(output=output, **request) if do == "pack" else ACTIONS[do](**request)
+            response = _pack(output=output, **request) if action == "pack" else ACTIONS[action](**request)
         except (UsageError, OSError, ValueError) as error:
-            answer = {"error": str(error)}
-        boot.write_message(output, **answer)
+            response = {"error": str(error)}
+        boot.write_message(output, **response)
     return 0
 
 

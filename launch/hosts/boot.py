@@ -20,9 +20,9 @@ from collections.abc import Iterator
 from typing import Any
 
 # A write of up to 4,096 bytes to a pipe is atomic.
-PIECE_BYTES = 4000
-NAMES = ("config", "degan", "launch", "peers")
-OLDEST = (3, 10)
+MAX_FRAME_BYTES = 4000
+PACKAGES = ("config", "degan", "launch", "peers")
+MIN_PYTHON = (3, 10)
 
 
 class Message:
@@ -33,9 +33,9 @@ class Message:
 
     def write(self, data: bytes) -> int:
         """Write a part of the message."""
-        for start in range(0, len(data), PIECE_BYTES):
-            piece = data[start : start + PIECE_BYTES]
-            os.write(self.output, b"\ndegan:%d\n%s" % (len(piece), piece))
+        for start in range(0, len(data), MAX_FRAME_BYTES):
+            frame = data[start : start + MAX_FRAME_BYTES]
+            os.write(self.output, b"\ndegan:%d\n%s" % (len(frame), frame))
         return len(data)
 
     def end(self) -> None:
@@ -57,9 +57,9 @@ def requests() -> "Iterator[dict[str, Any]]":
             yield json.loads(line.decode())
 
 
-def holds_others(folder: str) -> bool:
+def shadows_degan(folder: str) -> bool:
     """Whether a folder has unrelated packages that would shadow degan's."""
-    files = [os.path.join(folder, name) for name in NAMES]
+    files = [os.path.join(folder, name) for name in PACKAGES]
     is_degan = os.path.exists(os.path.join(folder, "launch", "hosts", "agent.py"))
     return not is_degan and any(os.path.exists(file + end) for file in files for end in (".py", "/__init__.py"))
 
@@ -69,26 +69,26 @@ def unpack(folder: str) -> None:
     write_message(1, wants=folder)
     packed = base64.b64decode(next(requests())["packages"])
     os.makedirs(os.path.dirname(folder), mode=0o700, exist_ok=True)
-    new = tempfile.mkdtemp(prefix="new-", dir=os.path.dirname(folder))
+    temporary = tempfile.mkdtemp(prefix="new-", dir=os.path.dirname(folder))
     try:
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-            archive.extractall(new)
-        os.rename(new, folder)
+            archive.extractall(temporary)
+        os.rename(temporary, folder)
     except OSError:
         # Another host with the same home folder was faster.
-        shutil.rmtree(new, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
         if not os.path.isdir(folder):
             raise
 
 
 def main(packages: str) -> None:
     """Exec the agent. `packages` is the folder for a degan that the launcher supplies, or empty."""
-    if sys.version_info < OLDEST:
+    if sys.version_info < MIN_PYTHON:
         version = ".".join(map(str, sys.version_info[:2]))
         write_message(1, error="Python " + version + " is too old for degan; choose another one with --python")
         return
     folders = [folder for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
-    folders = [folder for folder in folders if not holds_others(folder)]
+    folders = [folder for folder in folders if not shadows_degan(folder)]
     if packages:
         packages = os.path.expanduser(packages)
         if not os.path.isdir(packages):

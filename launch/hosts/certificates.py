@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 # The tolerated clock skew between two hosts.
-LEEWAY = datetime.timedelta(days=1)
-LOCAL = ("localhost", "127.0.0.1")
+CLOCK_SKEW = datetime.timedelta(days=1)
+LOCAL_NAMES = ("localhost", "127.0.0.1")
 
 
 class Authority:
@@ -30,24 +30,24 @@ class Authority:
     """
 
     def __init__(self, name: str, days: int, now: datetime.datetime):
-        self._begin = now - LEEWAY
+        self._valid_from = now - CLOCK_SKEW
         self.until = now + datetime.timedelta(days=days)
         self._key = ec.generate_private_key(ec.SECP256R1())
-        self._name = _named(name)
+        self._name = _x509_name(name)
         usage = {"key_cert_sign": True, "crl_sign": True}
-        made = (
+        signed = (
             self._builder(self._name, self._key)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            .add_extension(_usage(**usage), critical=True)
+            .add_extension(_key_usage(**usage), critical=True)
             .sign(self._key, hashes.SHA256())
         )
-        self.certificate, self.key = made.public_bytes(serialization.Encoding.PEM), _pem(self._key)
+        self.certificate, self.key = signed.public_bytes(serialization.Encoding.PEM), _pem(self._key)
 
     @classmethod
     def load(cls, certificate: bytes, key: bytes, days: int, now: datetime.datetime) -> Authority:
         """Load a CA from PEM data. Its next certificates are valid for `days` from `now`."""
         authority = cls.__new__(cls)
-        authority._begin = now - LEEWAY
+        authority._valid_from = now - CLOCK_SKEW
         authority.until = now + datetime.timedelta(days=days)
         loaded = serialization.load_pem_private_key(key, None)
         assert isinstance(loaded, ec.EllipticCurvePrivateKey), "this module creates only EC keys"
@@ -67,18 +67,18 @@ class Authority:
             ValueError: an invalid host name.
         """
         key = ec.generate_private_key(ec.SECP256R1())
-        names = list(dict.fromkeys([*hosts, *(LOCAL if any(map(is_local, hosts)) else ())]))
+        names = list(dict.fromkeys([*hosts, *(LOCAL_NAMES if any(map(is_local, hosts)) else ())]))
         usages = [*([ExtendedKeyUsageOID.SERVER_AUTH] if hosts else []), ExtendedKeyUsageOID.CLIENT_AUTH]
         builder = (
-            self._builder(_named(name), key)
+            self._builder(_x509_name(name), key)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(_usage(digital_signature=True), critical=True)
+            .add_extension(_key_usage(digital_signature=True), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         )
         if hosts:
-            builder = builder.add_extension(x509.SubjectAlternativeName(map(_general, names)), critical=False)
-        made = builder.sign(self._key, hashes.SHA256())
-        return made.public_bytes(serialization.Encoding.PEM), _pem(key)
+            builder = builder.add_extension(x509.SubjectAlternativeName(map(_general_name, names)), critical=False)
+        signed = builder.sign(self._key, hashes.SHA256())
+        return signed.public_bytes(serialization.Encoding.PEM), _pem(key)
 
     def _builder(self, subject: x509.Name, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
         return (
@@ -87,17 +87,17 @@ class Authority:
             .issuer_name(self._name)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(self._begin)
+            .not_valid_before(self._valid_from)
             .not_valid_after(self.until)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
         )
 
 
-def serves(certificate: bytes, host: str) -> bool:
+def matches_host(certificate: bytes, host: str) -> bool:
     """Whether a server's PEM certificate names a host. Raises ValueError if either is invalid."""
     names = x509.load_pem_x509_certificate(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName)
-    return _general(host) in names.value
+    return _general_name(host) in names.value
 
 
 def is_local(host: str) -> bool:
@@ -108,23 +108,23 @@ def is_local(host: str) -> bool:
         return host == "localhost"
 
 
-def _general(host: str) -> x509.GeneralName:
+def _general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
         return x509.DNSName(host.encode("idna").decode())
 
 
-def _named(name: str) -> x509.Name:
+def _x509_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
 
 
-def _usage(**used: bool) -> x509.KeyUsage:
-    words = (
+def _key_usage(**used: bool) -> x509.KeyUsage:
+    names = (
         *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"),
         *("key_cert_sign", "crl_sign", "encipher_only", "decipher_only"),
     )
-    return x509.KeyUsage(**{word: used.get(word, False) for word in words})
+    return x509.KeyUsage(**{name: used.get(name, False) for name in names})
 
 
 def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:

@@ -40,11 +40,11 @@ from degan.storage.runs.folder import (
     worker_folders,
 )
 from degan.storage.runs.lines import parse, read_lines, read_object
-from degan.storage.runs.model_names import OWN
+from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.records import as_count
-from degan.utils.atomic import beside, move_over
-from degan.utils.console import as_line
-from degan.utils.logs import EVENTS, LOG, Log, dated
+from degan.utils.atomic import move_over, temporary_path
+from degan.utils.console import format_os_error
+from degan.utils.logs import EVENTS, LOG, Log, add_timestamps
 from degan.utils.paths import expand
 from degan.utils.pid_files import holder
 from launch.hosts import places
@@ -68,7 +68,7 @@ class SourceRun:
 
 def command(runs: Sequence[str], out: str, no_checkpoints: bool, log: Log, real_images: bool = False) -> int:
     """The `collect` command: like `run`, but a run that still has folders on its hosts is first fetched from them."""
-    with places.fetched(runs, real_images, log) as folders:
+    with places.local_copies(runs, real_images, log) as folders:
         return run(folders, out, not no_checkpoints, log)
 
 
@@ -87,34 +87,34 @@ def run(folders: Sequence[str], out: str, has_checkpoints: bool, log: Log, is_up
         UsageError: the folders belong to different runs, or `out` cannot be written. Nothing is written then.
     """
     target = expand(out, "--out")
-    parts = [_read(path) for path in {Path(name).resolve(): Path(name) for name in folders}.values()]
+    all_sources = [_read(path) for path in {Path(name).resolve(): Path(name) for name in folders}.values()]
     if not is_update:
-        _check_target(target, parts)
-    for part in parts[1:]:
-        _check_same(parts[0], part)
-    chosen = _choose(parts)
-    place = target.resolve()
-    temporary = beside(place)
+        _check_target(target, all_sources)
+    for source in all_sources[1:]:
+        _check_same_run(all_sources[0], source)
+    chosen = _choose_sources(all_sources)
+    resolved = target.resolve()
+    temporary = temporary_path(resolved)
     try:
         temporary.mkdir(parents=True)
-        _fill(temporary, parts, chosen, has_checkpoints)
+        _merge_into(temporary, all_sources, chosen, has_checkpoints)
         for name in (LOG, EVENTS):
-            if is_update and (place / name).is_file():
+            if is_update and (resolved / name).is_file():
                 # The launcher that followed the run keeps its own log and events.
-                shutil.copyfile(place / name, temporary / name)
-        joined = read_run(temporary)
-        joined.folder = target
-        write_page(temporary / "report.html", run_page(joined))
+                shutil.copyfile(resolved / name, temporary / name)
+        merged = read_run(temporary)
+        merged.folder = target
+        write_page(temporary / "report.html", run_page(merged))
         if is_update:
             for path in temporary.iterdir():
-                move_over(path, place / path.name)
+                move_over(path, resolved / path.name)
         else:
-            os.replace(temporary, place)
+            os.replace(temporary, resolved)
     except OSError as error:
-        raise UsageError(f"cannot collect into {target}: {as_line(error)}") from None
+        raise UsageError(f"cannot collect into {target}: {format_os_error(error)}") from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
-    for line in _summary(joined, chosen) + _unreadable(parts):
+    for line in _summary(merged, chosen) + _unreadable_notes(all_sources):
         log.show(line)
     log.show(f"report: {target / 'report.html'}")
     return 0
@@ -127,21 +127,21 @@ def _read(folder: Path) -> SourceRun:
     check_single_run(folder)
     try:
         run, homes = read_run(folder), worker_folders(folder)
-        stats = {number: _texts(home / STATS) for number, home in homes.items()}
+        stats = {number: _canonical_lines(home / STATS) for number, home in homes.items()}
     except OSError as error:
         raise UsageError(f"cannot read {error.filename or folder}: {error.strerror or error}") from None
     return SourceRun(run, homes, stats)
 
 
-def _texts(path: Path) -> list[str]:
+def _canonical_lines(path: Path) -> list[str]:
     return [json.dumps(line, sort_keys=True) for line in read_lines(path)] if path.is_file() else []
 
 
-def _check_target(target: Path, parts: Sequence[SourceRun]) -> None:
+def _check_target(target: Path, all_sources: Sequence[SourceRun]) -> None:
     """Refuse a target that is not empty, or is inside a source folder."""
-    for part in parts:
-        if part.folder.resolve() in target.resolve().parents:
-            raise UsageError(f"--out {target} is inside {part.folder}; choose a folder outside")
+    for source in all_sources:
+        if source.folder.resolve() in target.resolve().parents:
+            raise UsageError(f"--out {target} is inside {source.folder}; choose a folder outside")
     try:
         if os.path.lexists(target) and (not target.is_dir() or any(target.iterdir())):
             raise UsageError(f"--out {target} exists already; choose a new folder")
@@ -149,13 +149,13 @@ def _check_target(target: Path, parts: Sequence[SourceRun]) -> None:
         raise UsageError(f"cannot read {target}: {error.strerror or error}; choose another --out") from None
 
 
-def _check_same(first: SourceRun, other: SourceRun) -> None:
+def _check_same_run(first: SourceRun, other: SourceRun) -> None:
     """Refuse two folders of different runs; the settings that are private to a host may differ."""
     both = f"{first.folder} and {other.folder} do not belong to the same run"
     mine, theirs = first.run.shared_settings, other.run.shared_settings
-    for part, settings in ((first, mine), (other, theirs)):
+    for source, settings in ((first, mine), (other, theirs)):
         if not settings:
-            raise UsageError(f"{part.folder} has no readable {SETTINGS}, which identifies its run")
+            raise UsageError(f"{source.folder} has no readable {SETTINGS}, which identifies its run")
     for key in {**mine, **theirs}:
         if mine.get(key) != theirs.get(key):
             one, two = (json.dumps(settings.get(key), default=str) for settings in (mine, theirs))
@@ -168,20 +168,20 @@ def _check_same(first: SourceRun, other: SourceRun) -> None:
         raise UsageError(f"{both}: their workers have found different data (see the digest in wN/{DATA})")
 
 
-def _digests(part: SourceRun) -> set[str]:
+def _digests(source: SourceRun) -> set[str]:
     """The digests of the data that the workers have found; empty in a folder of an older version."""
-    digests = (read_object(home / DATA).get("digest") for home in part.homes.values())
+    digests = (read_object(home / DATA).get("digest") for home in source.homes.values())
     return {str(digest) for digest in digests if digest}
 
 
-def _choose(parts: Sequence[SourceRun]) -> dict[int, SourceRun]:
+def _choose_sources(all_sources: Sequence[SourceRun]) -> dict[int, SourceRun]:
     """Choose each worker's source: the folder with the most log records. All other copies must be prefixes of it.
 
     Raises:
         UsageError: two folders have different records of one worker.
     """
     chosen: dict[int, SourceRun] = {}
-    for part in parts:
+    for part in all_sources:
         for number in part.stats:
             known = chosen.get(number, part)
             shorter, longer = sorted((known, part), key=lambda each: len(each.stats[number]))
@@ -194,36 +194,38 @@ def _choose(parts: Sequence[SourceRun]) -> dict[int, SourceRun]:
     return dict(sorted(chosen.items()))
 
 
-def _progress(part: SourceRun, number: int) -> tuple[int, int]:
+def _progress(source: SourceRun, number: int) -> tuple[int, int]:
     """Return a worker's record count and its latest checkpoint step, which may be later than its last record."""
-    folder = part.homes[number] / CHECKPOINTS
+    folder = source.homes[number] / CHECKPOINTS
     steps = [int(path.name) for path in folder.glob("[0-9]*") if path.name.isdecimal()]
-    return len(part.stats[number]), max(steps, default=0)
+    return len(source.stats[number]), max(steps, default=0)
 
 
 # --- the new folder ----------------------------------------------------------------------------------
 
 
-def _fill(target: Path, parts: Sequence[SourceRun], chosen: Mapping[int, SourceRun], has_checkpoints: bool) -> None:
+def _merge_into(
+    target: Path, all_sources: Sequence[SourceRun], chosen: Mapping[int, SourceRun], has_checkpoints: bool
+) -> None:
     # Ordered by their lowest worker. A folder that contributes no worker has nothing unique.
-    sources = list({id(part): part for part in chosen.values()}.values()) or list(parts)
-    for number, part in chosen.items():
-        _copy_worker(part.homes[number], target / f"w{number}", has_checkpoints)
-    grids = {path.name for part in sources for path in part.folder.glob("fakes*.png")}
+    sources = list({id(source): source for source in chosen.values()}.values()) or list(all_sources)
+    for number, source in chosen.items():
+        _copy_worker(source.homes[number], target / f"w{number}", has_checkpoints)
+    grids = {path.name for source in sources for path in source.folder.glob("fakes*.png")}
     names = {SETTINGS, REALS, PRIVACY, EVENTS, *grids}
     if len(sources) == 1:
         names.add(ENVIRONMENT)
     for name in sorted(names):
-        _copy_first([part.folder / name for part in sources], target / name)
-    for part in sources:
+        _copy_first([source.folder / name for source in sources], target / name)
+    for source in sources:
         # The logs of the launcher's Redis servers.
-        for path in part.folder.glob("redis*/log.txt"):
+        for path in source.folder.glob("redis*/log.txt"):
             (target / path.parent.name).mkdir(exist_ok=True)
             _copy_first([path], target / path.parent.name / path.name)
-    metrics = _metrics(parts, chosen)
+    metrics = _merge_metrics(all_sources, chosen)
     if metrics:
         (target / METRICS).write_text("".join(f"{line}\n" for line in metrics), encoding="utf-8")
-    shards = _shards(sources, chosen)
+    shards = _merge_shards(sources, chosen)
     if shards:
         (target / SHARDS).write_text(json.dumps(shards), encoding="utf-8")
     _write_log(target / LOG, sources, chosen)
@@ -240,9 +242,9 @@ def _copy_worker(home: Path, target: Path, has_checkpoints: bool) -> None:
     target.mkdir()
     for path in sorted(home.iterdir()):
         # Skip `pid`: its process is working in the source folder.
-        if path.name not in ("pid", CHECKPOINTS, WITHOUT_PEERS) and (has_checkpoints or path.name not in OWN):
+        if path.name not in ("pid", CHECKPOINTS, WITHOUT_PEERS) and (has_checkpoints or path.name not in PER_WORKER):
             _copy(path, target / path.name)
-    _end_with_a_line(target / STATS)
+    _drop_partial_line(target / STATS)
     if not has_checkpoints or not (home / CHECKPOINTS).is_dir():
         return
     (target / CHECKPOINTS).mkdir()
@@ -272,44 +274,49 @@ def _is_complete(checkpoint: Path) -> bool:
     return isinstance(files, dict) and bool(files) and all((checkpoint / name).is_file() for name in files)
 
 
-def _end_with_a_line(path: Path) -> None:
+def _drop_partial_line(path: Path) -> None:
     """Remove the partial last line of a file that a worker was writing during the copy."""
     if path.is_file():
         data = path.read_bytes()
-        begun = data[data.rfind(b"\n") + 1 :]
-        if parse(begun)[1]:
-            os.truncate(path, len(data) - len(begun))
+        partial_line = data[data.rfind(b"\n") + 1 :]
+        if parse(partial_line)[1]:
+            os.truncate(path, len(data) - len(partial_line))
 
 
-def _metrics(parts: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> list[str]:
+def _merge_metrics(all_sources: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> list[str]:
     """Merge all workers' metric records by step, taking each worker's records from its chosen folder.
 
     A worker that resumed from a checkpoint wrote some steps twice, and the later record wins. The order of each
     worker's records is therefore preserved.
     """
     by_worker: dict[int | None, dict[int, list[tuple[int, str]]]] = {}
-    for at, part in enumerate(parts):
-        path = part.folder / METRICS
+    for index, source in enumerate(all_sources):
+        path = source.folder / METRICS
         for line in read_lines(path) if path.is_file() else []:
-            lines = by_worker.setdefault(as_count(line.get("worker")), {}).setdefault(at, [])
+            lines = by_worker.setdefault(as_count(line.get("worker")), {}).setdefault(index, [])
             lines.append((as_count(line.get("step")) or 0, json.dumps(line)))
-    taken = []
-    for number, by_part in by_worker.items():
-        own = next(
-            (at for at, part in enumerate(parts) if part is chosen.get(number if number is not None else -1)), -1
+    streams = []
+    for number, by_source in by_worker.items():
+        chosen_index = next(
+            (
+                index
+                for index, source in enumerate(all_sources)
+                if source is chosen.get(number if number is not None else -1)
+            ),
+            -1,
         )
-        taken.append(by_part.get(own) or max(by_part.values(), key=len))
-    return [text for _, text in heapq.merge(*taken, key=lambda pair: pair[0])]
+        streams.append(by_source.get(chosen_index) or max(by_source.values(), key=len))
+    return [text for _, text in heapq.merge(*streams, key=lambda pair: pair[0])]
 
 
-def _shards(sources: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> dict[str, Any]:
+def _merge_shards(sources: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> dict[str, Any]:
     """Merge the class counts of all workers. With the split `own`, each host knows only its own workers' counts."""
-    known = [part.run.shards for part in sources if part.run.shards is not None]
+    known = [source.run.shards for source in sources if source.run.shards is not None]
     if not known:
         return {}
     counts = max((shards.counts for shards in known), key=len)
-    for number, part in chosen.items():
-        own = part.run.shards.counts if part.run.shards is not None else []
+    for number, source in chosen.items():
+        own = source.run.shards.counts if source.run.shards is not None else []
         if number < min(len(own), len(counts)) and own[number]:
             counts[number] = own[number]
     return {"classes": known[0].classes, "counts": [[int(value) for value in row] for row in counts]}
@@ -317,43 +324,43 @@ def _shards(sources: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> di
 
 def _write_log(path: Path, sources: Sequence[SourceRun], chosen: Mapping[int, SourceRun]) -> None:
     """Concatenate the launchers' logs, and add a line for each merged folder."""
-    logs = [part.folder / path.name for part in sources]
+    logs = [source.folder / path.name for source in sources]
     text = "".join(log.read_text(encoding="utf-8", errors="replace") for log in logs if log.is_file())
-    for part in sources:
-        numbers = ", ".join(str(number) for number, taken in chosen.items() if taken is part)
-        text += dated(f"collected from {part.folder.resolve()}: workers {numbers or 'none'}")
+    for source in sources:
+        numbers = ", ".join(str(number) for number, taken in chosen.items() if taken is source)
+        text += add_timestamps(f"collected from {source.folder.resolve()}: workers {numbers or 'none'}")
     path.write_text(text, encoding="utf-8", errors="replace")
 
 
 # --- the summary -------------------------------------------------------------------------------------
 
 
-def _summary(joined: Run, chosen: Mapping[int, SourceRun]) -> list[str]:
+def _summary(merged: Run, chosen: Mapping[int, SourceRun]) -> list[str]:
     """Return a line for each worker: its step, its folder, and whether it is still running."""
-    planned = joined.planned_steps
+    planned = merged.planned_steps
     lines = []
-    for number, part in chosen.items():
-        step = joined.workers[number].step if number in joined.workers else None
+    for number, source in chosen.items():
+        step = merged.workers[number].step if number in merged.workers else None
         reached = "no statistics" if step is None else f"step {step:,}" + (f" of {planned:,}" if planned else "")
-        record = part.run.hosts.get(number, {})
+        record = source.run.hosts.get(number, {})
         start = f" ({record['host']}, started {record['started']})" if {"host", "started"} <= record.keys() else ""
-        lines.append(f"worker {number}: {reached}, from {part.folder}{start}{_still_running(part, number)}")
-    for number in range(joined.size):
+        lines.append(f"worker {number}: {reached}, from {source.folder}{start}{_running_note(source, number)}")
+    for number in range(merged.size):
         if number not in chosen:
-            address = joined.absent.get(number, "")
+            address = merged.absent.get(number, "")
             lines.append(f"worker {number}{f' ({address})' if address else ''} is in none of these folders")
     return lines
 
 
-def _unreadable(parts: Sequence[SourceRun]) -> list[str]:
+def _unreadable_notes(all_sources: Sequence[SourceRun]) -> list[str]:
     """Report the unreadable lines that the new metrics.jsonl omits. All other files are copied completely."""
     return [
         f"{part.folder / METRICS}: {many(part.run.unreadable[METRICS], 'line')} could not be read, and will be missing"
-        for part in parts
+        for part in all_sources
         if METRICS in part.run.unreadable
     ]
 
 
-def _still_running(part: SourceRun, number: int) -> str:
-    pid = holder(part.homes[number] / "pid")
+def _running_note(source: SourceRun, number: int) -> str:
+    pid = holder(source.homes[number] / "pid")
     return "" if pid is None else f"; process {pid} still trains it, so it is collected as of this step"

@@ -12,7 +12,7 @@ from degan.settings import parse, relative_paths
 from degan.storage.runs import identities
 from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import SENT, SETTINGS, WITHOUT_PEERS
-from degan.storage.runs.model_names import OWN
+from degan.storage.runs.model_names import PER_WORKER
 from degan.storage.runs.outgoing import BY_NAME, kind_of_file
 
 
@@ -25,18 +25,18 @@ def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:
     Args:
         real_images: whether the user has asked for the real images of the host's own data.
     """
-    keeps_images = not real_images and _has_own_data(folder)
-    sent, kept = list[Path](), list[Path]()
-    for home, inner, names in os.walk(folder):
+    withholds_images = not real_images and _has_own_data(folder)
+    sent, withheld = list[Path](), list[Path]()
+    for home, subfolders, names in os.walk(folder):
         if Path(home) == folder:
-            inner[:] = [name for name in inner if name != identities.FOLDER]
+            subfolders[:] = [name for name in subfolders if name != identities.FOLDER]
             names = [name for name in names if name != relative_paths.FILE]
         if Path(home).parent == folder:
-            inner[:] = [name for name in inner if name not in (*OWN, WITHOUT_PEERS)]
+            subfolders[:] = [name for name in subfolders if name not in (*PER_WORKER, WITHOUT_PEERS)]
         sent.append(Path(home).relative_to(folder))
         for name in sorted(Path(home, name).relative_to(folder) for name in names):
-            (kept if keeps_images and kind_of_file(name) == "real_images" else sent).append(name)
-    return sent, kept
+            (withheld if withholds_images and kind_of_file(name) == "real_images" else sent).append(name)
+    return sent, withheld
 
 
 def _has_own_data(folder: Path) -> bool:
@@ -51,11 +51,11 @@ def record(folder: Path, names: Sequence[Path]) -> None:
     path = min(folder.glob(f"w*/{SENT}"), default=None)
     if path is None:
         return
-    with contextlib.closing(AuditLog(path, f"copy-{os.urandom(4).hex()}")) as lines:
+    with contextlib.closing(AuditLog(path, f"copy-{os.urandom(4).hex()}")) as audit_log:
         for name in names:
             try:
                 content = (folder / name).read_bytes()
             except (FileNotFoundError, IsADirectoryError):
                 continue
             kind = kind_of_file(name)
-            lines.note(kind, "launcher", BY_NAME[kind].what, content)
+            audit_log.note(kind, "launcher", BY_NAME[kind].what, content)

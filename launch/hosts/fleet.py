@@ -21,14 +21,14 @@ from degan.errors import UsageError
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
 from degan.utils.atomic import write_atomically
-from degan.utils.console import FIX
+from degan.utils.console import USAGE_ERROR
 from degan.utils.logs import LOG, Log
 from launch import processes
-from launch.hosts.ssh import Host, LostError
-from launch.local.fleet import AnyFleet, WorkerProcess
+from launch.hosts.ssh import ConnectionLostError, Host
+from launch.local.fleet import BaseFleet, WorkerProcess
 
 POLL_S = 1.0
-LAST_POLL_S = 30.0
+FINAL_POLL_TIMEOUT_S = 30.0
 
 
 class HostWorker(WorkerProcess):
@@ -44,9 +44,9 @@ class HostWorker(WorkerProcess):
         self.stats = Tail(folder / STATS)
         self._log_start = 0
         command = shlex.join(["-m", "degan.worker", str(number), *words, "--resume", "latest"])
-        self.by_hand = shlex.join([*host.ssh, host.target, f"{host.interpreter} {command}"])
+        self.restart_command = shlex.join([*host.ssh, host.target, f"{host.interpreter} {command}"])
         self._code: int | None = None
-        self._said: list[str] = []
+        self._last_output: list[str] = []
 
     @property
     def code(self) -> int | None:
@@ -62,32 +62,32 @@ class HostWorker(WorkerProcess):
     def adopted_pid(self) -> int | None:
         """The pid of a worker that was restarted by hand after it exited."""
         # After exit code FIX (a usage error), the pid may belong to an unrelated process that blocked the worker.
-        return self.pid if self.code not in (None, FIX) else None
+        return self.pid if self.code not in (None, USAGE_ERROR) else None
 
     def last_lines(self) -> list[str]:
         """Return its last console output on the host, which says why it exited; before that, the end of its log."""
-        return self._said or super().last_lines()
+        return self._last_output or super().last_lines()
 
     def note(self, state: dict[str, Any]) -> None:
         """Update from the state that the agent reported."""
-        self.pid, self._said = state["pid"], state["said"]
+        self.pid, self._last_output = state["pid"], state["said"]
         self._code = state["code"]
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal; no effect while the host cannot be reached."""
-        with contextlib.suppress(LostError, UsageError):
+        with contextlib.suppress(ConnectionLostError, UsageError):
             self.host.ask("send", folder=self.there, number=self.number, signal_number=int(number))
 
 
-class HostFleet(AnyFleet[HostWorker]):
+class HostFleet(BaseFleet[HostWorker]):
     """All workers of a run, on their hosts."""
 
     def __init__(self, workers: Sequence[HostWorker], run: Path, log: Log) -> None:
         super().__init__(workers)
         self._run = run
         self._log = log
-        self._ending = threading.Event()
-        self._is_full = False
+        self._closing = threading.Event()
+        self._has_write_failed = False
         hosts = list({id(worker.host): worker.host for worker in workers}.values())
         self._threads = [
             (host, threading.Thread(target=self._watch, args=(host,), name=f"watch {host.target}", daemon=True))
@@ -101,8 +101,8 @@ class HostFleet(AnyFleet[HostWorker]):
 
     def close(self) -> None:
         """Stop polling, after one last poll. No thread writes to the run folder afterwards."""
-        self._ending.set()
-        deadline = time.monotonic() + LAST_POLL_S
+        self._closing.set()
+        deadline = time.monotonic() + FINAL_POLL_TIMEOUT_S
         for host, thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
             while thread.is_alive():
@@ -114,9 +114,9 @@ class HostFleet(AnyFleet[HostWorker]):
         deadline = time.monotonic() + grace_s
         while (self.running or self.adopted) and time.monotonic() < deadline and not tick():
             time.sleep(processes.POLL_S)
-        left = self.running
-        self._send(left, signal.SIGKILL)
-        return left
+        remaining = self.running
+        self._send(remaining, signal.SIGKILL)
+        return remaining
 
     def _send(self, workers: Sequence[HostWorker], number: signal.Signals) -> None:
         """Signal the workers in parallel, because an unreachable host takes a while to fail."""
@@ -125,39 +125,41 @@ class HostFleet(AnyFleet[HostWorker]):
                 list(pool.map(lambda worker: worker.send(number), workers))
 
     def _watch(self, host: Host) -> None:
-        mine = [worker for worker in self.workers if worker.host is host]
-        folder = mine[0].there
-        numbers = [worker.number for worker in mine]
+        host_workers = [worker for worker in self.workers if worker.host is host]
+        folder = host_workers[0].there
+        numbers = [worker.number for worker in host_workers]
         # For each local copy: the remote file's inode, and the number of bytes (not characters) copied.
         known: dict[str, tuple[int, int]] = {}
-        news: dict[str, dict[str, Any]] = {}
+        new_lines: dict[str, dict[str, Any]] = {}
         is_lost = has_redis_ended = False
         while True:
-            is_ending = self._ending.wait(0.0 if news else POLL_S)
+            is_ending = self._closing.wait(0.0 if new_lines else POLL_S)
             try:
-                seen = host.ask("look", folder=folder, workers=numbers, known=known)
-            except (LostError, UsageError) as error:
+                response = host.ask("look", folder=folder, workers=numbers, known=known)
+            except (ConnectionLostError, UsageError) as error:
                 if is_ending:
                     return
                 if not is_lost:
                     self._log.log(f"{error}; its workers continue; retrying")
                 is_lost = True
-                news = {}
+                new_lines = {}
                 continue
             if is_lost:
                 self._log.log(f"{host.target}: the connection is back")
                 is_lost = False
-            news = seen["news"]
-            for name, new in news.items():
-                data = base64.b64decode(new["data"])
-                self._write(name, data, is_new=name in known and new["start"] == 0)
-                known[name] = new["file"], new["start"] + len(data)
-            if seen["redis"] is not None and not has_redis_ended and not is_ending:
-                self._log.log("\n  ".join([f"{host.target}: its Redis has ended; the end of its log:", *seen["redis"]]))
+            new_lines = response["news"]
+            for name, chunk in new_lines.items():
+                data = base64.b64decode(chunk["data"])
+                self._write(name, data, is_new=name in known and chunk["start"] == 0)
+                known[name] = chunk["file"], chunk["start"] + len(data)
+            if response["redis"] is not None and not has_redis_ended and not is_ending:
+                self._log.log(
+                    "\n  ".join([f"{host.target}: its Redis has ended; the end of its log:", *response["redis"]])
+                )
                 has_redis_ended = True
-            for worker in mine:
-                worker.note(seen["states"][str(worker.number)])
-            if is_ending and not news:
+            for worker in host_workers:
+                worker.note(response["states"][str(worker.number)])
+            if is_ending and not new_lines:
                 return
 
     def _write(self, name: str, data: bytes, is_new: bool) -> None:
@@ -169,6 +171,6 @@ class HostFleet(AnyFleet[HostWorker]):
             with open(self._run / name, "ab") as file:
                 file.write(data)
         except OSError as error:
-            if not self._is_full:
+            if not self._has_write_failed:
                 self._log.log(f"cannot write to {self._run}: {error.strerror}; the run continues")
-            self._is_full = True
+            self._has_write_failed = True

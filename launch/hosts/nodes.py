@@ -16,7 +16,7 @@ from degan.utils.atomic import PRIVATE, write_atomically
 
 CONF, USERS = "redis.conf", "users.acl"
 CA_KEY = "ca.key"
-PUBLIC = (CA, CERTIFICATE, CONF)
+PUBLIC_FILES = (CA, CERTIFICATE, CONF)
 # For every Redis of a run. Nothing is persisted, because the workers have checkpoints. A full Redis must refuse writes,
 # never evict keys.
 SETTINGS = ('save ""', "appendonly no", "maxmemory-policy noeviction", "client-output-buffer-limit normal 64mb 32mb 5")
@@ -72,11 +72,11 @@ def nodes_of(experiment: Experiment, hosts: Sequence[str] = ()) -> list[NodeAddr
         nodes = [_node(f"redis://{host}", f"--hosts {host}") for host in hosts]
     else:
         nodes = [_node(url, f"peers[{index}]") for index, url in enumerate(experiment.peers)]
-        given = [_node(f"redis://{host}", f"--hosts {host}") for host in hosts]
-        if given and len(given) == len(nodes):
+        overrides = [_node(f"redis://{host}", f"--hosts {host}") for host in hosts]
+        if overrides and len(overrides) == len(nodes):
             nodes = [
                 replace(node, host=one.host, port=one.port if ":" in host.rpartition("]")[2] else node.port)
-                for node, one, host in zip(nodes, given, hosts, strict=True)
+                for node, one, host in zip(nodes, overrides, hosts, strict=True)
             ]
     if hosts and len(hosts) != experiment.places:
         raise UsageError(f"--hosts: {len(hosts)} hosts for {experiment.places} workers; give one host per worker")
@@ -99,7 +99,7 @@ def write_secrets(folder: Path, files: Mapping[str, str | bytes]) -> None:
     """Write new files into a folder, in order. A new folder is readable only by its owner. Raises OSError."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name, content in files.items():
-        write_atomically(folder / name, content, mode=0o644 if name in PUBLIC else PRIVATE, may_replace=False)
+        write_atomically(folder / name, content, mode=0o644 if name in PUBLIC_FILES else PRIVATE, may_replace=False)
 
 
 def users(run: str, nodes: Sequence[NodeAddress], place: tuple[str, int], passwords: Sequence[str]) -> str:
@@ -109,12 +109,12 @@ def users(run: str, nodes: Sequence[NodeAddress], place: tuple[str, int], passwo
         passwords: the workers' passwords; only their hashes are written.
     """
     commands = (*COMMANDS, "select") if any(node.database for node in nodes) else COMMANDS
-    may = " ".join(["resetkeys", "resetchannels", "-@all", *(f"+{command}" for command in commands)])
+    permissions = " ".join(["resetkeys", "resetchannels", "-@all", *(f"+{command}" for command in commands)])
     lines = ["user default off resetpass resetkeys resetchannels -@all"]
     for worker, (node, password) in enumerate(zip(nodes, passwords, strict=True)):
         keys = " ".join(key_rules(run, worker if node.place == place else None))
         digest = hashlib.sha256(password.encode()).hexdigest()
-        lines.append(f"user {user_of(worker)} on resetpass #{digest} {may} {keys}")
+        lines.append(f"user {user_of(worker)} on resetpass #{digest} {permissions} {keys}")
     return "\n".join(lines) + "\n"
 
 
@@ -123,7 +123,7 @@ def key_rules(run: str, worker: int | None) -> list[str]:
     return [*([] if worker is None else [f"%RW~degan:{run}:{worker}:*"]), f"%R~degan:{run}:*"]
 
 
-def plain_conf(port: int, password: str) -> str:
+def password_conf(port: int, password: str) -> str:
     """Return the redis.conf of a node with one password, which a command line would expose to the host's users.
 
     Without `bind` it listens at all addresses, IPv6 included, in every version of Redis.

@@ -15,10 +15,10 @@ from degan.errors import UsageError
 from degan.storage.runs.lines import read_object
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import Log
-from launch.hosts.ssh import Host, LostError
+from launch.hosts.ssh import ConnectionLostError, Host
 
 FILE = "hosts.json"
-MAX_NAMED = 4
+MAX_LISTED_FILES = 4
 KEYS = {"folder", "address", "python", "ssh", "packages", "workers"}
 
 
@@ -48,16 +48,16 @@ def _read(run: Path) -> dict[str, Any]:
     return by_target
 
 
-def folders_of(run: Path) -> dict[str, str]:
+def remote_folders(run: Path) -> dict[str, str]:
     """Return the run's folder on each host, by target; empty if no host has one. Raises UsageError."""
-    return {target: str(place["folder"]) for target, place in _read(run).items()}
+    return {target: str(record["folder"]) for target, record in _read(run).items()}
 
 
-def _hosts_of(run: Path) -> Iterator[tuple[Host, str, list[int]]]:
-    for target, place in _read(run).items():
-        host = Host(target, place["address"], place["python"], tuple(place["ssh"]), packages=place["packages"])
+def _recorded_hosts(run: Path) -> Iterator[tuple[Host, str, list[int]]]:
+    for target, record in _read(run).items():
+        host = Host(target, record["address"], record["python"], tuple(record["ssh"]), packages=record["packages"])
         try:
-            yield host, place["folder"], place["workers"]
+            yield host, record["folder"], record["workers"]
         finally:
             host.close()
 
@@ -68,12 +68,12 @@ def ask_to_stop(run: Path) -> bool:
     Raises:
         UsageError: a host is unreachable, or `hosts.json` is invalid.
     """
-    for host, folder, workers in _hosts_of(run):
-        words = {"folder": folder, "signal_number": int(signal.SIGUSR2)}
+    for host, folder, workers in _recorded_hosts(run):
+        request = {"folder": folder, "signal_number": int(signal.SIGUSR2)}
         try:
-            if any([host.ask("send", number=number, **words)["was_there"] for number in workers]):
+            if any([host.ask("send", number=number, **request)["was_there"] for number in workers]):
                 return True
-        except LostError as error:
+        except ConnectionLostError as error:
             raise UsageError(str(error)) from None
     return False
 
@@ -81,13 +81,15 @@ def ask_to_stop(run: Path) -> bool:
 def fetch(host: Host, folder: str, target: Path, log: Log) -> None:
     """Copy the run folder from a host's `folder`, and log the files that are withheld. Raises UsageError."""
     host.fetch(f"{folder}/run", target)
-    if kept := host.kept_images:
-        files = ", ".join(kept[:MAX_NAMED]) + (f" and {len(kept) - MAX_NAMED} more" if kept[MAX_NAMED:] else "")
+    if withheld := host.kept_images:
+        files = ", ".join(withheld[:MAX_LISTED_FILES]) + (
+            f" and {len(withheld) - MAX_LISTED_FILES} more" if withheld[MAX_LISTED_FILES:] else ""
+        )
         log.log(f"real images stay on {host.target} (no --real-images), in {folder}/run: {files}")
 
 
 @contextlib.contextmanager
-def fetched(runs: Sequence[str], real_images: bool, log: Log) -> Iterator[list[str]]:
+def local_copies(runs: Sequence[str], real_images: bool, log: Log) -> Iterator[list[str]]:
     """Yield the folders to merge, replacing each run that has folders on hosts by temporary local copies.
 
     Args:
@@ -99,10 +101,10 @@ def fetched(runs: Sequence[str], real_images: bool, log: Log) -> Iterator[list[s
     copies = Path(tempfile.mkdtemp(prefix="degan-"))
     try:
         folders: list[str] = []
-        for place, run in enumerate(runs):
+        for index, run in enumerate(runs):
             parts: list[Path] = []
-            for host, folder, _ in _hosts_of(Path(run)):
-                parts.append(copies / f"{place}-{len(parts)}")
+            for host, folder, _ in _recorded_hosts(Path(run)):
+                parts.append(copies / f"{index}-{len(parts)}")
                 host.gives_real_images = real_images
                 fetch(host, folder, parts[-1], log)
             folders += [str(part) for part in parts] or [run]

@@ -20,8 +20,8 @@ from launch.hosts.ssh import Host
 T = TypeVar("T")
 TIMEOUT_S = 5.0
 # Larger than any network's MTU.
-LARGE_BYTES = 20_000
-HERE = ("localhost", "127.", "::1")
+LARGE_PROBE_BYTES = 20_000
+LOOPBACK_PREFIXES = ("localhost", "127.", "::1")
 
 
 def on_all(hosts: Sequence[Host], do: Callable[[Host], T], is_over: Callable[[], bool] = lambda: False) -> list[T]:
@@ -39,10 +39,10 @@ def on_all(hosts: Sequence[Host], do: Callable[[Host], T], is_over: Callable[[],
 
 def reach(address: str, port: int, password: str) -> dict[str, Any]:
     """Probe a Redis from this host, and return the problem as a key of `CAUSES`; empty if it responds."""
-    return {"problem": _problem(address, port, password)}
+    return {"problem": _probe(address, port, password)}
 
 
-def _problem(address: str, port: int, password: str) -> str:
+def _probe(address: str, port: int, password: str) -> str:
     has_answered = False
     try:
         with socket.create_connection((address, port), TIMEOUT_S) as connection, connection.makefile("rb") as answers:
@@ -50,8 +50,8 @@ def _problem(address: str, port: int, password: str) -> str:
             if not (answer := answers.readline()).startswith(b"+OK"):
                 return "stranger" if answer else "silent"
             has_answered = True
-            connection.sendall(b"*2\r\n$4\r\nECHO\r\n$%d\r\n%s\r\n" % (LARGE_BYTES, bytes(LARGE_BYTES)))
-            return "" if len(answers.read(LARGE_BYTES)) == LARGE_BYTES else "silent"
+            connection.sendall(b"*2\r\n$4\r\nECHO\r\n$%d\r\n%s\r\n" % (LARGE_PROBE_BYTES, bytes(LARGE_PROBE_BYTES)))
+            return "" if len(answers.read(LARGE_PROBE_BYTES)) == LARGE_PROBE_BYTES else "silent"
     except socket.gaierror:
         return "unknown"
     except ConnectionRefusedError:
@@ -80,7 +80,7 @@ CAUSES = {
 }
 
 
-def address_of(host: Host, hosts: Sequence[Host], facts: Mapping[str, Any], port: int, password: str) -> str:
+def find_address(host: Host, hosts: Sequence[Host], facts: Mapping[str, Any], port: int, password: str) -> str:
     """The address at which all hosts reach the Redis of a host.
 
     Args:
@@ -108,11 +108,11 @@ def address_of(host: Host, hosts: Sequence[Host], facts: Mapping[str, Any], port
     )
 
 
-def _candidates(host: Host, hosts: Sequence[Host], facts: Mapping[str, Any]) -> list[str]:
+def _candidates(host: Host, hosts: Sequence[Host], host_info: Mapping[str, Any]) -> list[str]:
     if host.has_address:
         return [host.address]
-    addresses = [host.address, facts[host.target]["reached_at"]]
-    if all(address.startswith(HERE) for address in addresses if address):
-        addresses += [facts[other.target]["reached_from"] for other in hosts if other is not host]
+    addresses = [host.address, host_info[host.target]["reached_at"]]
+    if all(address.startswith(LOOPBACK_PREFIXES) for address in addresses if address):
+        addresses += [host_info[other.target]["reached_from"] for other in hosts if other is not host]
     # An address with "%" is link-local, and valid on only one host.
     return list(dict.fromkeys(address for address in addresses if address and "%" not in address))

@@ -22,7 +22,7 @@ from typing import Any
 
 import degan.settings
 from degan.errors import UsageError, without_passwords
-from degan.reports.text import octets
+from degan.reports.text import byte_size
 from degan.settings import code_option, script
 from degan.settings.loading import FILE as SETTINGS
 from degan.storage.runs import choice, lock
@@ -32,15 +32,15 @@ from degan.utils.logs import EVENTS, LOG, Log
 from degan.utils.paths import run_folder
 from launch.hosts import collect, places
 from launch.hosts.fleet import HostFleet, HostWorker
-from launch.hosts.listing import hosts_of
+from launch.hosts.listing import parse_hosts
 from launch.hosts.nodes import new_password
-from launch.hosts.reach import address_of, on_all
-from launch.hosts.ssh import Host, LostError
+from launch.hosts.reach import find_address, on_all
+from launch.hosts.ssh import ConnectionLostError, Host
 from launch.interrupts import Interrupted, Interrupts
 from launch.local import pages
 from launch.local import run as local
 from launch.local.folder import RunFolder
-from launch.local.plan import Limits, PlannedWorker, check_agreement, check_new, experiment_of, listed
+from launch.local.plan import Limits, PlannedWorker, check_no_run, check_same_settings, format_plan, load_experiment
 from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
 from launch.status import table
@@ -64,14 +64,14 @@ class HostsPlan:
     @property
     def tasks(self) -> list[PlannedWorker]:
         """Each worker's host, Redis and command."""
-        there = f"~/.degan/{self.experiment.name}-..."
-        words = f"--config {there}/{SETTINGS} --out {there}/run"
+        remote_folder = f"~/.degan/{self.experiment.name}-..."
+        args = f"--config {remote_folder}/{SETTINGS} --out {remote_folder}/run"
         return [
             PlannedWorker(
                 number,
                 host.target,
                 f"{host.address}, {f'port {host.port}' if host.port else 'a free port'}",
-                f"{host.python} -m degan.worker {number} {words}",
+                f"{host.python} -m degan.worker {number} {args}",
             )
             for number, host in enumerate(self.hosts)
         ]
@@ -96,18 +96,18 @@ def command(
     log: Output,
     real_images: bool = False,
 ) -> int:
-    """The `hosts` command. See `hosts_of`, `make` and `Host.gives_real_images` for the options."""
-    named = hosts_of(hosts, python, ssh, sync)
-    for host in named:
+    """The `hosts` command. See `parse_hosts`, `make` and `Host.gives_real_images` for the options."""
+    parsed_hosts = parse_hosts(hosts, python, ssh, sync)
+    for host in parsed_hosts:
         host.gives_real_images = real_images
     out = out or (file if resume else None)
     options = ["--hosts", hosts, "--python", python, "--ssh", ssh, *(["--sync"] if sync else [])]
     options += ["--real-images"] if real_images else []
-    name = experiment_of(file, len(named), overrides, code).name
+    name = load_experiment(file, len(parsed_hosts), overrides, code).name
     with lock.held(run_folder(out, name), log.warn):
-        plan = make(file, named, out, overrides, resume, code, options)
+        plan = make(file, parsed_hosts, out, overrides, resume, code, options)
         if is_dry:
-            log.show(listed(plan.tasks))
+            log.show(format_plan(plan.tasks))
             return 0
         return run(plan, log)
 
@@ -122,16 +122,16 @@ def make(
     options: Sequence[str] = (),
 ) -> HostsPlan:
     """Validate a run without contacting any host. Raises UsageError."""
-    experiment = experiment_of(file, len(hosts), overrides, code)
+    experiment = load_experiment(file, len(hosts), overrides, code)
     script.check_steps(experiment)
     folder = run_folder(out, experiment.name)
     if not resume:
-        check_new(folder, "--resume")
+        check_no_run(folder, "--resume")
     else:
         if not (folder / places.FILE).exists():
             raise UsageError(f"{folder} holds no stopped multi-host run (no {places.FILE}); leave out --resume")
-        check_agreement(degan.settings.load(folder / SETTINGS), experiment, folder)
-    return HostsPlan(experiment, folder, hosts, resume, code, (*options, *code_option.words(code)))
+        check_same_settings(degan.settings.load(folder / SETTINGS), experiment, folder)
+    return HostsPlan(experiment, folder, hosts, resume, code, (*options, *code_option.to_args(code)))
 
 
 def run(plan: HostsPlan, log: Output) -> int:
@@ -148,19 +148,19 @@ def run(plan: HostsPlan, log: Output) -> int:
         is_done = not plan.resume
         is_new = not plan.out.exists()
         try:
-            facts = _check(hosts, log, interrupts)
-            _prepare(plan, hosts, folders)
+            host_info = _check_hosts(hosts, log, interrupts)
+            _prepare_folders(plan, hosts, folders)
             interrupts.check()
-            workers += _start(plan, hosts, facts, folders)
+            workers += _start(plan, hosts, host_info, folders)
             is_done = is_new = False
             log.log_to(plan.out / LOG)
             local.log_start(log, len(workers), plan.resume, plan.out)
-            for line in script.cost_of_verdict(plan.experiment):
+            for line in script.verdict_notice(plan.experiment):
                 log.log(line)
-            ending, board = _watch(plan, workers, interrupts, log)
-            is_done = _conclude(plan, hosts, folders, board, ending, log)
-            return ending.exit_code
-        except (Interrupted, LostError) as error:
+            outcome, board = _watch(plan, workers, interrupts, log)
+            is_done = _conclude(plan, hosts, folders, board, outcome, log)
+            return outcome.exit_code
+        except (Interrupted, ConnectionLostError) as error:
             if workers or not interrupts.count:
                 raise UsageError(str(error)) from None
             log.error(f"{interrupts.name}; no worker was started")
@@ -187,7 +187,7 @@ def _watch(
 
 
 def _conclude(
-    plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], board: ProgressBoard, ending: RunOutcome, log: Log
+    plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], board: ProgressBoard, outcome: RunOutcome, log: Log
 ) -> bool:
     """Copy the run and log its end. Returns whether the hosts' folders can be removed."""
     # Workers that exited before their first log record left nothing to copy. A stopped run needs its folders to resume.
@@ -196,12 +196,12 @@ def _conclude(
     def gather() -> None:
         nonlocal is_done
         if any(row.record.lines for row in board.rows):
-            is_gathered = _gather(plan, hosts, folders, log)
+            is_gathered = _collect_results(plan, hosts, folders, log)
             last = choice.last_step(plan.out, plan.experiment.run.steps)
             is_done = is_gathered and all((row.record.step or 0) >= last for row in board.rows)
             pages.verdict(plan.out, log)
 
-    local.conclude(plan.resume_command, plan.out, board, log, ending, gather, plan.code)
+    local.conclude(plan.resume_command, plan.out, board, log, outcome, gather, plan.code)
     if is_done:
         (plan.out / places.FILE).unlink(missing_ok=True)
     return is_done
@@ -209,7 +209,7 @@ def _conclude(
 
 def _end(host: Host, folders: Mapping[str, str], is_done: bool, log: Log) -> None:
     if host.target in folders:
-        with contextlib.suppress(LostError, UsageError):
+        with contextlib.suppress(ConnectionLostError, UsageError):
             kept = {"kept": host.kept_images} if host.kept_images else {}
             answer = host.ask("end", folder=folders[host.target], is_done=is_done, **kept)
             for what, place in answer.get("left", {}).items():
@@ -217,9 +217,9 @@ def _end(host: Host, folders: Mapping[str, str], is_done: bool, log: Log) -> Non
     host.close()
 
 
-def _check(hosts: Sequence[Host], log: Log, interrupts: Interrupts) -> dict[str, dict[str, Any]]:
+def _check_hosts(hosts: Sequence[Host], log: Log, interrupts: Interrupts) -> dict[str, dict[str, Any]]:
     """Return each host's information, by target. Raises LostError, or UsageError for an unsuitable host."""
-    facts = {}
+    host_info = {}
     installed = importlib.metadata.version("degan")
     answers = on_all(hosts, lambda host: host.ask("describe"), lambda: interrupts.count > 0)
     for host, answer in zip(hosts, answers, strict=True):
@@ -232,17 +232,17 @@ def _check(hosts: Sequence[Host], log: Log, interrupts: Interrupts) -> dict[str,
         free = answer["free_bytes"]
         if free is not None and free < MIN_FREE_BYTES:
             raise UsageError(
-                f"{host.target} has only {octets(free)} of free memory, and needs at least "
-                f"{octets(MIN_FREE_BYTES)}; free some memory there"
+                f"{host.target} has only {byte_size(free)} of free memory, and needs at least "
+                f"{byte_size(MIN_FREE_BYTES)}; free some memory there"
             )
-        log.write("stage", f"{host.target}: Python {answer['python']}{f', {octets(free)} free' if free else ''}")
-        facts[host.target] = answer
-    return facts
+        log.write("stage", f"{host.target}: Python {answer['python']}{f', {byte_size(free)} free' if free else ''}")
+        host_info[host.target] = answer
+    return host_info
 
 
-def _prepare(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str]) -> None:
+def _prepare_folders(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str]) -> None:
     """Create or find the run's folders, and record the remote ones in `folders` and in the local run folder."""
-    known = places.folders_of(plan.out) if plan.resume else {}
+    known = places.remote_folders(plan.out) if plan.resume else {}
     if plan.resume and known.keys() != {host.target for host in hosts}:
         raise UsageError(f"the run in {plan.out} was on {', '.join(known)}; give the same --hosts")
 
@@ -258,28 +258,28 @@ def _prepare(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str]) ->
         raise UsageError(f"cannot write to {plan.out}: {error.strerror or error}; choose another --out") from None
 
 
-def _start_redis(hosts: Sequence[Host], facts: Mapping[str, Any], folders: Mapping[str, str]) -> dict[str, str]:
+def _start_redis(hosts: Sequence[Host], host_info: Mapping[str, Any], folders: Mapping[str, str]) -> dict[str, str]:
     """Start a Redis on each host, and return the URLs by target. Raises UsageError if a host cannot reach another."""
     # Each server has its own password, so that another Redis at the same address is not mistaken for it.
     passwords = {host.target: new_password() for host in hosts}
 
     def start(host: Host) -> int:
-        words = {"folder": folders[host.target], "password": passwords[host.target], "port": host.port}
-        return int(host.ask("start_redis", program=facts[host.target]["redis"], **words)["port"])
+        request = {"folder": folders[host.target], "password": passwords[host.target], "port": host.port}
+        return int(host.ask("start_redis", program=host_info[host.target]["redis"], **request)["port"])
 
     urls = {}
     for host, port in zip(hosts, on_all(hosts, start), strict=True):
-        host.address = address_of(host, hosts, facts, port, passwords[host.target])
+        host.address = find_address(host, hosts, host_info, port, passwords[host.target])
         place = f"[{host.address}]" if ":" in host.address else host.address
         urls[host.target] = f"redis://:{passwords[host.target]}@{place}:{port}"
     return urls
 
 
 def _start(
-    plan: HostsPlan, hosts: Sequence[Host], facts: Mapping[str, Any], folders: Mapping[str, str]
+    plan: HostsPlan, hosts: Sequence[Host], host_info: Mapping[str, Any], folders: Mapping[str, str]
 ) -> list[HostWorker]:
     """Start the servers and the workers."""
-    urls = _start_redis(hosts, facts, folders)
+    urls = _start_redis(hosts, host_info, folders)
     settings = degan.settings.dump(
         degan.settings.changed(plan.experiment, peers=[urls[host.target] for host in plan.hosts])
     )
@@ -288,22 +288,22 @@ def _start(
         # The hosts have these files, and will send them again.
         for path in plan.out.glob(name):
             path.unlink()
-    user_code = code_option.parcel(plan.code, plan.experiment)
+    user_code = code_option.pack(plan.code, plan.experiment)
     files = {SETTINGS: settings, **user_code.files}
     workers = []
     for number, host in enumerate(plan.hosts):
         remote_folder = folders[host.target]
-        words = user_code.words(remote_folder if plan.experiment.is_script else "")
-        arguments = ["--out", f"{remote_folder}/run", *words, *(["--resume", "latest"] if plan.resume else [])]
+        code_args = user_code.words(remote_folder if plan.experiment.is_script else "")
+        arguments = ["--out", f"{remote_folder}/run", *code_args, *(["--resume", "latest"] if plan.resume else [])]
         (plan.out / f"w{number}").mkdir(exist_ok=True)
-        more = {"is_script": True} if plan.experiment.is_script else {}
-        host.ask("start_worker", folder=remote_folder, number=number, files=files, words=arguments, **more)
-        by_hand = ["--config", f"{remote_folder}/{SETTINGS}", "--out", f"{remote_folder}/run", *words]
-        workers.append(HostWorker(number, host, remote_folder, plan.out / f"w{number}", by_hand))
+        script_option = {"is_script": True} if plan.experiment.is_script else {}
+        host.ask("start_worker", folder=remote_folder, number=number, files=files, words=arguments, **script_option)
+        restart_args = ["--config", f"{remote_folder}/{SETTINGS}", "--out", f"{remote_folder}/run", *code_args]
+        workers.append(HostWorker(number, host, remote_folder, plan.out / f"w{number}", restart_args))
     return workers
 
 
-def _gather(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], log: Log) -> bool:
+def _collect_results(plan: HostsPlan, hosts: Sequence[Host], folders: dict[str, str], log: Log) -> bool:
     """Copy all hosts' run folders, and replace the live local copy by the merged run.
 
     Returns:

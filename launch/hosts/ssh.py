@@ -25,15 +25,15 @@ from launch.hosts import boot
 
 OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=15", "-o", "ConnectTimeout=15")
 # Every shell, including tcsh and fish, parses this the same way: it has no quote, backslash or "!".
-RUN_TEXT = "import sys;exec(bytes.fromhex(sys.argv[1]))"
+EXEC_HEX = "import sys;exec(bytes.fromhex(sys.argv[1]))"
 FRAME = re.compile(rb"degan:([0-9]+)\n")
 # A host may load Python from a slow disk, and a response may be megabytes over a slow link.
-START_S, ANSWER_S = 90.0, 600.0
+START_TIMEOUT_S, RESPONSE_TIMEOUT_S = 90.0, 600.0
 # How long ssh gets to exit after its output has closed.
-END_S = 5.0
+EXIT_TIMEOUT_S = 5.0
 # ssh's exit code for a failed connection; otherwise it returns the command's.
 SSH_FAILED = 255
-SILENT = "it exited without output; check that its ~/.bashrc does not end the shell or redirect the output"
+NO_OUTPUT = "it exited without output; check that its ~/.bashrc does not end the shell or redirect the output"
 FIXES = {
     "Permission denied": "set up login without a password: ssh-copy-id {target}",
     "Host key verification failed": "log in by hand once, and verify its key: ssh {target}",
@@ -41,7 +41,7 @@ FIXES = {
 }
 
 
-class LostError(Exception):
+class ConnectionLostError(Exception):
     """The connection has ended. Processes started on the host keep running."""
 
 
@@ -107,7 +107,7 @@ class Host:
         """
         with self._lock:
             self._send(do=do, **words)
-            return self._answer(ANSWER_S)
+            return self._answer(RESPONSE_TIMEOUT_S)
 
     def fetch(self, folder: str, target: Path) -> None:
         """Copy a run folder of the host. Raises UsageError."""
@@ -116,8 +116,8 @@ class Host:
             with self._lock:
                 # A stopped run may have an older agent, which does not know this option.
                 self._send(do="pack", folder=folder, **({"real_images": True} if self.gives_real_images else {}))
-                pieces = self._pieces()
-                packed: Any = SimpleNamespace(read=lambda size: next(pieces, b""))
+                frames = self._frames()
+                packed: Any = SimpleNamespace(read=lambda size: next(frames, b""))
                 try:
                     with tarfile.open(fileobj=packed, mode="r|") as archive:
                         # Python has a built-in filter since 3.10.12 and 3.11.4, and warns if none is set.
@@ -126,9 +126,9 @@ class Host:
                 except (OSError, tarfile.TarError) as error:
                     problem = UsageError(f"{self.target}: {error}")
                 # Drain the rest of the message after the archive. The agent's response, with any error, follows.
-                deque(pieces, maxlen=0)
-                self.kept_images = list(self._answer(ANSWER_S).get("kept", []))
-        except (LostError, UsageError) as error:
+                deque(frames, maxlen=0)
+                self.kept_images = list(self._answer(RESPONSE_TIMEOUT_S).get("kept", []))
+        except (ConnectionLostError, UsageError) as error:
             problem = error
         if problem is not None:
             raise UsageError(f"cannot copy {folder} from {problem}")
@@ -143,7 +143,7 @@ class Host:
         with self._lock:
             if self._agent is not None:
                 self.cut()
-                self._why()
+                self._close_and_explain()
 
     @property
     def interpreter(self) -> str:
@@ -156,10 +156,10 @@ class Host:
         home = "~/" if self.python.startswith("~/") else ""
         return home + shlex.quote(self.python.removeprefix(home))
 
-    def _send(self, **words: Any) -> None:
+    def _send(self, **fields: Any) -> None:
         if self._agent is None:
             self._start()
-        self._write(json.dumps(words))
+        self._write(json.dumps(fields))
 
     def _write(self, line: str) -> None:
         assert self._agent is not None and self._agent.stdin is not None
@@ -172,57 +172,61 @@ class Host:
         if self.brings_code and not self.packages:
             self.packages = f"~/.degan/packages-{hashlib.sha256(package.archive()).hexdigest()[:12]}"
         text = Path(boot.__file__).read_bytes().hex()
-        command = f"{self._python} -I -S -W ignore -c '{RUN_TEXT}' {text} {shlex.quote(self.packages)}"
+        command = f"{self._python} -I -S -W ignore -c '{EXEC_HEX}' {text} {shlex.quote(self.packages)}"
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
         self._other_output.clear()
         self._agent = processes.start(
             [*self.ssh, *OPTIONS, self.target, command],
             processes.PIPE,
             self._errors,
-            bond=processes.Bond.FREE,
+            bond=processes.Lifetime.FREE,
             environment=os.environ,
             stdin=processes.PIPE,
         )
         # A ~/.bashrc may exec another shell, which drops the command and reads one from stdin instead.
         self._write(command)
-        answer = self._answer(START_S)
-        if "wants" in answer:
+        response = self._answer(START_TIMEOUT_S)
+        if "wants" in response:
             self._write(json.dumps({"packages": base64.b64encode(package.archive()).decode()}))
-            answer = self._answer(ANSWER_S)
+            response = self._answer(RESPONSE_TIMEOUT_S)
         if self.packages:
-            self.packages = answer["root"]
+            self.packages = response["root"]
 
     def _answer(self, timeout_s: float) -> dict[str, Any]:
         """Read the agent's next message. Raises LostError, UsageError."""
         assert self._agent is not None
         agent = self._agent
-        is_late = threading.Event()
+        timed_out = threading.Event()
 
         def give_up() -> None:
-            is_late.set()
+            timed_out.set()
             processes.kill(agent)
 
         watchdog = threading.Timer(timeout_s, give_up)
         watchdog.start()
         try:
-            answer: dict[str, Any] = json.loads(b"".join(self._pieces()))
-        except LostError as error:
-            if not is_late.is_set():
+            response: dict[str, Any] = json.loads(b"".join(self._frames()))
+        except ConnectionLostError as error:
+            if not timed_out.is_set():
                 raise
-            words = str(error).removeprefix(f"{self.target}: ")
-            last_output = "" if words == SILENT else f"; its last output: {words}"
+            cause = str(error).removeprefix(f"{self.target}: ")
+            last_output = "" if cause == NO_OUTPUT else f"; its last output: {cause}"
             fix = "check that its ~/.bashrc does not start another shell or wait for input"
-            raise LostError(f"{self.target}: no answer within {timeout_s:.0f} s; {fix}{last_output}") from None
+            raise ConnectionLostError(
+                f"{self.target}: no answer within {timeout_s:.0f} s; {fix}{last_output}"
+            ) from None
         except ValueError:
             self.cut()
-            raise LostError(f"{self.target}: its answer cannot be read ({self._why()})") from None
+            raise ConnectionLostError(
+                f"{self.target}: its answer cannot be read ({self._close_and_explain()})"
+            ) from None
         finally:
             watchdog.cancel()
-        if "error" in answer:
-            raise UsageError(f"{self.target}: {answer['error']}")
-        return answer
+        if "error" in response:
+            raise UsageError(f"{self.target}: {response['error']}")
+        return response
 
-    def _pieces(self) -> Iterator[bytes]:
+    def _frames(self) -> Iterator[bytes]:
         """Yield the frames of the next message, and remember other lines as the host's output. Raises LostError."""
         assert self._agent is not None and self._agent.stdout is not None
         while line := self._agent.stdout.readline():
@@ -232,27 +236,27 @@ class Host:
                 yield self._agent.stdout.read(int(frame[1]))
             elif line.strip():
                 self._other_output.append(line.decode("utf-8", "replace").strip())
-        raise LostError(f"{self.target}: {self._why()}")
+        raise ConnectionLostError(f"{self.target}: {self._close_and_explain()}")
 
-    def _why(self) -> str:
+    def _close_and_explain(self) -> str:
         """Close the ended connection, and return the reason from its last output."""
         assert self._agent is not None and self._errors is not None
         agent, errors, self._agent = self._agent, self._errors, None
         for pipe in filter(None, (agent.stdin, agent.stdout)):
             with contextlib.suppress(OSError):
                 pipe.close()
-        processes.stop([agent], None, END_S)
+        processes.stop([agent], None, EXIT_TIMEOUT_S)
         errors.seek(0)
         lines = errors.read().decode("utf-8", "replace").strip().splitlines() or list(self._other_output)
         errors.close()
         # A shell may print more after the line about this command.
-        ours = [line for line in lines if self.python.removeprefix("~") in line or "Error: " in line]
-        why = (ours or lines or [SILENT])[-1].strip()
-        is_of_ssh = agent.returncode == SSH_FAILED
-        if not is_of_ssh and any(words in why for words in ("No module named", "not found", "No such file")):
+        relevant = [line for line in lines if self.python.removeprefix("~") in line or "Error: " in line]
+        why = (relevant or lines or [NO_OUTPUT])[-1].strip()
+        is_ssh_error = agent.returncode == SSH_FAILED
+        if not is_ssh_error and any(phrase in why for phrase in ("No module named", "not found", "No such file")):
             why = f"{self.python} has no degan there ({why}); install it, or choose another --python"
         if "JSONDecodeError" in why:
             # An agent that predates the framing tries to parse the shell command line as a request.
             why = f"{self.python} has an older degan there; install {package.version()}, the version on this machine"
-        fixes = [fix.format(target=self.target) for words, fix in FIXES.items() if is_of_ssh and words in why]
+        fixes = [fix.format(target=self.target) for phrase, fix in FIXES.items() if is_ssh_error and phrase in why]
         return "; ".join([why, *fixes])

@@ -29,10 +29,10 @@ def check_data(experiment: Experiment, code: str | None, commands: Commands, log
         file = Path(folder) / FILE
         local = degan.settings.changed(experiment, peers=experiment.places, security={})
         file.write_text(degan.settings.dump(local), encoding="utf-8")
-        words = ["--config", str(file), "--dry-run"]
-        words += [*(["--code", code] if code else []), *(["--run", str(run)] if run else [])]
-        done = processes.run([*commands.prepare, *words], environment=processes.environment_for_degan())
-    if done.output.strip():
-        log.show(done.output.rstrip())
-    if done.code:
-        raise processes.failure("checking the data", done.code, done.errors.splitlines())
+        args = ["--config", str(file), "--dry-run"]
+        args += [*(["--code", code] if code else []), *(["--run", str(run)] if run else [])]
+        result = processes.run([*commands.prepare, *args], environment=processes.environment_for_degan())
+    if result.output.strip():
+        log.show(result.output.rstrip())
+    if result.code:
+        raise processes.failure("checking the data", result.code, result.errors.splitlines())

@@ -21,7 +21,7 @@ import redis
 MAX_BULK_BYTES = 512 * 1024 * 1024
 
 
-def make(port: int) -> socketserver.TCPServer:
+def make_server(port: int) -> socketserver.TCPServer:
     """Create a server on 127.0.0.1:`port`; port 0 picks any free port.
 
     Raises:
@@ -60,7 +60,7 @@ def make(port: int) -> socketserver.TCPServer:
             self.writer.write = self.wfile.write
             with contextlib.suppress(OSError):
                 try:
-                    for piece in _pieces(self.rfile):
+                    for piece in _read_chunks(self.rfile):
                         self.current_client.get_socket().sendall(piece)
                         self._reply()
                 except Exception as error:  # Like Redis after a protocol error: report it, and close the connection.
@@ -78,7 +78,7 @@ def make(port: int) -> socketserver.TCPServer:
     return server
 
 
-def _pieces(stream: BinaryIO) -> Iterator[bytes]:
+def _read_chunks(stream: BinaryIO) -> Iterator[bytes]:
     """Yield a client's bytes line by line, with each bulk string joined to its length line. Raises ValueError."""
     while line := stream.readline():
         if line.startswith(b"$"):
@@ -92,7 +92,7 @@ def _pieces(stream: BinaryIO) -> Iterator[bytes]:
 @contextlib.contextmanager
 def serving() -> Iterator[int]:
     """Run a server in a thread for the duration of the context, and yield its port."""
-    server = make(0)
+    server = make_server(0)
     thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
     thread.start()
     try:
@@ -106,7 +106,7 @@ def serving() -> Iterator[int]:
 def main(argv: list[str]) -> int:
     """`python -m launch.local.fake PORT`."""
     try:
-        make(int(argv[0])).serve_forever()
+        make_server(int(argv[0])).serve_forever()
     except OSError as error:
         print(f"cannot serve on 127.0.0.1:{argv[0]}: {error.strerror or error}", file=sys.stderr)
         return 1

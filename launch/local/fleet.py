@@ -12,14 +12,14 @@ from typing import IO, Generic, TypeVar
 from degan.errors import UsageError
 from degan.storage.runs.folder import STATS
 from degan.storage.runs.lines import Tail
-from degan.utils.console import FIX, ISOLATED
-from degan.utils.logs import LOG, undated
+from degan.utils.console import ISOLATED, USAGE_ERROR
+from degan.utils.logs import LOG, strip_timestamp
 from degan.utils.pid_files import holder
 from launch import processes
 from launch.local.folder import RunFolder
 from launch.local.forks import WorkerCall
 from launch.local.plan import LocalPlan
-from launch.local.starters import starter_of
+from launch.local.starters import make_starter
 
 
 class WorkerProcess:
@@ -31,10 +31,10 @@ class WorkerProcess:
         self.log = folder / LOG
         # Open it before the start: a starting worker creates a new file, which begins with its earlier lines.
         self.stats = Tail(folder / STATS)
-        self.by_hand = plan.by_hand(number)
+        self.restart_command = plan.restart_command(number)
         with open(self.log, "ab") as log:
             self._log_start = log.tell()
-        self.call = WorkerCall(plan.worker_words(number, plan.resume), self.log)
+        self.call = WorkerCall(plan.worker_args(number, plan.resume), self.log)
         # Set by the fleet, which starts the worker.
         self.process: processes.Process
 
@@ -52,7 +52,7 @@ class WorkerProcess:
     def adopted_pid(self) -> int | None:
         """The pid of a worker that was restarted by hand after the launcher's child exited."""
         # After exit code FIX (a usage error), the pid may belong to an unrelated process that blocked the child.
-        pid = self.live_pid if self.code not in (None, FIX) else None
+        pid = self.live_pid if self.code not in (None, USAGE_ERROR) else None
         # A finished worker's process may still be running other workers.
         return pid if pid != self.process.pid else None
 
@@ -69,7 +69,7 @@ class WorkerProcess:
     def stage(self) -> str:
         """Return the last log line without its date, which shows what the worker is doing before its first step."""
         lines = processes.last_lines(self.log, count=1, start=self._log_start)
-        return undated(lines[0]).removeprefix("starting: ") if lines else ""
+        return strip_timestamp(lines[0]).removeprefix("starting: ") if lines else ""
 
     def last_lines(self) -> list[str]:
         """The last lines of the worker's log since its start."""
@@ -79,7 +79,7 @@ class WorkerProcess:
 W_co = TypeVar("W_co", bound=WorkerProcess, covariant=True)
 
 
-class AnyFleet(abc.ABC, Generic[W_co]):
+class BaseFleet(abc.ABC, Generic[W_co]):
     """All workers of a run, local or remote."""
 
     def __init__(self, workers: Sequence[W_co] = ()) -> None:
@@ -111,8 +111,8 @@ class AnyFleet(abc.ABC, Generic[W_co]):
         Returns:
             The workers that had to be killed.
         """
-        together = all(worker.live_pid is not None for worker in self.running)
-        return self._stop(signal.SIGUSR2 if together else signal.SIGTERM, grace_s, tick)
+        can_stop_together = all(worker.live_pid is not None for worker in self.running)
+        return self._stop(signal.SIGUSR2 if can_stop_together else signal.SIGTERM, grace_s, tick)
 
     def terminate(self, grace_s: float, tick: Callable[[], bool]) -> list[W_co]:
         """Ask each worker to exit on its own; kill those still running after `grace_s`.
@@ -127,14 +127,14 @@ class AnyFleet(abc.ABC, Generic[W_co]):
         """Signal all workers, then kill and return those still running after `grace_s`."""
 
 
-class Fleet(AnyFleet[WorkerProcess]):
+class Fleet(BaseFleet[WorkerProcess]):
     """The workers of a run on this machine."""
 
     def __init__(self, plan: LocalPlan, folder: RunFolder) -> None:
         super().__init__()
         self._plan = plan
         self._folder = folder
-        self._starter = starter_of(plan)
+        self._starter = make_starter(plan)
 
     def prepare(self, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
         """Start preparing the data for all workers, and return a process that ends when that is done."""
@@ -160,11 +160,11 @@ class Fleet(AnyFleet[WorkerProcess]):
         self._starter.close()
 
     def _stop(self, number: signal.Signals, grace_s: float, tick: Callable[[], bool]) -> list[WorkerProcess]:
-        ours = [worker.process for worker in self.running]
+        children = [worker.process for worker in self.running]
         for worker in self.adopted:
             processes.signal_pid(worker.adopted_pid, number)
         deadline = time.monotonic() + grace_s
-        killed = processes.stop(ours, number, grace_s, tick)
+        killed = processes.stop(children, number, grace_s, tick)
         while self.adopted and time.monotonic() < deadline and not tick():
             time.sleep(processes.POLL_S)
         return [worker for worker in self.workers if worker.process in killed]

@@ -17,8 +17,8 @@ class RunFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._made: list[Path] = []
-        self._before: dict[Path, bytes | None] = {}
+        self._created: list[Path] = []
+        self._original_contents: dict[Path, bytes | None] = {}
 
     @property
     def settings(self) -> Path:
@@ -57,26 +57,26 @@ class RunFolder:
     def track(self, name: str) -> Path:
         """Remember the current content of the file `name`, for `discard`."""
         path = self.path / name
-        if path not in self._before:
-            self._before[path] = path.read_bytes() if path.is_file() else None
+        if path not in self._original_contents:
+            self._original_contents[path] = path.read_bytes() if path.is_file() else None
         return path
 
     def discard(self) -> None:
         """Restore the state before `open`, as far as possible."""
         with contextlib.suppress(OSError):
-            for path, before in self._before.items():
-                if before is None:
+            for path, original in self._original_contents.items():
+                if original is None:
                     path.unlink(missing_ok=True)
                 else:
-                    path.write_bytes(before)
-        for made in reversed(self._made):
-            if made == self.path or self.path in made.parents:
-                shutil.rmtree(made, ignore_errors=True)
+                    path.write_bytes(original)
+        for created in reversed(self._created):
+            if created == self.path or self.path in created.parents:
+                shutil.rmtree(created, ignore_errors=True)
             else:
                 with contextlib.suppress(OSError):
-                    made.rmdir()
-        self._made.clear()
-        self._before.clear()
+                    created.rmdir()
+        self._created.clear()
+        self._original_contents.clear()
 
     def _make(self, path: Path) -> None:
         missing = []
@@ -85,6 +85,6 @@ class RunFolder:
             path = path.parent
         for folder in reversed(missing):
             folder.mkdir()
-            self._made.append(folder)
+            self._created.append(folder)
         if not path.is_dir():
             raise NotADirectoryError(20, "not a folder")

@@ -41,12 +41,14 @@ class Client:
             OSError: the server has ended.
         """
         first = len(self._forked)
-        asked = []
+        requests = []
         for group in groups:
             numbers = range(len(self._forked), len(self._forked) + len(group))
             self._forked += [Forked(self) for _ in group]
-            asked.append([{"id": n, "words": c.words, "log": str(c.log)} for n, c in zip(numbers, group, strict=True)])
-        self._connection.send_bytes(json.dumps({"processes": asked}).encode())
+            requests.append(
+                [{"id": n, "words": c.words, "log": str(c.log)} for n, c in zip(numbers, group, strict=True)]
+            )
+        self._connection.send_bytes(json.dumps({"processes": requests}).encode())
         return self._forked[first:]
 
     def receive(self, timeout_s: float = 0.0) -> None:

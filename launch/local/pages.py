@@ -8,16 +8,16 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.reports import compare_page, model_advice, run_page, verdict_text
-from degan.storage.runs.folder import METRICS, STATS, glance, read_verdicts, worker_folders
+from degan.storage.runs.folder import METRICS, STATS, read_latest, read_verdicts, worker_folders
 from degan.utils.logs import Log
-from launch.interrupts import Interrupted, raising
+from launch.interrupts import Interrupted, raise_on_signal
 
 
 def report(folder: Path, log: Log) -> None:
     """Write the report of a run that has results, and log its path and the verdict."""
     results = [folder / METRICS, *folder.glob(f"w*/{STATS}")]
     if any(file.is_file() and file.stat().st_size for file in results):
-        why = _attempt(lambda: run_page.write_report(folder), log)
+        why = _try_write(lambda: run_page.write_report(folder), log)
         log.log(f"cannot write the report: {why}" if why else f"report: {folder / 'report.html'}")
         verdict(folder, log)
 
@@ -27,7 +27,7 @@ def verdict(folder: Path, log: Log) -> None:
     verdicts = read_verdicts(worker_folders(folder))
     if not verdicts:
         return
-    run = glance(folder)
+    run = read_latest(folder)
     if final := {worker: each for worker, each in verdicts.items() if each.step == run.planned_steps}:
         log.log(model_advice.for_terminal(verdict_text.by_name(final, run.experiment.seats if run.experiment else [])))
 
@@ -35,15 +35,15 @@ def verdict(folder: Path, log: Log) -> None:
 def compare(folders: Sequence[Path], page: Path, log: Log) -> None:
     """Write and log the comparison of the runs of a sweep."""
     log.write("stage", f"comparing {len(folders)} runs; Ctrl-C skips the comparison")
-    why = _attempt(lambda: compare_page.write_comparison(folders, page), log)
-    again = "the same command with --resume tries again"
-    log.log(f"cannot write the comparison: {why}; {again}" if why else f"compared on {page}")
+    why = _try_write(lambda: compare_page.write_comparison(folders, page), log)
+    retry_hint = "the same command with --resume tries again"
+    log.log(f"cannot write the comparison: {why}; {retry_hint}" if why else f"compared on {page}")
 
 
-def _attempt(write: Callable[[], object], log: Log) -> str:
+def _try_write(write: Callable[[], object], log: Log) -> str:
     """Write a page, and return the reason if that fails; else ""."""
     try:
-        with raising():
+        with raise_on_signal():
             write()
     except (Interrupted, UsageError, OSError) as error:
         return str(error)

@@ -24,7 +24,7 @@ from launch.local import servers
 
 MISSING = object()
 # After `kill -9` of a launcher, its workers take a moment to exit.
-DYING_S = 5.0
+EXIT_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class PlannedWorker(NamedTuple):
     command: str
 
 
-def listed(tasks: Sequence[PlannedWorker]) -> str:
+def format_plan(tasks: Sequence[PlannedWorker]) -> str:
     """Format a plan as a table."""
     rows = [("worker", "host", "Redis", "command"), *((f"w{one.worker}", *one[1:]) for one in tasks)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)][:-1]
@@ -97,7 +97,7 @@ class LocalPlan:
         """Number of Redis servers: the workers of a process share one."""
         return 1 if self.one_server else len(self.groups)
 
-    def settings_at(self, urls: list[str]) -> Experiment:
+    def settings_with_urls(self, urls: list[str]) -> Experiment:
         """The settings of the run with its servers' URLs, one for each worker."""
         peers = [urls[number // self.per_process % len(urls)] for number in range(self.workers)]
         # These servers are local to this machine, and have no ACL users.
@@ -110,18 +110,18 @@ class LocalPlan:
         return [range(first, min(first + self.per_process, self.workers)) for first in firsts]
 
     @property
-    def code_words(self) -> list[str]:
+    def code_args(self) -> list[str]:
         """The option that passes the user's code to the subprocesses."""
-        return code_option.words(self.code)
+        return code_option.to_args(self.code)
 
-    def worker_words(self, number: int, resume: bool) -> list[str]:
+    def worker_args(self, number: int, resume: bool) -> list[str]:
         """Return the command-line arguments of worker `number`."""
         files = ["--config", str(self.out / SETTINGS), "--out", str(self.out)]
-        return [str(number), *files, *self.code_words, *(["--resume", "latest"] if resume else [])]
+        return [str(number), *files, *self.code_args, *(["--resume", "latest"] if resume else [])]
 
-    def by_hand(self, number: int) -> str:
+    def restart_command(self, number: int) -> str:
         """Return the command that restarts worker `number` by hand."""
-        return shlex.join([*self.commands.worker, *self.worker_words(number, resume=True)])
+        return shlex.join([*self.commands.worker, *self.worker_args(number, resume=True)])
 
     @property
     def tasks(self) -> list[PlannedWorker]:
@@ -130,7 +130,7 @@ class LocalPlan:
         command = " ".join(("python", *self.commands.worker[1:]))
         return [
             PlannedWorker(
-                number, "this machine", where, f"{command} {shlex.join(self.worker_words(number, self.resume))}"
+                number, "this machine", where, f"{command} {shlex.join(self.worker_args(number, self.resume))}"
             )
             for number in range(self.workers)
         ]
@@ -142,16 +142,16 @@ class LocalPlan:
         return shlex.join(["python", "-m", "launch", "local", out, "--out", out, *self.options, "--resume", "latest"])
 
 
-def experiment_of(file: str | None, workers: int | None, overrides: Sequence[str], code: str | None) -> Experiment:
+def load_experiment(file: str | None, workers: int | None, overrides: Sequence[str], code: str | None) -> Experiment:
     """Load a run's settings; see `make` for the arguments. Raises UsageError."""
     file = degan.settings.file_for(file, os.environ, code)
-    more = [f"peers={workers}"] if workers is not None else []
-    experiment = degan.settings.load(file, [*overrides, *more], code=code)
+    peers_override = [f"peers={workers}"] if workers is not None else []
+    experiment = degan.settings.load(file, [*overrides, *peers_override], code=code)
     if experiment.is_script and not code_option.is_script(code):
         raise UsageError("classifier.name: script needs your own training script; give its file with --script FILE")
     if experiment.mode.is_own and code is None and file is not None:
-        kept = next(Path(file).glob(f"w*/{CODE}"), None) if Path(file).is_dir() else None
-        copy = f"; {kept} has a copy" if kept else ""
+        saved_code = next(Path(file).glob(f"w*/{CODE}"), None) if Path(file).is_dir() else None
+        copy = f"; {saved_code} has a copy" if saved_code else ""
         name = experiment.mode.__struct_config__.tag
         raise UsageError(f"mode.name: {name} is an algorithm of your own; give its file with --code FILE{copy}")
     return experiment
@@ -188,7 +188,7 @@ def make(
     Raises:
         UsageError: one line with the error and its fix.
     """
-    experiment = script.on_one_machine(experiment_of(file, workers, overrides, code))
+    experiment = script.with_local_timeout(load_experiment(file, workers, overrides, code))
     code = code_option.for_workers(code, experiment)
     folder = run_folder(out, experiment.name)
     lock.check_free(folder)
@@ -207,7 +207,7 @@ def make(
     options += ["--port", str(port)] if port is not None else []
     options += ["--isolated"] if isolated else []
     options += ["--per-process", str(per_process)] if per_process is not None else []
-    options += code_option.words(code)
+    options += code_option.to_args(code)
     return LocalPlan(
         experiment=experiment,
         out=folder,
@@ -242,20 +242,20 @@ def _check_processes(isolated: bool, per_process: int | None) -> bool:
 
 def check_folder(folder: Path, experiment: Experiment, resume: bool) -> None:
     """Refuse a folder in which a worker is running, or that does not match `resume`. Raises UsageError."""
-    _check_workers(folder)
+    _check_none_running(folder)
     try:
         holds_run = (folder / SETTINGS).exists()
     except OSError as error:
         raise UsageError(f"cannot read {folder}: {error.strerror or error}; choose another --out") from None
     if not resume:
-        check_new(folder, "--resume latest")
+        check_no_run(folder, "--resume latest")
         return
     if not holds_run:
         raise UsageError(f"{folder} holds no run to resume (no {SETTINGS}); leave out --resume, or correct --out")
-    check_agreement(degan.settings.load(folder / SETTINGS), experiment, folder)
+    check_same_settings(degan.settings.load(folder / SETTINGS), experiment, folder)
 
 
-def check_new(folder: Path, option: str) -> None:
+def check_no_run(folder: Path, option: str) -> None:
     """Refuse a folder with files that a new run would overwrite, or mix with its output.
 
     Args:
@@ -271,8 +271,8 @@ def check_new(folder: Path, option: str) -> None:
             raise UsageError(f"{file} exists, but belongs to no resumable run; choose another --out")
 
 
-def _check_workers(folder: Path) -> None:
-    deadline = time.monotonic() + DYING_S
+def _check_none_running(folder: Path) -> None:
+    deadline = time.monotonic() + EXIT_TIMEOUT_S
     for file in sorted(folder.glob("w*/pid")):
         while (pid := holder(file)) is not None:
             if time.monotonic() > deadline:
@@ -282,7 +282,7 @@ def _check_workers(folder: Path) -> None:
             time.sleep(processes.POLL_S)
 
 
-def check_agreement(before: Experiment, now: Experiment, folder: Path) -> None:
+def check_same_settings(before: Experiment, now: Experiment, folder: Path) -> None:
     """Refuse to resume with different settings. Only `run.steps` may be raised.
 
     Raises:
@@ -294,8 +294,8 @@ def check_agreement(before: Experiment, now: Experiment, folder: Path) -> None:
         if was == value or (key == "run.steps" and value > was):
             continue
         fix = "it may be raised, not lowered" if key == "run.steps" else "resume with the run's own settings"
-        raise UsageError(f"{key}: {_shown(value)}, but the run in {folder} has {_shown(was)}; {fix}")
+        raise UsageError(f"{key}: {_format_value(value)}, but the run in {folder} has {_format_value(was)}; {fix}")
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return "not set" if value is MISSING else str(value)

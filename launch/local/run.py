@@ -13,14 +13,14 @@ from degan.errors import UsageError
 from degan.settings import relative_paths, script
 from degan.storage.runs import environment, events, lock, next_command
 from degan.storage.runs.folder import ENVIRONMENT
-from degan.utils.logs import EVENTS, LOG, WARNED, Log, undated
+from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp
 from launch import processes
 from launch.interrupts import Interrupted, Interrupts
 from launch.local import pages
 from launch.local.dry_run import check_data
 from launch.local.fleet import Fleet
 from launch.local.folder import RunFolder
-from launch.local.plan import LocalPlan, check_folder, listed, make
+from launch.local.plan import LocalPlan, check_folder, format_plan, make
 from launch.local.servers import Servers
 from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
@@ -35,7 +35,7 @@ def command(
     plan = make(one_server=servers == "one", resume=resume is not None, **options)
     if is_dry:
         check_data(plan.experiment, plan.code, plan.commands, log, plan.out if plan.resume else None)
-        log.show(listed(plan.tasks))
+        log.show(format_plan(plan.tasks))
         return 0
     return run(plan, log, command_line)
 
@@ -69,14 +69,16 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
             except BaseException:
                 fleet.kill()
                 servers.stop()
-                log.forget_log()
+                log.close_log()
                 folder.discard()
                 raise
             board = ProgressBoard(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
             with table.display(board, log, plan.limits.plain_every_s) as display:
                 # With a secure sum, the others would wait forever for the failed site.
                 survives_errors = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
-                ending = Supervisor(fleet, servers, interrupts, log, plan.limits, display.update, survives_errors).run()
+                outcome = Supervisor(
+                    fleet, servers, interrupts, log, plan.limits, display.update, survives_errors
+                ).run()
         except Interrupted as interrupted:
             log.error(f"{interrupted}; no worker was started")
             return interrupted.exit_code
@@ -84,9 +86,9 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
             fleet.kill()
             servers.stop()
         conclude(
-            plan.resume_command, folder.path, board, log, ending, lambda: pages.report(folder.path, log), plan.code
+            plan.resume_command, folder.path, board, log, outcome, lambda: pages.report(folder.path, log), plan.code
         )
-    return ending.exit_code
+    return outcome.exit_code
 
 
 def _start(
@@ -105,7 +107,7 @@ def _start(
         log.note(shlex.join(command_line))
         urls = servers.start(folder, plan.servers, plan.port, interrupts)
         log.write("stage", f"{plan.program.kind} {servers.version or ''} at {', '.join(servers.addresses)}")
-        folder.write(folder.settings.name, degan.settings.dump(plan.settings_at(urls)))
+        folder.write(folder.settings.name, degan.settings.dump(plan.settings_with_urls(urls)))
         if paths := relative_paths.record(plan.experiment, plan.out):
             folder.write(relative_paths.FILE, paths)
         redis = {"kind": plan.program.kind, "path": plan.program.path, "version": servers.version, "urls": urls}
@@ -113,14 +115,14 @@ def _start(
     except OSError as error:
         raise UsageError(f"cannot write to {folder.path}: {error.strerror or error}") from None
     if not plan.experiment.is_script:
-        _prepare(plan, folder, fleet, log, interrupts)
+        _prepare_data(plan, folder, fleet, log, interrupts)
     elif plan.workers > 1 and not plan.experiment.data.site_roots:
         log.log(
             f"all {plan.workers} workers run the same script, and degan does not split its data; give each its own "
             "degan.data_root() by --set data.root=[A,B], or split by $DEGAN_WORKER"
         )
     log_start(log, plan.workers, plan.resume, folder.path)
-    for line in script.cost_of_verdict(plan.experiment):
+    for line in script.verdict_notice(plan.experiment):
         log.log(line)
     fleet.start()
 
@@ -133,7 +135,7 @@ def log_start(log: Log, workers: int, resume: bool, folder: Path) -> None:
     log.record("started")
 
 
-def _prepare(plan: LocalPlan, folder: RunFolder, fleet: Fleet, log: Log, interrupts: Interrupts) -> None:
+def _prepare_data(plan: LocalPlan, folder: RunFolder, fleet: Fleet, log: Log, interrupts: Interrupts) -> None:
     """Prepare the data and the metrics' classifier, once for all workers, before the first worker starts."""
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         process = fleet.prepare(output, errors)
@@ -141,7 +143,7 @@ def _prepare(plan: LocalPlan, folder: RunFolder, fleet: Fleet, log: Log, interru
 
         def tick() -> bool:
             nonlocal offset
-            offset = _log_new(output, offset, log)
+            offset = _log_new_lines(output, offset, log)
             return interrupts.count > 0
 
         ended = processes.wait(process, plan.limits.prepare_s, tick)
@@ -156,25 +158,25 @@ def _prepare(plan: LocalPlan, folder: RunFolder, fleet: Fleet, log: Log, interru
         log.note("\n".join(lines))
 
 
-def _log_new(output: IO[bytes], said: int, log: Log) -> int:
-    """Log the complete lines from byte `said` on, and return the offset for the next call."""
-    data = processes.read_output(output, said)
-    whole = data[: data.rfind(b"\n") + 1]
-    for text in whole.decode("utf-8", "replace").splitlines():
-        log.write("warning" if text.startswith(WARNED) else "stage", text.removeprefix(WARNED))
-    return said + len(whole)
+def _log_new_lines(output: IO[bytes], offset: int, log: Log) -> int:
+    """Log the complete lines from byte `offset` on, and return the offset for the next call."""
+    data = processes.read_output(output, offset)
+    complete = data[: data.rfind(b"\n") + 1]
+    for text in complete.decode("utf-8", "replace").splitlines():
+        log.write("warning" if text.startswith(WARNING_PREFIX) else "stage", text.removeprefix(WARNING_PREFIX))
+    return offset + len(complete)
 
 
-def _log_warnings(folder: Path, workers: list[int], log: Log, most: int = 20) -> None:
+def _log_warnings(folder: Path, workers: list[int], log: Log, max_warnings: int = 20) -> None:
     """Show each recorded warning once, with the workers that issued it."""
     workers_by_warning: dict[str, list[str]] = {}
     for worker in workers:
         for text in events.warnings_of(folder / f"w{worker}"):
             workers_by_warning.setdefault(text.removeprefix("warning: "), []).append(f"w{worker}")
-    for text, names in list(workers_by_warning.items())[:most]:
+    for text, names in list(workers_by_warning.items())[:max_warnings]:
         log.warn(f"warning of {', '.join(names)}: {text}")
-    if len(workers_by_warning) > most:
-        log.warn(f"{len(workers_by_warning) - most} more warnings are in {folder}/w*/{LOG}")
+    if len(workers_by_warning) > max_warnings:
+        log.warn(f"{len(workers_by_warning) - max_warnings} more warnings are in {folder}/w*/{LOG}")
 
 
 def conclude(
@@ -182,7 +184,7 @@ def conclude(
     folder: Path,
     board: ProgressBoard,
     log: Log,
-    ending: RunOutcome,
+    outcome: RunOutcome,
     report: Callable[[], None],
     code: str | None = None,
 ) -> None:
@@ -194,33 +196,33 @@ def conclude(
         code: the run's `--code`.
     """
     board.update()
-    log.log(table.aligned(board.rows))
+    log.log(table.format_table(board.rows))
     if ended := max(row.ended or 0 for row in board.rows):
         log.log(f"run.patience has ended the run at step {ended:,}; to train further, start a new run with init_from")
-    if cost := table.cost(board):
+    if cost := table.traffic_summary(board):
         log.log(cost)
     report()
     _log_warnings(folder, [row.worker for row in board.rows], log)
     # After `degan stop` all workers end with exit code 0, before the last step.
-    is_stopped = ending.exit_code == 0 and any(
-        (end := events.end_of_worker(folder / f"w{row.worker}")) and end.name == "stopped" for row in board.rows
+    is_stopped = outcome.exit_code == 0 and any(
+        (end := events.worker_end_event(folder / f"w{row.worker}")) and end.name == "stopped" for row in board.rows
     )
-    rows = [board.rows[worker.number] for worker in ending.alone]
-    if ending.exit_code > 128 or is_stopped or any((row.record.step or 0) < row.total for row in rows):
+    rows = [board.rows[worker.number] for worker in outcome.alone]
+    if outcome.exit_code > 128 or is_stopped or any((row.record.step or 0) < row.total for row in rows):
         if any(folder.glob("w*/checkpoints/*")):
             log.log(f"to resume: {resume_command}")
         else:
             log.log(f"no worker had saved a checkpoint; to start over in the same folder: {resume_command}")
-    elif ending.exit_code == 0:
+    elif outcome.exit_code == 0:
         settings = board.rows[0].settings
         if settings is not None and (line := next_command.after_finish(folder, settings, code)):
             log.log(line)
-    for worker in ending.alone:
-        end = events.end_of_worker(worker.log.parent)
-        reason = end.why if end and end.why else undated("".join(worker.last_lines()[-1:]))
-        log.error(f"worker {worker.number} ended without its peers (exit code {ending.exit_code}): {reason}")
-    failed = ending.failed
+    for worker in outcome.alone:
+        end = events.worker_end_event(worker.log.parent)
+        reason = end.why if end and end.why else strip_timestamp("".join(worker.last_lines()[-1:]))
+        log.error(f"worker {worker.number} ended without its peers (exit code {outcome.exit_code}): {reason}")
+    failed = outcome.failed
     if failed is not None:
         reason = "".join(f"\n  {text}" for text in failed.last_lines())
-        how = processes.how_it_ended(ending.exit_code)
+        how = processes.describe_exit(outcome.exit_code)
         log.error(f"worker {failed.number} failed ({how}); the end of its log {failed.log}:{reason}")

@@ -19,7 +19,7 @@ from launch.local.forks import Client, Forked, WorkerCall
 from launch.local.plan import LocalPlan
 
 # A fork takes milliseconds; taking this long means that the machine is swapping.
-FORK_S = 60.0
+FORK_TIMEOUT_S = 60.0
 
 
 class Starter(Protocol):
@@ -43,21 +43,21 @@ class Starter(Protocol):
         """Kill every started process that is still running. Idempotent."""
 
 
-def starter_of(plan: LocalPlan) -> Starter:
+def make_starter(plan: LocalPlan) -> Starter:
     """Create the starter that the plan requires."""
-    return Isolated(plan) if plan.isolated or plan.experiment.is_script else Forks(plan)
+    return IsolatedStarter(plan) if plan.isolated or plan.experiment.is_script else ForkStarter(plan)
 
 
-class Isolated:
+class IsolatedStarter:
     """Each worker is a process that loads the libraries and the data itself."""
 
     def __init__(self, plan: LocalPlan) -> None:
-        self._commands, self._code_words = plan.commands, plan.code_words
+        self._commands, self._code_args = plan.commands, plan.code_args
         self._environment = _environment_of(plan)
         self._started: list[processes.Process] = []
 
     def prepare(self, settings: Path, output: IO[bytes], errors: IO[bytes]) -> processes.Process:
-        return processes.start([*self._commands.prepare, "--config", str(settings), *self._code_words], output, errors)
+        return processes.start([*self._commands.prepare, "--config", str(settings), *self._code_args], output, errors)
 
     def start(self, groups: Sequence[Sequence[WorkerCall]]) -> Sequence[processes.Process]:
         for (call,) in groups:
@@ -80,12 +80,12 @@ def _environment_of(plan: LocalPlan) -> dict[str, str]:
     return environment
 
 
-class Forks:
+class ForkStarter:
     """All workers are forks of one server, which first prepares the data."""
 
     def __init__(self, plan: LocalPlan) -> None:
         self._command = plan.commands.forks
-        self._code_words = plan.code_words
+        self._code_args = plan.code_args
         self._closing = contextlib.ExitStack()
         self._started: Sequence[processes.Process] = ()
 
@@ -95,14 +95,14 @@ class Forks:
         ours, theirs = Pipe()
         self._client = self._closing.enter_context(contextlib.closing(Client(ours)))
         with theirs:
-            command = [*self._command, str(theirs.fileno()), "--config", str(settings), *self._code_words]
+            command = [*self._command, str(theirs.fileno()), "--config", str(settings), *self._code_args]
             environment = processes.environment_for_degan(one_thread=True)
             self._server = processes.start(command, output, errors, environment=environment, passed=[theirs.fileno()])
         self._closing.callback(lambda: processes.stop([*self._started, self._server], None, 0.0))
         return Preparation(self._server, self._client.preparation)
 
     def start(self, groups: Sequence[Sequence[WorkerCall]]) -> Sequence[processes.Process]:
-        deadline = time.monotonic() + FORK_S
+        deadline = time.monotonic() + FORK_TIMEOUT_S
         try:
             started = self._client.ask(groups)
         except OSError:
@@ -119,7 +119,7 @@ class Forks:
     def _failure(self, deadline: float) -> UsageError:
         """Build the error for a server that disconnected or does not respond. The server has exited on return."""
         if not processes.wait(self._server, deadline - time.monotonic(), lambda: False):
-            return UsageError(f"forking the workers took longer than {FORK_S:.0f} s; --isolated avoids forking")
+            return UsageError(f"forking the workers took longer than {FORK_TIMEOUT_S:.0f} s; --isolated avoids forking")
         lines = processes.output_lines(self._errors)
         return processes.failure("forking the workers", self._server.returncode, lines, "--isolated avoids forking")
 
@@ -132,12 +132,12 @@ class Preparation:
 
     def __init__(self, server: processes.Child, told: Forked) -> None:
         self._server = server
-        self._told = told
+        self._preparation = told
         self.pid = server.pid
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        self.returncode = 0 if self._told.poll() == 0 else self._server.poll()
+        self.returncode = 0 if self._preparation.poll() == 0 else self._server.poll()
         return self.returncode
 
     def wait(self, timeout: float) -> int:

@@ -16,17 +16,17 @@ import signal
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from degan.utils.console import FIX, ISOLATED
-from degan.utils.logs import Log, undated
+from degan.utils.console import ISOLATED, USAGE_ERROR
+from degan.utils.logs import Log, strip_timestamp
 from launch import processes
 from launch.interrupts import Interrupts
-from launch.local.fleet import AnyFleet, WorkerProcess
+from launch.local.fleet import BaseFleet, WorkerProcess
 from launch.local.plan import Limits
 from launch.local.servers import Servers
 
 POLL_S = 0.1
 # The exit codes of a worker that is asked to stop before it has installed its signal handlers.
-NOT_LISTENING = (-signal.SIGTERM, -signal.SIGUSR2)
+NO_HANDLER_EXIT_CODES = (-signal.SIGTERM, -signal.SIGUSR2)
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Supervisor:
 
     def __init__(
         self,
-        fleet: AnyFleet[WorkerProcess],
+        fleet: BaseFleet[WorkerProcess],
         servers: Servers | None,
         interrupts: Interrupts,
         log: Log,
@@ -63,7 +63,7 @@ class Supervisor:
         self._update = update
         self._lost: list[WorkerProcess] = []
         self._alone: list[WorkerProcess] = []
-        self._goes_on = survives_errors
+        self._survives_errors = survives_errors
         self._failed: list[WorkerProcess] = []
         self._awaited: list[int] = []
 
@@ -76,16 +76,16 @@ class Supervisor:
                     self._log_alone(worker)
                 elif worker.code is not None and worker.code < 0:
                     self._log_died(worker)
-                elif worker.code and self._goes_on:
-                    self._log_left_out(worker)
+                elif worker.code and self._survives_errors:
+                    self._log_tolerated_failure(worker)
                 elif worker.code:
                     failed.append(worker)
             if failed:
                 # Among several failures, an error that the user can fix (2) explains more than its consequences (1).
-                return self._stop_others(min(failed, key=lambda worker: (worker.code != FIX, worker.number)))
+                return self._stop_others(min(failed, key=lambda worker: (worker.code != USAGE_ERROR, worker.number)))
             if self._interrupts.count:
                 return self._stop_together()
-            if not self._fleet.running and not self._await_adopted():
+            if not self._fleet.running and not self._check_adopted():
                 return self._all_ended()
             self._refresh()
             self._interrupts.wait(POLL_S)
@@ -93,7 +93,7 @@ class Supervisor:
     def _refresh(self) -> None:
         self._update()
         for server in self._servers.newly_dead() if self._servers else ():
-            how = processes.how_it_ended(server.process.returncode)
+            how = processes.describe_exit(server.process.returncode)
             lines = "".join(f"\n  {text}" for text in server.last_lines()[-3:])
             self._log.log(f"the Redis server at {server.url} has ended ({how}); its log: {server.log}{lines}")
 
@@ -102,8 +102,8 @@ class Supervisor:
         self._log.record("lost", worker.number)
         others = "; the others continue" if self._fleet.running else ""
         self._log.log(
-            f"worker {worker.number} died: {processes.how_it_ended(worker.code)}{others}. "
-            f"Its log: {worker.log}\nrestart it with: {worker.by_hand}"
+            f"worker {worker.number} died: {processes.describe_exit(worker.code)}{others}. "
+            f"Its log: {worker.log}\nrestart it with: {worker.restart_command}"
         )
 
     def _log_alone(self, worker: WorkerProcess) -> None:
@@ -111,21 +111,21 @@ class Supervisor:
         self._log.record("lost", worker.number)
         self._log.log(
             f"worker {worker.number} has lost all of its peers and ended alone "
-            f"({processes.how_it_ended(worker.code)}). Its log: {worker.log}"
+            f"({processes.describe_exit(worker.code)}). Its log: {worker.log}"
         )
 
-    def _log_left_out(self, worker: WorkerProcess) -> None:
+    def _log_tolerated_failure(self, worker: WorkerProcess) -> None:
         self._failed.append(worker)
         others = "; the others continue" if self._fleet.running else ""
-        last_line = undated("".join(worker.last_lines()[-1:]))
+        last_line = strip_timestamp("".join(worker.last_lines()[-1:]))
         self._log.log(f"worker {worker.number} has failed{others}: {last_line}")
 
-    def _log_failed(self, worker: WorkerProcess, how: str, more: str = "") -> None:
+    def _log_failed(self, worker: WorkerProcess, how: str, suffix: str = "") -> None:
         why = f"worker {worker.number} {how}"
-        self._log.log(why + more)
+        self._log.log(why + suffix)
         self._log.record("failed", worker.number, why)
 
-    def _await_adopted(self) -> bool:
+    def _check_adopted(self) -> bool:
         adopted = self._fleet.adopted
         numbers = [worker.number for worker in adopted]
         if numbers != self._awaited:
@@ -137,9 +137,9 @@ class Supervisor:
 
     def _all_ended(self) -> RunOutcome:
         for worker in self._lost:
-            self._log_failed(worker, f"had died: {processes.how_it_ended(worker.code)}")
+            self._log_failed(worker, f"had died: {processes.describe_exit(worker.code)}")
         for worker in self._failed[:1]:
-            self._log_failed(worker, f"had failed ({processes.how_it_ended(worker.code)})")
+            self._log_failed(worker, f"had failed ({processes.describe_exit(worker.code)})")
             return RunOutcome(worker.code or 1, worker)
         if self._alone:
             return RunOutcome(ISOLATED, alone=tuple(self._alone))
@@ -148,7 +148,7 @@ class Supervisor:
     def _stop_others(self, failed: WorkerProcess) -> RunOutcome:
         code = failed.code
         assert code is not None, "the worker has ended"
-        how = processes.how_it_ended(code)
+        how = processes.describe_exit(code)
         self._log_failed(failed, f"failed ({how})", "; the others are being stopped")
         before = self._interrupts.count
 
@@ -157,7 +157,7 @@ class Supervisor:
             return self._interrupts.count > before
 
         self._fleet.terminate(self._limits.terminate_s, hurry)
-        self._log_left()
+        self._log_still_running()
         return RunOutcome(code, failed)
 
     def _stop_together(self) -> RunOutcome:
@@ -178,16 +178,16 @@ class Supervisor:
                 why = "on request" if self._interrupts.count > 1 else f"it had not ended within {grace_s:.0f} s"
                 self._log.log(f"worker {worker.number} was killed: {why}; its newest checkpoint is intact")
                 self._log.record("stopped", worker.number)
-            elif worker.code in NOT_LISTENING and worker.number not in ended_before:
+            elif worker.code in NO_HANDLER_EXIT_CODES and worker.number not in ended_before:
                 self._log.log(f"worker {worker.number} was still starting; it had nothing to save")
                 self._log.record("stopped", worker.number)
             elif worker.code != 0 and worker.number not in ended_before:
-                how = processes.how_it_ended(worker.code)
+                how = processes.describe_exit(worker.code)
                 self._log_failed(worker, f"did not end cleanly ({how})", f"; its log: {worker.log}")
-        self._log_left()
+        self._log_still_running()
         return RunOutcome(self._interrupts.exit_code)
 
-    def _log_left(self) -> None:
+    def _log_still_running(self) -> None:
         """Log the hand-restarted workers that still run. They belong to the user, so they are never killed."""
         for worker in self._fleet.adopted:
             self._log.log(

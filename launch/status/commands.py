@@ -56,9 +56,9 @@ def show(target: str, as_json: bool, is_watched: bool, log: Log, numbers: Sequen
         UsageError: the target is neither, its nodes cannot be queried, or the relay of a study does not answer.
     """
     with _screen(is_watched and not as_json, log) as display:
-        for look in _snapshots(target, is_watched, numbers):
-            display(json.dumps(look.plain, indent=None if is_watched else 2) if as_json else look.text)
-            if look.is_over:
+        for snapshot in _snapshots(target, is_watched, numbers):
+            display(json.dumps(snapshot.plain, indent=None if is_watched else 2) if as_json else snapshot.text)
+            if snapshot.is_over:
                 break
     return 0
 
@@ -76,30 +76,30 @@ def _screen(is_live: bool, log: Log) -> Iterator[Callable[[str], None]]:
 def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterator[Snapshot]:
     folder = Path(target)
     if numbers or folder.is_file() and _has_queue(target):
-        yield from _snapshots_of_queue(target, is_watched, numbers)
+        yield from _queue_snapshots(target, is_watched, numbers)
         return
     if folder.is_dir():
         check_single_run(folder)
         reader = RunReader(folder)
-        yield _snapshot_of(reader.glance())
+        yield _run_snapshot(reader.read_latest())
         while is_watched:
             time.sleep(WATCH_S)
-            yield _snapshot_of(reader.glance())
+            yield _run_snapshot(reader.read_latest())
         return
     # Import the bus only when nodes are queried.
     from launch.status import remote, remote_table
 
-    with _as_experiment(target):
+    with _explain_missing_target(target):
         settings = remote.settings_of(target)
         for snapshot in remote.looks(target, WATCH_S if is_watched else None):
             states = {one["state"] for one in snapshot["workers"]}
             # If all workers are missing, the run has not started yet.
-            is_over = states != {"missing"} and states <= remote.AWAY
+            is_over = states != {"missing"} and states <= remote.DISCONNECTED
             if settings.security.study is not None:
                 # The sites of a study may return, even after days.
                 is_over = is_over and not states.isdisjoint({"finished", sites.OTHER_MODEL})
             yield Snapshot(remote_table.as_text(snapshot, settings, WIDTH), snapshot, is_over)
-            if not is_watched and remote.is_dark(snapshot) and (settings.security.study or settings.seats):
+            if not is_watched and remote.is_unreachable(snapshot) and (settings.security.study or settings.seats):
                 raise UsageError(f"the relay does not answer: {snapshot['workers'][0]['why']}")
 
 
@@ -109,22 +109,22 @@ def _has_queue(file: str) -> bool:
     return bool(organiser.submissions(file))
 
 
-def _snapshots_of_queue(file: str, is_watched: bool, numbers: Sequence[int]) -> Iterator[Snapshot]:
+def _queue_snapshots(file: str, is_watched: bool, numbers: Sequence[int]) -> Iterator[Snapshot]:
     from launch.status import queue
 
     while True:
-        text, plain, is_over = queue.status(file, numbers, WIDTH)
+        text, data, is_over = queue.status(file, numbers, WIDTH)
         # Without the relay the states are the last known ones, so a watch continues.
-        yield Snapshot(text, plain, is_over and not plain["why"])
-        if not is_watched and plain["why"]:
-            raise UsageError(plain["why"])
+        yield Snapshot(text, data, is_over and not data["why"])
+        if not is_watched and data["why"]:
+            raise UsageError(data["why"])
         if not is_watched:
             return
         time.sleep(WATCH_S)
 
 
 @contextlib.contextmanager
-def _as_experiment(target: str) -> Iterator[None]:
+def _explain_missing_target(target: str) -> Iterator[None]:
     """If the target does not exist, let the error say that it is neither a folder nor a file."""
     try:
         yield
@@ -132,22 +132,22 @@ def _as_experiment(target: str) -> Iterator[None]:
         raise error if Path(target).exists() else UsageError(f"no run folder {target}; {error}") from None
 
 
-def _snapshot_of(run: Run) -> Snapshot:
+def _run_snapshot(run: Run) -> Snapshot:
     rows = [
-        WorkerRow(worker, run.planned_steps or 0, run, state.of_worker(run, number), settings=run.experiment)
+        WorkerRow(worker, run.planned_steps or 0, run, state.worker_state(run, number), settings=run.experiment)
         for number, worker in run.workers.items()
     ]
-    text = table.aligned(rows, table.LIVE, width=WIDTH)
-    if behind := facts.behind(run):
+    text = table.format_table(rows, table.LIVE_COLUMNS, width=WIDTH)
+    if behind := facts.lagging_workers(run):
         text += f"\nbehind: {', '.join(map(Labels.of(run.experiment).name, sorted(behind)))}"
-    now = state.of_run(run)
-    if now.left_s is not None:
-        text += f"\nabout {duration(now.left_s)} left"
-    if now.why:
-        text += f"\n{now.why}"
+    run_state = state.run_state(run)
+    if run_state.left_s is not None:
+        text += f"\nabout {duration(run_state.left_s)} left"
+    if run_state.why:
+        text += f"\n{run_state.why}"
     workers = [{"worker": row.worker, "state": row.state, **row.record.line} for row in rows]
-    plain = {"run": run.name, "steps": run.planned_steps, "workers": workers}
-    return Snapshot(text, plain, all(row.state != "training" for row in rows))
+    data = {"run": run.name, "steps": run.planned_steps, "workers": workers}
+    return Snapshot(text, data, all(row.state != "training" for row in rows))
 
 
 def stop(target: str, log: Log) -> int:
@@ -166,13 +166,13 @@ def stop(target: str, log: Log) -> int:
     if not folder.is_dir():
         from launch.status import remote
 
-        with _as_experiment(target):
+        with _explain_missing_target(target):
             asked = remote.ask_to_stop(target)
         if not asked:
             raise UsageError(f"no worker of {target} is connected, so there is nothing to stop; see degan status")
     elif not (any(folder.glob("w[0-9]*")) or (folder / METRICS).exists()):
         raise UsageError(f"{folder} is not a run folder; name the folder that has experiment.yaml")
-    elif not _ask_here(folder) and not places.ask_to_stop(folder):
+    elif not _signal_local_worker(folder) and not places.ask_to_stop(folder):
         raise UsageError(f"no worker of {folder} trains on this machine; give the experiment file with its nodes")
     log.show(_stop_message(folder))
     return 0
@@ -186,11 +186,11 @@ def _stop_message(target: Path) -> str:
     if invitation.study_of(file):
         return "this site is asked to save and stop; the others continue, and the same command resumes"
     # A worker that still waits for the others has not written its settings yet.
-    but = "" if file.exists() else " (a site of a study stops only itself)"
-    return f"all workers are asked to agree on a last step, and to save{but}; --resume latest resumes"
+    study_note = "" if file.exists() else " (a site of a study stops only itself)"
+    return f"all workers are asked to agree on a last step, and to save{study_note}; --resume latest resumes"
 
 
-def _ask_here(folder: Path) -> bool:
+def _signal_local_worker(folder: Path) -> bool:
     """Signal a worker on this machine, which notifies the others; False if there is none."""
     pids = [pid for home in sorted(folder.glob("w[0-9]*")) if (pid := _pid(home)) is not None]
     if pids:

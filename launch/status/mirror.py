@@ -17,7 +17,7 @@ from degan.settings import Experiment
 from degan.storage.runs import provenance, sites
 from degan.storage.runs.folder import METRICS, SETTINGS, STATS
 from degan.utils.atomic import write_atomically
-from degan.utils.logs import LOG, dated
+from degan.utils.logs import LOG, add_timestamps
 from launch.status import remote
 
 
@@ -35,7 +35,7 @@ class Mirror:
         self._labels = Labels.of(settings)
         # The last recorded state by worker, and the last recorded step by (worker, metric); "" means the statistics.
         self._states: dict[int, str] = {}
-        self._noted: dict[tuple[int, str], int] = {}
+        self._last_steps: dict[tuple[int, str], int] = {}
         folder.mkdir(parents=True, exist_ok=True)
         write_atomically(folder / SETTINGS, without_passwords(degan.settings.dump(settings)))
         if settings.security.study is not None:
@@ -47,57 +47,62 @@ class Mirror:
     def note(self, look: Mapping[str, Any]) -> None:
         """Record what is new in a snapshot."""
         if self._settings.security.study is not None:
-            self._note_sites(look)
-        for one in look["workers"]:
-            worker = one["worker"]
-            state = one["state"]
-            why = one["why"]
+            self._record_sites(look)
+        for status in look["workers"]:
+            worker = status["worker"]
+            state = status["state"]
+            why = status["why"]
             if self._states.get(worker) != state:
                 self._states[worker] = state
-                _append(self.folder / LOG, dated(f"{self._labels.short(worker)}: {state}{f' ({why})' if why else ''}"))
-            if self._is_new(worker, "", one["stats"]):
-                _append(self.folder / f"w{worker}" / STATS, json.dumps(one["stats"]) + "\n")
-            for name, line in one["metrics"].items():
-                self._note_metric(worker, name, line)
+                _append(
+                    self.folder / LOG,
+                    add_timestamps(f"{self._labels.short(worker)}: {state}{f' ({why})' if why else ''}"),
+                )
+            if self._is_new(worker, "", status["stats"]):
+                _append(self.folder / f"w{worker}" / STATS, json.dumps(status["stats"]) + "\n")
+            for name, line in status["metrics"].items():
+                self._record_metric(worker, name, line)
 
-    def _note_sites(self, look: Mapping[str, Any]) -> None:
+    def _record_sites(self, snapshot: Mapping[str, Any]) -> None:
         before = sites.read(self.folder)
         # A newly created relay has no reports, and a new seat overwrites the report in its slot.
-        known = {site.name: site for site in before.sites if site.report} if before else {}
-        site_records = remote.sites_of(look)
-        recalled = [site.name in known and _is_lost(known[site.name], site) for site in site_records]
+        stored = {site.name: site for site in before.sites if site.report} if before else {}
+        site_records = remote.sites_of(snapshot)
+        restored = [site.name in stored and _is_lost(stored[site.name], site) for site in site_records]
         site_records = [
-            msgspec.structs.replace(known[site.name], worker=site.worker) if is_recalled else site
-            for site, is_recalled in zip(site_records, recalled, strict=True)
+            msgspec.structs.replace(stored[site.name], worker=site.worker) if is_restored else site
+            for site, is_restored in zip(site_records, restored, strict=True)
         ]
-        site_records = remote.with_service_states(sites.compared(site_records, self._settings), look)
-        for site in itertools.compress(site_records, recalled):
+        site_records = remote.with_service_states(sites.mark_mismatches(site_records, self._settings), snapshot)
+        for site in itertools.compress(site_records, restored):
             for name, line in site.report.metrics.items() if site.report else ():
-                self._note_metric(site.worker, name, line | {"worker": site.worker})
+                self._record_metric(site.worker, name, line | {"worker": site.worker})
 
-        if (study := sites.Study(site_records, self._digests, provenance.experiment_of(self._settings))) != before:
+        if (study := sites.Study(site_records, self._digests, provenance.experiment_digest(self._settings))) != before:
             sites.write(self.folder, study)
 
-    def _note_metric(self, worker: int, name: str, line: dict[str, Any]) -> None:
+    def _record_metric(self, worker: int, name: str, line: dict[str, Any]) -> None:
         if self._is_new(worker, name, line):
             _append(self.folder / METRICS, json.dumps(line) + "\n")
 
     def _is_new(self, worker: int, name: str, line: dict[str, Any]) -> bool:
         step = line.get("step")
-        if not isinstance(step, int) or self._noted.get((worker, name)) == step:
+        if not isinstance(step, int) or self._last_steps.get((worker, name)) == step:
             return False
-        self._noted[worker, name] = step
+        self._last_steps[worker, name] = step
         return True
 
 
-def _is_lost(known: sites.SiteRecord, now: sites.SiteRecord) -> bool:
+def _is_lost(stored: sites.SiteRecord, current: sites.SiteRecord) -> bool:
     """Whether the relay no longer has a site's report, and has no newer record from that site."""
-    if now.state in ("missing", "no answer"):
+    if current.state in ("missing", "no answer"):
         return True
-    if now.state not in remote.AWAY or now.report or now.step > known.step:
+    if current.state not in remote.DISCONNECTED or current.report or current.step > stored.step:
         return False
     return (
-        now.provenance is not None and known.provenance is not None and now.provenance.terms == known.provenance.terms
+        current.provenance is not None
+        and stored.provenance is not None
+        and current.provenance.terms == stored.provenance.terms
     )
 
 

@@ -13,8 +13,8 @@ from degan.errors import UsageError
 from degan.reports.labels import Labels
 from degan.settings import Experiment
 from degan.storage.runs import choice, events
-from degan.storage.runs.events import Activities
-from degan.storage.runs.feed import Feed
+from degan.storage.runs.events import ActivityTracker
+from degan.storage.runs.feed import RecordFeed
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import Tail
 from degan.storage.runs.records import Records, WorkerRecord
@@ -86,7 +86,7 @@ class ProgressBoard:
         self._began_s = time.monotonic()
         # The first known step of the slowest worker, and its time.
         self._first: tuple[int, float] | None = None
-        self._feed = Feed(Tail(folder.path / METRICS))
+        self._feed = RecordFeed(Tail(folder.path / METRICS))
         for worker in workers:
             self._feed.follow(worker.number, worker.stats)
         self.records = self._feed.records
@@ -96,19 +96,19 @@ class ProgressBoard:
         self._workers = workers
         self._folder = folder
         # A script may set the number of steps; a worker then writes it into the run's settings when it starts.
-        self._awaits_total = settings is not None and settings.script.sets_steps
-        self._activities = [Activities(worker.stats.path.parent) for worker in workers]
+        self._is_total_pending = settings is not None and settings.script.sets_steps
+        self._activities = [ActivityTracker(worker.stats.path.parent) for worker in workers]
 
     def update(self) -> None:
         """Read new log records."""
         self._feed.update()
-        if self._awaits_total and any(worker.stats.beginnings for worker in self._workers):
+        if self._is_total_pending and any(worker.stats.generation for worker in self._workers):
             self._read_total()
         for worker, row, activity in zip(self._workers, self.rows, self._activities, strict=True):
             row.record = self.records.workers[worker.number]
-            row.state = worker.state(seen=worker.stats.beginnings > 0)
+            row.state = worker.state(seen=worker.stats.generation > 0)
             # A worker that has stopped early ends without an error too.
-            end = events.end_of_worker(worker.stats.path.parent) if row.state == "finished" else None
+            end = events.worker_end_event(worker.stats.path.parent) if row.state == "finished" else None
             if end is not None and end.name == "stopped":
                 row.state = "stopped"
             if row.state == "finished" and row.settings is not None and row.settings.run.patience:
@@ -122,7 +122,7 @@ class ProgressBoard:
             total = degan.settings.load(self._folder.settings, is_start=False).run.steps
             for row in self.rows:
                 row.total = total
-            self._awaits_total = not any(row.record.step and row.state != "starting" for row in self.rows)
+            self._is_total_pending = not any(row.record.step and row.state != "starting" for row in self.rows)
 
     def progress(self) -> RunProgress:
         """The progress of the slowest worker that has not died."""
@@ -140,7 +140,7 @@ class ProgressBoard:
         return RunProgress(step, total, now_s - self._began_s, left_s, stage)
 
 
-def _stage_of(row: WorkerRow, activity: Activities) -> str:
+def _stage_of(row: WorkerRow, activity: ActivityTracker) -> str:
     """The current activity of a started worker, such as evaluating; empty while it takes training steps."""
     if row.state != "training":
         return ""

@@ -13,7 +13,7 @@ from launch.study.kinds import TRAIN
 from launch.study.organiser import ExperimentProgress, Overview
 
 # The states of a site that need more than one word.
-WORDS = {"waiting": "waiting for approval", "unseen": "not seen"}
+STATE_LABELS = {"waiting": "waiting for approval", "unseen": "not seen"}
 
 
 def status(file: str, numbers: Sequence[int], width: int) -> tuple[str, dict[str, Any], bool]:
@@ -33,33 +33,33 @@ def status(file: str, numbers: Sequence[int], width: int) -> tuple[str, dict[str
     overview = organiser.overview(file)
     shown = [one for one in overview.experiments if not numbers or one.submission.number in numbers]
     texts = [as_text(overview._replace(experiments=shown))]
-    listed = [as_plain(one) for one in shown]
+    entries = [to_dict(one) for one in shown]
 
-    for progress, plain in zip(shown, listed, strict=True):
+    for progress, entry in zip(shown, entries, strict=True):
         if progress.submission.kind == TRAIN and not overview.why and (numbers or progress.state == "running"):
             settings = organiser.settings_of(file, progress.submission.number)
-            look = experiments.snapshot(file, progress, settings)
-            plain |= {"steps": look["steps"], "workers": look["workers"]}
-            texts.append(f"experiment {progress.submission.label}:\n{remote_table.as_text(look, settings, width)}")
+            snapshot = experiments.snapshot(file, progress, settings)
+            entry |= {"steps": snapshot["steps"], "workers": snapshot["workers"]}
+            texts.append(f"experiment {progress.submission.label}:\n{remote_table.as_text(snapshot, settings, width)}")
 
     # Sites may also train the experiment in the study's file, with `degan join`.
-    (joined,) = remote.looks(file)
-    is_joined = experiments.has_records(joined) and not numbers
+    (join_snapshot,) = remote.looks(file)
+    is_joined = experiments.has_records(join_snapshot) and not numbers
     if is_joined:
-        texts.append(f"by degan join:\n{remote_table.as_text(joined, remote.settings_of(file), width)}")
-    is_training = is_joined and any(one["state"] not in remote.AWAY for one in joined["workers"])
+        texts.append(f"by degan join:\n{remote_table.as_text(join_snapshot, remote.settings_of(file), width)}")
+    is_training = is_joined and any(one["state"] not in remote.DISCONNECTED for one in join_snapshot["workers"])
     is_over = all(one.is_over for one in shown) and not is_training
-    queue = {"experiments": listed, "online": sorted(overview.online), "why": overview.why}
-    return "\n\n".join(texts), joined | queue, is_over
+    queue = {"experiments": entries, "online": sorted(overview.online), "why": overview.why}
+    return "\n\n".join(texts), join_snapshot | queue, is_over
 
 
-def as_plain(progress: ExperimentProgress) -> dict[str, Any]:
-    one = progress.submission
+def to_dict(progress: ExperimentProgress) -> dict[str, Any]:
+    submission = progress.submission
     return {
-        "number": one.number,
-        "name": one.name,
-        "kind": one.kind,
-        "settings": [*one.overrides, *one.point],
+        "number": submission.number,
+        "name": submission.name,
+        "kind": submission.kind,
+        "settings": [*submission.overrides, *submission.point],
         "state": progress.state,
         "detail": progress.detail,
         "sites": {seat: {"state": site.state, "reason": site.reason} for seat, site in progress.sites.items()},
@@ -78,7 +78,7 @@ def table_of(overview: Overview) -> tuple[list[list[str]], list[str]]:
     seats = list(dict.fromkeys(seat for one in overview.experiments for seat in one.submission.seats))
     rows = [["experiment", "state", *seats, "settings"]]
     for one in overview.experiments:
-        answers = [WORDS.get(site.state, site.state) if (site := one.sites.get(seat)) else "-" for seat in seats]
+        answers = [STATE_LABELS.get(site.state, site.state) if (site := one.sites.get(seat)) else "-" for seat in seats]
         rows.append([str(one.submission.number), one.state, *map(printable, answers), _settings(one)])
 
     lines = []
@@ -90,21 +90,21 @@ def table_of(overview: Overview) -> tuple[list[list[str]], list[str]]:
 
 
 def _settings(progress: ExperimentProgress) -> str:
-    one = progress.submission
-    kind = [one.kind] * (one.kind != TRAIN)
-    code = [f"code {one.code_digest[:16]}"] * bool(one.code)
-    return printable(", ".join([*kind, *one.point, *one.overrides, *code]))
+    submission = progress.submission
+    kind = [submission.kind] * (submission.kind != TRAIN)
+    code = [f"code {submission.code_digest[:16]}"] * bool(submission.code)
+    return printable(", ".join([*kind, *submission.point, *submission.overrides, *code]))
 
 
 def _reasons(shown: Sequence[ExperimentProgress]) -> Iterator[str]:
     """Each distinct reason once, with the experiments to which it applies. A site's reason is untrusted text."""
     numbers: dict[str, list[int]] = {}
-    for one in shown:
-        reasons = [f"{one.state}: {one.detail}"] * bool(one.detail)
-        for seat, site in one.sites.items():
+    for progress in shown:
+        reasons = [f"{progress.state}: {progress.detail}"] * bool(progress.detail)
+        for seat, site in progress.sites.items():
             if site.reason and site.reason != "offline":
                 reasons.append(f"{seat} {site.state}: {site.reason}")
         for reason in reasons:
-            numbers.setdefault(printable(reason), []).append(one.submission.number)
-    for reason, found in numbers.items():
-        yield f"experiment{'s' * (len(found) > 1)} {number_ranges(found)}, {reason}"
+            numbers.setdefault(printable(reason), []).append(progress.submission.number)
+    for reason, affected in numbers.items():
+        yield f"experiment{'s' * (len(affected) > 1)} {number_ranges(affected)}, {reason}"

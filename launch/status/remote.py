@@ -5,7 +5,7 @@ A snapshot has the run's name and steps, and for each worker
 | key | |
 | --- | --- |
 | state | missing, waiting, ready, joining, training, leaving, finished, gone, or no answer |
-| | in a study also failed, and the two states of `degan.storage.runs.sites.compared` |
+| | in a study also failed, and the two states of `degan.storage.runs.sites.mark_mismatches` |
 | step, behind | its newest known step, and how far the furthest worker is ahead |
 | seen_s | seconds since it renewed its lease, by its clock and ours; null without a lease |
 | redis_bytes, redis_limit_bytes | the memory of its Redis, and its limit; 0 for no limit |
@@ -29,12 +29,12 @@ import msgspec
 import degan.settings
 from degan.errors import UsageError
 from degan.settings.credentials import access_of
-from degan.settings.peers_wording import in_degans_words
+from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import provenance, sites
 from degan.storage.runs.provenance import Provenance
 from degan.storage.runs.site_details import ByClass, History
-from degan.storage.runs.sites import SiteRecord, SiteReport, report_of
-from degan.utils.command_names import as_called
+from degan.storage.runs.sites import SiteRecord, SiteReport, parse_report
+from degan.utils.command_names import rewrite_commands
 from launch.status import seating
 from launch.study import study_folder
 from peers.bus.redis.observer import NodeStatus, RunObserver
@@ -43,9 +43,9 @@ from peers.errors import BusError, SetupError
 _Detail = TypeVar("_Detail", History, ByClass)
 
 # The states of a worker that is not connected.
-AWAY = frozenset({"finished", "gone", "missing", "failed", sites.OTHER_SETTINGS, sites.OTHER_MODEL})
+DISCONNECTED = frozenset({"finished", "gone", "missing", "failed", sites.OTHER_SETTINGS, sites.OTHER_MODEL})
 # The states of a site's service that explain why it has no result, mapped to their labels in a report.
-OF_SERVICE = {
+SERVICE_STATE_LABELS = {
     "waiting": "awaiting approval",
     "running": "starting",
     **{one: one for one in ("declined", "failed", "missed", "expired")},
@@ -71,7 +71,7 @@ def looks(
     settings = settings or settings_of(file)
     with contextlib.closing(_open_observer(settings, file)) as observer:
         while True:
-            with in_degans_words(is_leader=settings.security.study is not None):
+            with degan_wording(is_leader=settings.security.study is not None):
                 statuses = observer.look()
             yield seen(settings, statuses)
             if every_s is None:
@@ -83,19 +83,19 @@ def ask_to_stop(file: str) -> list[int]:
     """Ask all workers to save and stop together; returns the connected workers. Raises UsageError like `looks`."""
     settings = settings_of(file)
     asked = set[int]()
-    refused = ""
+    failure = ""
     # Sites do not forward the request, and a seat accepts it only from its own user. The organiser has all logins.
     for observer in _organiser_observers(settings, file) or [_open_observer(settings, file)]:
         with contextlib.closing(observer):
             try:
                 asked.update(observer.ask_to_stop())
             except BusError as error:
-                refused = str(error)
-    if not asked and not refused and settings.security.study is not None:
+                failure = str(error)
+    if not asked and not failure and settings.security.study is not None:
         # An unreachable relay shows no site, although the sites may still be training.
-        refused = next((one["why"] for look in looks(file) for one in look["workers"] if one["why"]), "")
-    if refused and not asked:
-        raise UsageError(refused)
+        failure = next((one["why"] for snapshot in looks(file) for one in snapshot["workers"] if one["why"]), "")
+    if failure and not asked:
+        raise UsageError(failure)
     return sorted(asked)
 
 
@@ -120,32 +120,34 @@ def _open_observer(settings: degan.settings.Experiment, file: str) -> RunObserve
     for observer in _organiser_observers(settings, file):
         return observer
 
-    refused: UsageError | None = None
+    failure: UsageError | None = None
     for worker in range(settings.places):
         try:
             return RunObserver(settings.name, settings.peers, *access_of(settings, worker))
         except UsageError as error:
-            refused = refused or error
+            failure = failure or error
         except SetupError as error:
             raise UsageError(str(error)) from None
-    assert refused is not None, "a run has workers"
-    raise refused
+    assert failure is not None, "a run has workers"
+    raise failure
 
 
-def seen(settings: degan.settings.Experiment, sights: Sequence[NodeStatus]) -> dict[str, Any]:
+def seen(settings: degan.settings.Experiment, statuses: Sequence[NodeStatus]) -> dict[str, Any]:
     """Build one snapshot, in the format of the module's docstring."""
     steps = settings.run.steps
     is_study = settings.security.study is not None
-    seated = seating.by_seat(settings, sights) if is_study else [seating.Seated(sight, None) for sight in sights]
+    seated = (
+        seating.by_seat(settings, statuses) if is_study else [seating.SeatRecords(status, None) for status in statuses]
+    )
     names = provenance.seats_of(settings)
-    site_records = [_site(settings, worker, names[worker], *one) for worker, one in enumerate(seated)]
-    site_records = sites.compared(site_records, settings) if is_study else site_records
+    site_records = [_site_record(settings, worker, names[worker], *one) for worker, one in enumerate(seated)]
+    site_records = sites.mark_mismatches(site_records, settings) if is_study else site_records
 
     workers = []
     furthest = max(site.step for site in site_records)
-    for site, (sight, _) in zip(site_records, seated, strict=True):
+    for site, (status, _) in zip(site_records, seated, strict=True):
         if site.state == sites.OTHER_SETTINGS:
-            sight = dataclasses.replace(sight, news={})
+            status = dataclasses.replace(status, news={})
         study_fields: dict[str, object] = {"site": site.name, "report": site.report, "provenance": site.provenance}
         study_fields |= {"history": site.history, "by_class": site.by_class}
         workers.append(
@@ -154,12 +156,12 @@ def seen(settings: degan.settings.Experiment, sights: Sequence[NodeStatus]) -> d
                 "state": site.state,
                 "step": site.step,
                 "behind": furthest - site.step,
-                "seen_s": _seen_s(site.worker, sight),
-                "redis_bytes": sight.used_bytes,
-                "redis_limit_bytes": sight.limit_bytes,
-                "why": as_called(sight.why),
-                "stats": _part(sight, "stats"),
-                "metrics": _metrics(site.worker, sight, site.report),
+                "seen_s": _lease_age_s(site.worker, status),
+                "redis_bytes": status.used_bytes,
+                "redis_limit_bytes": status.limit_bytes,
+                "why": rewrite_commands(status.why),
+                "stats": _live_record(status, "stats"),
+                "metrics": _metrics(site.worker, status, site.report),
                 **(msgspec.to_builtins(study_fields) if is_study else {}),
             }
         )
@@ -174,10 +176,10 @@ def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
             one["site"],
             one["state"],
             one["step"],
-            report_of(one["report"] or {}),
-            provenance.from_plain(one["provenance"]),
-            _detail(one["history"], History),
-            _detail(one["by_class"], ByClass),
+            parse_report(one["report"] or {}),
+            provenance.parse(one["provenance"]),
+            _parse_detail(one["history"], History),
+            _parse_detail(one["by_class"], ByClass),
             tuple(one.get("service", {}).get("contributors", ())),
         )
         for one in look["workers"]
@@ -186,34 +188,34 @@ def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
 
 def with_service_states(found: Sequence[SiteRecord], look: Mapping[str, Any]) -> list[SiteRecord]:
     """Return the sites, giving each site without a result the state that its service reports."""
-    answers = {one["site"]: one["service"]["state"] for one in look["workers"] if "service" in one}
+    service_states = {one["site"]: one["service"]["state"] for one in look["workers"] if "service" in one}
     return [
-        msgspec.structs.replace(site, state=OF_SERVICE[answer])
-        if (answer := answers.get(site.name, "")) in OF_SERVICE
+        msgspec.structs.replace(site, state=SERVICE_STATE_LABELS[answer])
+        if (answer := service_states.get(site.name, "")) in SERVICE_STATE_LABELS
         and (site.state == "missing" or site.state == "gone" and answer != "running")
         else site
         for site in found
     ]
 
 
-def is_dark(look: Mapping[str, Any]) -> bool:
+def is_unreachable(look: Mapping[str, Any]) -> bool:
     """Whether no node answers."""
     return all(one["state"] == "no answer" for one in look["workers"])
 
 
-def _site(
-    settings: degan.settings.Experiment, worker: int, name: str, sight: NodeStatus, origin: Provenance | None
+def _site_record(
+    settings: degan.settings.Experiment, worker: int, name: str, status: NodeStatus, origin: Provenance | None
 ) -> SiteRecord:
     steps = settings.run.steps
-    report = _report(settings, sight)
-    logged = _part(sight, "stats").get("step")
-    step = max(logged if isinstance(logged, int) else 0, sight.lease.step if sight.lease else 0)
+    report = _report(settings, status)
+    logged = _live_record(status, "stats").get("step")
+    step = max(logged if isinstance(logged, int) else 0, status.lease.step if status.lease else 0)
 
-    if sight.why:
+    if status.why:
         state = "no answer"
-    elif sight.lease is not None:
-        state = sight.lease.phase
-    elif sight.mark and origin is not None:
+    elif status.lease is not None:
+        state = status.lease.phase
+    elif status.mark and origin is not None:
         model = origin.models.get(provenance.RESULT)
         state = "finished"
         step = model.step if model else steps
@@ -223,16 +225,16 @@ def _site(
         step = report.step
     else:
         step = max(step, report.step if report else 0)
-        state = "finished" if step >= steps else "gone" if sight.news or sight.report else "missing"
-    history = _newer(report.history if report else None, _detail(sight.news.get("history"), History))
-    by_class = _newer(report.by_class if report else None, _detail(sight.news.get("by_class"), ByClass))
+        state = "finished" if step >= steps else "gone" if status.news or status.report else "missing"
+    history = _newer(report.history if report else None, _parse_detail(status.news.get("history"), History))
+    by_class = _newer(report.by_class if report else None, _parse_detail(status.news.get("by_class"), ByClass))
     return SiteRecord(worker, name, state, step, report, origin, history, by_class)
 
 
-def _detail(plain: object, kind: type[_Detail]) -> _Detail | None:
+def _parse_detail(record: object, kind: type[_Detail]) -> _Detail | None:
     """Validate a record from another machine; None if it is missing or malformed."""
     try:
-        return msgspec.convert(plain, kind)
+        return msgspec.convert(record, kind)
     except msgspec.ValidationError:
         return None
 
@@ -242,24 +244,24 @@ def _newer(reported: _Detail | None, live: _Detail | None) -> _Detail | None:
     return reported if live is None or reported is not None and reported.step >= live.step else live
 
 
-def _report(settings: degan.settings.Experiment, sight: NodeStatus) -> SiteReport | None:
-    report = report_of(sight.report)
+def _report(settings: degan.settings.Experiment, status: NodeStatus) -> SiteReport | None:
+    report = parse_report(status.report)
     return msgspec.structs.replace(report, verdict=None) if report and not settings.run.share_verdict else report
 
 
-def _metrics(worker: int, sight: NodeStatus, report: SiteReport | None) -> dict[str, Any]:
+def _metrics(worker: int, status: NodeStatus, report: SiteReport | None) -> dict[str, Any]:
     """Merge live and reported metrics: an evaluation after the last lease renewal is only in the report."""
-    lines = _part(sight, "metrics")
+    lines = _live_record(status, "metrics")
     if report is not None:
-        lines = lines | report.metrics if sight.lease is None else report.metrics | lines
+        lines = lines | report.metrics if status.lease is None else report.metrics | lines
     return {name: line | {"worker": worker} for name, line in lines.items() if isinstance(line, dict)}
 
 
-def _part(sight: NodeStatus, name: str) -> dict[str, Any]:
-    part = sight.news.get(name)
-    return part if isinstance(part, dict) else {}
+def _live_record(status: NodeStatus, name: str) -> dict[str, Any]:
+    record = status.news.get(name)
+    return record if isinstance(record, dict) else {}
 
 
-def _seen_s(worker: int, sight: NodeStatus) -> float | None:
-    heard = sight.lease.heard if sight.lease is not None else []
+def _lease_age_s(worker: int, status: NodeStatus) -> float | None:
+    heard = status.lease.heard if status.lease is not None else []
     return max(0.0, time.time() - heard[worker]) if worker < len(heard) else None

@@ -7,14 +7,14 @@ from typing import Any
 
 from degan.reports import study_table
 from degan.reports.labels import Labels
-from degan.reports.text import count, duration, octets, short
+from degan.reports.text import byte_size, count, duration, short
 from degan.settings import Experiment
 from degan.settings.schema.bus import Security
 from degan.storage.runs.records import Records, WorkerRecord
 from degan.storage.runs.sites import Study
 from launch.status import remote
 from launch.status.progress import WorkerRow
-from launch.status.table import OFFENCES, STATE, WORKER, Column, aligned, known
+from launch.status.table import STATE, VIOLATIONS, WORKER, Column, format_or_dash, format_table
 
 
 def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
@@ -31,26 +31,26 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
     rows = [WorkerRow(records.workers[number], look["steps"], records, state) for number, state in states.items()]
     for row in rows:
         row.labels = Labels.of(settings)
-    whys = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
-    lines = [aligned(rows, _columns(workers), width), *whys]
-    if remote.is_dark(look) and settings.seats and settings.security == Security():
+    errors = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
+    lines = [format_table(rows, _columns(workers), width), *errors]
+    if remote.is_unreachable(look) and settings.seats and settings.security == Security():
         lines.append("in a study the organiser needs FILE.study beside the file, and a site must pass its run folder")
     has_results = any(one["metrics"] or one.get("report") or one.get("provenance") for one in workers.values())
     if settings.security.study is not None and has_results:
         study = Study(remote.with_service_states(remote.sites_of(look), look))
-        lines += ["", study_table.of(study, records, settings).markdown().rstrip()]
+        lines += ["", study_table.build_table(study, records, settings).markdown().rstrip()]
     return "\n".join(lines)
 
 
 def _columns(workers: Mapping[int, Mapping[str, Any]]) -> tuple[Column, ...]:
     def memory(row: WorkerRow) -> str:
         used = workers[row.worker]["redis_bytes"]
-        most = workers[row.worker]["redis_limit_bytes"]
-        return f"{octets(used)}{f' of {octets(most)}' if most else ''}" if used else "-"
+        limit = workers[row.worker]["redis_limit_bytes"]
+        return f"{byte_size(used)}{f' of {byte_size(limit)}' if limit else ''}" if used else "-"
 
     def rate(row: WorkerRow) -> str:
-        took_s = row.record.newest("step_s")
-        return known(1 / took_s if took_s else None, short)
+        step_s = row.record.newest("step_s")
+        return format_or_dash(1 / step_s if step_s else None, short)
 
     return (
         WORKER,
@@ -58,10 +58,10 @@ def _columns(workers: Mapping[int, Mapping[str, Any]]) -> tuple[Column, ...]:
         Column("step", lambda row: f"{workers[row.worker]['step']}/{row.total}"),
         Column("behind", lambda row: str(workers[row.worker]["behind"])),
         Column("steps/s", rate),
-        Column("seen", lambda row: known(workers[row.worker]["seen_s"], lambda ago: f"{duration(ago)} ago")),
-        Column("sent", lambda row: known(row.record.newest("sent_bytes"), octets), spare=1),
-        Column("received", lambda row: known(row.record.newest("received_bytes"), octets), spare=2),
+        Column("seen", lambda row: format_or_dash(workers[row.worker]["seen_s"], lambda ago: f"{duration(ago)} ago")),
+        Column("sent", lambda row: format_or_dash(row.record.newest("sent_bytes"), byte_size), spare=1),
+        Column("received", lambda row: format_or_dash(row.record.newest("received_bytes"), byte_size), spare=2),
         Column("dropped", lambda row: count(sum(row.record.dropped.values())), spare=4),
-        OFFENCES,
+        VIOLATIONS,
         Column("Redis", memory, spare=3),
     )

@@ -17,7 +17,7 @@ from degan.storage.runs.provenance import Provenance
 from peers.bus.redis.observer import NodeStatus
 
 
-class Seated(NamedTuple):
+class SeatRecords(NamedTuple):
     """The records of one seat, all from one experiment.
 
     Attributes:
@@ -28,56 +28,63 @@ class Seated(NamedTuple):
     provenance: Provenance | None
 
 
-def by_seat(settings: Experiment, sights: Sequence[NodeStatus]) -> list[Seated]:
+def by_seat(settings: Experiment, statuses: Sequence[NodeStatus]) -> list[SeatRecords]:
     """The records of each current seat, given one `NodeStatus` for each slot."""
-    marks = provenance.read_marks(settings, {slot: sight.mark for slot, sight in enumerate(sights) if sight.mark})
+    marks = provenance.read_marks(settings, {slot: status.mark for slot, status in enumerate(statuses) if status.mark})
     mark_origins = {slot: mark.provenance for slot, mark in marks.items() if mark.provenance}
     origins = {"mark": mark_origins, "report": dict[int, Provenance](), "news": dict[int, Provenance]()}
-    for slot, sight in enumerate(sights):
-        for kind, record in (("report", sight.report), ("news", sight.news)):
-            if record and (origin := provenance.from_plain(record.get("provenance")) or mark_origins.get(slot)):
+    for slot, status in enumerate(statuses):
+        for kind, record in (("report", status.report), ("news", status.news)):
+            if record and (origin := provenance.parse(record.get("provenance")) or mark_origins.get(slot)):
                 origins[kind][slot] = origin
 
-    ours = provenance.of(settings, 0)
-    slots = {kind: _newest(settings, ours, by_kind) for kind, by_kind in origins.items()}
+    current = provenance.of(settings, 0)
+    slots = {kind: _best_slots(settings, current, by_kind) for kind, by_kind in origins.items()}
     seated = []
-    for number, (seat, sight) in enumerate(zip(provenance.seats_of(settings), sights, strict=True)):
+    for number, (seat, status) in enumerate(zip(provenance.seats_of(settings), statuses, strict=True)):
         by_kind = {kind: slots[kind][seat] for kind in origins if seat in slots[kind]}
-        best = max((_rank(ours, origins[kind][slot]) for kind, slot in by_kind.items()), default=None)
-        by_kind = {kind: slot for kind, slot in by_kind.items() if _rank(ours, origins[kind][slot]) == best}
+        best = max((_match_rank(current, origins[kind][slot]) for kind, slot in by_kind.items()), default=None)
+        by_kind = {kind: slot for kind, slot in by_kind.items() if _match_rank(current, origins[kind][slot]) == best}
         origin = next((origins[kind][slot] for kind, slot in by_kind.items()), None)
 
-        lease = sight.lease
-        is_signed = lease is not None and sight.news.get("incarnation") == lease.incarnation
+        lease = status.lease
+        is_signed = lease is not None and status.news.get("incarnation") == lease.incarnation
         holder = origins["news"].get(number) if is_signed else None
         if holder is not None and holder.seat != seat:
             lease = None
-        elif lease is not None and best != _rank(ours, holder or ours):
+        elif lease is not None and best != _match_rank(current, holder or current):
             # The site has reconnected, and its earlier records belong to another experiment.
             by_kind = {"news": number} if holder else {}
             origin = holder
 
-        report = sights[by_kind["report"]].report if "report" in by_kind else {}
-        news = sights[by_kind["news"]].news if "news" in by_kind else {}
+        report = statuses[by_kind["report"]].report if "report" in by_kind else {}
+        live = statuses[by_kind["news"]].news if "news" in by_kind else {}
         # A mismatching mark of degan 0.2.0 shows that the study has changed since these records were written.
         is_unnamed = number not in marks and len(mark_origins) == len(marks)
         if is_unnamed:
-            report = report or ({} if number in origins["report"] or origin else sight.report)
+            report = report or ({} if number in origins["report"] or origin else status.report)
         if is_unnamed or lease is not None:
-            news = news or ({} if number in origins["news"] else sight.news)
-        mark = sights[by_kind["mark"]].mark if "mark" in by_kind else b""
-        seated.append(Seated(dataclasses.replace(sight, lease=lease, news=news, report=report, mark=mark), origin))
+            live = live or ({} if number in origins["news"] else status.news)
+        mark = statuses[by_kind["mark"]].mark if "mark" in by_kind else b""
+        seated.append(
+            SeatRecords(dataclasses.replace(status, lease=lease, news=live, report=report, mark=mark), origin)
+        )
     return seated
 
 
-def _rank(ours: Provenance, one: Provenance) -> tuple[bool, bool]:
+def _match_rank(current: Provenance, origin: Provenance) -> tuple[bool, bool]:
     """How closely a record matches the current experiment; higher is closer."""
-    return one.experiment == ours.experiment, one.experiment == ours.experiment and one.terms == ours.terms
+    return (
+        origin.experiment == current.experiment,
+        origin.experiment == current.experiment and origin.terms == current.terms,
+    )
 
 
-def _newest(settings: Experiment, ours: Provenance, found: Mapping[int, Provenance]) -> dict[str, int]:
+def _best_slots(settings: Experiment, current: Provenance, origins: Mapping[int, Provenance]) -> dict[str, int]:
     """For each seat, the slot of the record that matches the current experiment best."""
     slots: dict[str, int] = {}
-    for rank in sorted({_rank(ours, one) for one in found.values()}):
-        slots |= provenance.by_seat(settings, {slot: one for slot, one in found.items() if _rank(ours, one) == rank})
+    for rank in sorted({_match_rank(current, one) for one in origins.values()}):
+        slots |= provenance.slots_by_seat(
+            settings, {slot: one for slot, one in origins.items() if _match_rank(current, one) == rank}
+        )
     return slots

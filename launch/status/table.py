@@ -19,9 +19,9 @@ from rich.table import Table
 from rich.text import Text
 
 from degan.reports.labels import Labels
-from degan.reports.text import count, duration, octets, short
+from degan.reports.text import byte_size, count, duration, short
 from degan.storage.runs import facts, metrics, symptoms
-from degan.storage.runs.facts import Measure
+from degan.storage.runs.facts import MetricSummary
 from degan.utils.console import redirect_to_devnull
 from launch.output import Output
 from launch.status.notebook import NotebookDisplay, is_kernel
@@ -71,7 +71,7 @@ class Column:
         return textwrap.wrap(self.title, TITLE_WIDTH, break_long_words=False)
 
 
-def known(value: float | None, text: Callable[[float], str]) -> str:
+def format_or_dash(value: float | None, text: Callable[[float], str]) -> str:
     """`text(value)`, or an ASCII dash for None."""
     return UNKNOWN if value is None else text(value)
 
@@ -83,8 +83,8 @@ def _step(row: WorkerRow) -> str:
 
 
 def _staleness(row: WorkerRow) -> str:
-    mean, most = row.record.newest("staleness_mean"), row.record.newest("staleness_max")
-    return UNKNOWN if mean is None else f"{mean:.1f} (max {known(most, count)})"
+    mean, maximum = row.record.newest("staleness_mean"), row.record.newest("staleness_max")
+    return UNKNOWN if mean is None else f"{mean:.1f} (max {format_or_dash(maximum, count)})"
 
 
 def _leader(row: WorkerRow) -> str:
@@ -106,129 +106,135 @@ def _parent(row: WorkerRow) -> str:
     return f"{row.labels.short(parent[0])}, {parent[1]}" if isinstance(parent, list) and len(parent) == 2 else UNKNOWN
 
 
-def _offences(row: WorkerRow) -> str:
+def _violations(row: WorkerRow) -> str:
     """The violations that the worker has counted by peer, and the peers it has banned: `w2: 3, w7: banned`."""
     offences = facts.offences(row.record)
     banned = facts.banned(row.record)
     notes = [f"{row.labels.short(peer)}: {'banned' if peer in banned else count}" for peer, count in offences.items()]
-    return _some(notes) or UNKNOWN
+    return _first_few(notes) or UNKNOWN
 
 
-def _some(texts: list[str]) -> str:
+def _first_few(texts: list[str]) -> str:
     """The first three of a list: `w0, w1, w2, and 5 more`."""
     return ", ".join(texts[:3]) + (f", and {len(texts) - 3} more" if len(texts) > 3 else "")
 
 
 # The prefix of a primary metric's key in `Column.needs`.
-MEASURED = "measured "
+METRIC_PREFIX = "measured "
 
 
-def _number(title: str, key: str, text: Callable[[float], str], spare: int = 0, unless: str = "") -> Column:
+def _stats_column(title: str, key: str, text: Callable[[float], str], spare: int = 0, unless: str = "") -> Column:
     """The column of one key of the workers' statistics."""
     return Column(
-        title, lambda row: known(row.record.newest(key), text), needs=key, unless=unless, spare=spare, width=5
+        title, lambda row: format_or_dash(row.record.newest(key), text), needs=key, unless=unless, spare=spare, width=5
     )
 
 
-def _measure(title: str, kind: metrics.MetricKind, of: Callable[[Measure], float | None], spare: int = 0) -> Column:
+def _metric_column(
+    title: str, kind: metrics.MetricKind, select: Callable[[MetricSummary], float | None], spare: int = 0
+) -> Column:
     """A column for one value of a worker's primary metric, shown if that metric is of this kind."""
 
     def show(row: WorkerRow) -> str:
-        name = facts.principal(row.records)
-        return known(of(facts.measure(row.records, name, row.worker)), short)
+        name = facts.primary_metric(row.records)
+        return format_or_dash(select(facts.summarise_metric(row.records, name, row.worker)), short)
 
     # A classifier's statistics have a key `accuracy` too, which is that of its training batches.
-    return Column(title, show, needs=MEASURED + kind.key, spare=spare, width=5)
+    return Column(title, show, needs=METRIC_PREFIX + kind.key, spare=spare, width=5)
 
 
-def _beside(kind: metrics.MetricKind) -> Column:
+def _reference_column(kind: metrics.MetricKind) -> Column:
     """A column for the reference value that each worker measures along with a primary metric."""
     return Column(
         metrics.kind_of(kind.beside).word,
-        lambda row: known(facts.measure(row.records, kind.beside, row.worker).last, short),
-        needs=MEASURED + kind.key,
+        lambda row: format_or_dash(facts.summarise_metric(row.records, kind.beside, row.worker).last, short),
+        needs=METRIC_PREFIX + kind.key,
         spare=1,
         width=5,
     )
 
 
 def _floor(row: WorkerRow) -> str:
-    return known(facts.floor(row.records, facts.principal(row.records) or ""), short)
+    return format_or_dash(facts.floor(row.records, facts.primary_metric(row.records) or ""), short)
 
 
 WORKER = Column("worker", lambda row: row.labels.short(row.worker), right=False)
 STATE = Column("state", lambda row: row.state, right=False, width=8)
 STEP = Column("step", _step)
-OFFENCES = Column("offences", _offences, needs="offences", right=False, spare=1)
+VIOLATIONS = Column("offences", _violations, needs="offences", right=False, spare=1)
 ROUNDS = (
-    _number("void", "void_rounds", count, spare=3),
-    _number("swaps", "swaps", count, spare=3),
-    _number("late", "late", count, spare=6),
+    _stats_column("void", "void_rounds", count, spare=3),
+    _stats_column("swaps", "swaps", count, spare=3),
+    _stats_column("late", "late", count, spare=6),
 )
-# A placeholder for a custom metric; `shown` fills in its name.
+# A placeholder for a custom metric; `visible_columns` fills in its name.
 CUSTOM = metrics.MetricKind("custom metric", "custom metric")
-PRINCIPAL = (*metrics.PRINCIPAL, CUSTOM)
-BESIDE = tuple(_beside(kind) for kind in metrics.PRINCIPAL if kind.beside)
-MIXTURE = _number("mixture", "score", short, spare=1)
-LIVE = (
+PRIMARY_METRICS = (*metrics.RANKING_KINDS, CUSTOM)
+REFERENCE_COLUMNS = tuple(_reference_column(kind) for kind in metrics.RANKING_KINDS if kind.beside)
+MIXTURE = _stats_column("mixture", "score", short, spare=1)
+LIVE_COLUMNS = (
     WORKER,
     STATE,
     STEP,
-    Column("steps/s", lambda row: known(facts.rate(row.record, facts.RECENT), short), width=5),
-    _number("round", "round", count, spare=9),
+    Column("steps/s", lambda row: format_or_dash(facts.rate(row.record, facts.RATE_WINDOW), short), width=5),
+    _stats_column("round", "round", count, spare=9),
     # In a run with rounds, these two columns show problems first, so they are dropped late.
     Column("leader", _leader, needs="leader", spare=1),
     Column("answered", _answered, needs="answered", spare=2),
     *ROUNDS,
-    _number("loss", "loss", short, spare=3),
-    _number("train_loss", "train_loss", short, spare=3),
-    _number("d_loss", "d_loss", short, spare=4),
-    _number("g_loss", "g_loss", short, spare=3),
+    _stats_column("loss", "loss", short, spare=3),
+    _stats_column("train_loss", "train_loss", short, spare=3),
+    _stats_column("d_loss", "d_loss", short, spare=4),
+    _stats_column("g_loss", "g_loss", short, spare=3),
     Column("staleness", _staleness, needs="staleness_mean", unless="leader", spare=6, width=11),
-    _number("peers", "live_peers", count, spare=8),
-    _number("sent", "sent_bytes", octets, spare=5),
-    _number("received", "received_bytes", octets, spare=7),
-    *(_measure(kind.word, kind, lambda values: values.last) for kind in PRINCIPAL),
-    *BESIDE,
+    _stats_column("peers", "live_peers", count, spare=8),
+    _stats_column("sent", "sent_bytes", byte_size, spare=5),
+    _stats_column("received", "received_bytes", byte_size, spare=7),
+    *(_metric_column(kind.word, kind, lambda values: values.last) for kind in PRIMARY_METRICS),
+    *REFERENCE_COLUMNS,
     MIXTURE,
     Column("parent", _parent, needs="g_parent", spare=4),
-    _number("G rate", "g_rate", short, spare=5),
-    _number("D rate", "d_rate", short, spare=5),
-    OFFENCES,
+    _stats_column("G rate", "g_rate", short, spare=5),
+    _stats_column("D rate", "d_rate", short, spare=5),
+    VIOLATIONS,
 )
-FINAL = (
+FINAL_COLUMNS = (
     WORKER,
     STATE,
     STEP,
-    Column("steps/s", lambda row: known(facts.rate(row.record), short), spare=4),
+    Column("steps/s", lambda row: format_or_dash(facts.rate(row.record), short), spare=4),
     *ROUNDS,
-    _number("sent", "sent_bytes", octets, spare=2),
-    _number("predicted", "predicted_sent_bytes", octets, spare=8),
-    _number("received", "received_bytes", octets, spare=5),
-    _number("predicted", "predicted_received_bytes", octets, spare=9),
+    _stats_column("sent", "sent_bytes", byte_size, spare=2),
+    _stats_column("predicted", "predicted_sent_bytes", byte_size, spare=8),
+    _stats_column("received", "received_bytes", byte_size, spare=5),
+    _stats_column("predicted", "predicted_received_bytes", byte_size, spare=9),
     Column("dropped", lambda row: str(facts.dropped(row.record)), needs="dropped", spare=7),
     *(
         column
-        for kind in PRINCIPAL
+        for kind in PRIMARY_METRICS
         for column in (
-            _measure(kind.word, kind, lambda values: values.last),
-            _measure("best", kind, lambda values: values.best, spare=1),
-            _measure("first", kind, lambda values: values.first, spare=6),
+            _metric_column(kind.word, kind, lambda values: values.last),
+            _metric_column("best", kind, lambda values: values.best, spare=1),
+            _metric_column("first", kind, lambda values: values.first, spare=6),
         )
     ),
-    *BESIDE,
+    *REFERENCE_COLUMNS,
     MIXTURE,
-    *(Column("floor", _floor, needs=MEASURED + kind.key, spare=3) for kind in metrics.PRINCIPAL if kind.has_floor),
-    OFFENCES,
+    *(
+        Column("floor", _floor, needs=METRIC_PREFIX + kind.key, spare=3)
+        for kind in metrics.RANKING_KINDS
+        if kind.has_floor
+    ),
+    VIOLATIONS,
 )
 
 
-def shown(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Column]:
+def visible_columns(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Column]:
     """The columns whose keys the rows have."""
     keys = {key for row in rows for key in row.record.line}
-    if name := rows and facts.principal(rows[0].records):
+    if name := rows and facts.primary_metric(rows[0].records):
         kind = metrics.kind_of(name)
-        keys.add(MEASURED + (CUSTOM.key if metrics.is_custom(name) else kind.key))
+        keys.add(METRIC_PREFIX + (CUSTOM.key if metrics.is_custom(name) else kind.key))
         columns = [replace(one, title=kind.word) if one.title == CUSTOM.word else one for one in columns]
     # These keys always exist, so hide their columns while the counts are zero.
     for key, count_of in (("offences", facts.offences), ("dropped", facts.dropped)):
@@ -239,12 +245,12 @@ def shown(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Column]:
 
 def remark(row: WorkerRow) -> str:
     """The context needed to read the primary metric: a warning about few test samples, or its baseline."""
-    name = facts.principal(row.records) or ""
+    name = facts.primary_metric(row.records) or ""
     kind = metrics.kind_of(name)
-    if doubt := facts.doubt(row.records, name):
+    if doubt := facts.small_test_caveat(row.records, name):
         return f"{kind.word} {doubt}"
     if kind.needs_floor:
-        return f"{kind.word} of {known(metrics.parse(name).samples, count)} samples, floor {_floor(row)}"
+        return f"{kind.word} of {format_or_dash(metrics.parse(name).samples, count)} samples, floor {_floor(row)}"
     return ""
 
 
@@ -253,18 +259,20 @@ def remarks(rows: Sequence[WorkerRow]) -> list[str]:
     return [
         text
         for row in rows[:1]
-        for text in (remark(row), facts.searched(row.records), *facts.basis_notes(row.records))
+        for text in (remark(row), facts.copy_search_note(row.records), *facts.metric_caveats(row.records))
         if text
     ]
 
 
 def symptoms_of(rows: Sequence[WorkerRow]) -> list[symptoms.Symptom]:
-    return symptoms.of_run(rows[0].records, rows[0].settings) if rows else []
+    return symptoms.detect(rows[0].records, rows[0].settings) if rows else []
 
 
-def line(row: WorkerRow, columns: Sequence[Column] = LIVE) -> str:
+def line(row: WorkerRow, columns: Sequence[Column] = LIVE_COLUMNS) -> str:
     """Format a worker as one line: `w0 training  step 10/60  steps/s 3.1 ...`; unknown values are left out."""
-    cells = [(column.title, column.show(row)) for column in shown([row], columns) if column not in (WORKER, STATE)]
+    cells = [
+        (column.title, column.show(row)) for column in visible_columns([row], columns) if column not in (WORKER, STATE)
+    ]
     values = [f"{title} {text}" for title, text in cells if text != UNKNOWN]
     head = f"{WORKER.show(row)} {row.state}"
     if row.state == "starting":
@@ -281,7 +289,7 @@ def _stage(row: WorkerRow) -> str:
     return f": {stage}" if stage else ""
 
 
-def widths(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> dict[Column, int]:
+def column_widths(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> dict[Column, int]:
     """The width that each column needs."""
     return {
         column: max(column.width, *(len(text) for text in (*column.heading, *map(column.show, rows))))
@@ -289,39 +297,39 @@ def widths(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> dict[Column,
     }
 
 
-def fitting(sizes: Mapping[Column, int], width: int) -> list[Column]:
+def fit_columns(sizes: Mapping[Column, int], width: int) -> list[Column]:
     """The columns that fit side by side into `width` characters, two spaces apart; see `Column.spare`."""
-    kept = list(sizes)
-    while sum(sizes[column] + 2 for column in kept) - 2 > width and any(column.spare for column in kept):
-        kept.remove(max(kept, key=lambda column: column.spare))
-    return kept
+    columns = list(sizes)
+    while sum(sizes[column] + 2 for column in columns) - 2 > width and any(column.spare for column in columns):
+        columns.remove(max(columns, key=lambda column: column.spare))
+    return columns
 
 
 def _grid(rows: Sequence[WorkerRow], sizes: Mapping[Column, int], width: int) -> tuple[list[str], list[str]]:
     """Return the header lines and one line per row, using only the columns that fit."""
-    kept = fitting(sizes, width)
+    columns = fit_columns(sizes, width)
 
     def joined(texts: Sequence[str]) -> str:
-        pairs = zip(kept, texts, strict=True)
+        pairs = zip(columns, texts, strict=True)
         return "  ".join(f"{text:{'>' if column.right else '<'}{sizes[column]}}" for column, text in pairs).rstrip()
 
-    height = max(len(column.heading) for column in kept)
-    headings = [[""] * (height - len(column.heading)) + column.heading for column in kept]
+    height = max(len(column.heading) for column in columns)
+    headings = [[""] * (height - len(column.heading)) + column.heading for column in columns]
     titles = [joined(texts) for texts in zip(*headings, strict=True)]
-    return titles, [joined([column.show(row) for column in kept]) for row in rows]
+    return titles, [joined([column.show(row) for column in columns]) for row in rows]
 
 
-def aligned(rows: Sequence[WorkerRow], columns: Sequence[Column] = FINAL, width: int = WIDTH) -> str:
+def format_table(rows: Sequence[WorkerRow], columns: Sequence[Column] = FINAL_COLUMNS, width: int = WIDTH) -> str:
     """Format a plain-text table that fits the terminal, or `width` characters if there is no terminal."""
     if sys.stdout.isatty():
         width = shutil.get_terminal_size((width, 0)).columns
-    titles, lines = _grid(rows, widths(rows, _relabelled(rows, shown(rows, columns))), width)
-    chosen = [note for row in rows[:1] if columns is FINAL and (note := facts.best_note(row.records))]
-    below = [*remarks(rows), *chosen, *(symptom.sentence for symptom in symptoms_of(rows))]
+    titles, lines = _grid(rows, column_widths(rows, _relabel(rows, visible_columns(rows, columns))), width)
+    best_notes = [note for row in rows[:1] if columns is FINAL_COLUMNS and (note := facts.best_note(row.records))]
+    below = [*remarks(rows), *best_notes, *(symptom.sentence for symptom in symptoms_of(rows))]
     return "\n".join([*titles, *lines, *(textwrap.fill(text, width, break_on_hyphens=False) for text in below)])
 
 
-def _relabelled(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Column]:
+def _relabel(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Column]:
     """Retitle the columns with the run's terms for workers and steps."""
     labels = rows[0].labels if rows else Labels()
     titles = {"worker": labels.worker, "step": labels.step, "steps/s": f"{labels.step}s/s"}
@@ -330,12 +338,15 @@ def _relabelled(rows: Sequence[WorkerRow], columns: Sequence[Column]) -> list[Co
     return [replace(column, title=titles.get(column.title, column.title)) for column in kept]
 
 
-def cost(board: ProgressBoard) -> str:
+def traffic_summary(board: ProgressBoard) -> str:
     """Compare the bytes that all workers sent with a full exchange; "" if the mode does not report both."""
     sent, full = (facts.total(board.records, key) for key in ("sent_bytes", "full_exchange_bytes"))
     if not sent or not full:
         return ""
-    return f"all workers sent {octets(sent)}; a full exchange takes {octets(full)}, {short(full / sent)} times as much"
+    return (
+        f"all workers sent {byte_size(sent)}; a full exchange takes {byte_size(full)}, "
+        f"{short(full / sent)} times as much"
+    )
 
 
 class PlainDisplay:
@@ -368,10 +379,10 @@ class PlainDisplay:
             self._print_symptoms()
 
     def _is_due(self, row: WorkerRow, now: float) -> bool:
-        state, place, since = self._shown.get(row.worker, ("", (None, ""), 0.0))
+        state, position, since = self._shown.get(row.worker, ("", (None, ""), 0.0))
         if row.state != state:
             return True
-        if (row.record.step, row.stage) != place:
+        if (row.record.step, row.stage) != position:
             return now - since >= self._every_s
         return state in ("starting", "training") and now - since >= REPEAT_S
 
@@ -424,8 +435,8 @@ class LiveDisplay:
     def _table(self) -> RenderableType:
         rows = self._board.rows
         console = self._live.console
-        now = widths(rows, shown(rows, LIVE))
-        self._widths = {column: max(width, self._widths.get(column, 0)) for column, width in now.items()}
+        needed_widths = column_widths(rows, visible_columns(rows, LIVE_COLUMNS))
+        self._widths = {column: max(width, self._widths.get(column, 0)) for column, width in needed_widths.items()}
         notes = self._notes()
         note_lines = sum(len(text.wrap(console, console.width)) for text in notes)
         visible = _most_relevant(rows, max(1, console.height - note_lines - FRAME_LINES))
@@ -448,7 +459,7 @@ class LiveDisplay:
             if row.stage:
                 stages.setdefault(_stage(row), []).append(WORKER.show(row))
         notes = [
-            Text(f"{_some(workers)}{stage}", "dim", overflow="ellipsis", no_wrap=True)
+            Text(f"{_first_few(workers)}{stage}", "dim", overflow="ellipsis", no_wrap=True)
             for stage, workers in list(stages.items())[:MAX_STAGES]
         ]
         notes += [Text(text, "dim") for text in remarks(rows)]
@@ -476,16 +487,18 @@ def _progress_text(progress: RunProgress) -> str:
     return f"{text}  {duration(progress.elapsed_s)} so far{left}"
 
 
-def _most_relevant(rows: Sequence[WorkerRow], most: int) -> list[WorkerRow]:
-    """At most `most` rows, in worker order, preferring workers in trouble and then the slowest."""
+def _most_relevant(rows: Sequence[WorkerRow], max_rows: int) -> list[WorkerRow]:
+    """At most `max_rows` rows, in worker order, preferring workers in trouble and then the slowest."""
     ranked = sorted(rows, key=lambda row: (row.state not in ("died", "alone"), row.record.step or 0))
-    return sorted(ranked[:most], key=lambda row: row.worker)
+    return sorted(ranked[:max_rows], key=lambda row: row.worker)
 
 
 def display(board: ProgressBoard, log: Output, plain_every_s: float) -> LiveDisplay | NotebookDisplay | PlainDisplay:
     """The live table on a terminal and in a notebook, plain lines elsewhere."""
     if is_kernel():
-        return NotebookDisplay(board, lambda: f"{_progress_text(board.progress())}\n{aligned(board.rows, LIVE, 100)}")
+        return NotebookDisplay(
+            board, lambda: f"{_progress_text(board.progress())}\n{format_table(board.rows, LIVE_COLUMNS, 100)}"
+        )
     if sys.stdout.isatty() and not (Console().is_dumb_terminal or log.is_quiet or log.is_json):
         return LiveDisplay(board)
     return PlainDisplay(board, log, plain_every_s)

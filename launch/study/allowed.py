@@ -19,16 +19,16 @@ from degan.settings import Experiment
 from degan.settings.loading import PRIVATE
 
 # The private settings that an experiment may choose. The policy checks those that change what a site sends.
-SHARED = frozenset(
+ALLOWED_PRIVATE = frozenset(
     {"connect_timeout_s", "bus.on_isolation", "bus.keep_result_h", "run.log_every", "run.baseline", "run.personal"}
     | {"run.share_verdict", "run.share_curves", "run.share_classes", "run.test_sites"}
 )
 # The names of pretrained weights. A site reads them from its cache, and downloads only the weights that its invitation
 # uses.
-PRETRAINED = ("model.features", "classifier.features")
+PRETRAINED_KEYS = ("model.features", "classifier.features")
 # The free text that an experiment may choose.
-TEXT = frozenset({"name", "data.classes", "keep_local", "mode.leaders", "run.test_sites", *PRETRAINED})
-_INERT = (inspect.BoolType, inspect.IntType, inspect.FloatType, inspect.NoneType, inspect.LiteralType)
+ALLOWED_TEXT = frozenset({"name", "data.classes", "keep_local", "mode.leaders", "run.test_sites", *PRETRAINED_KEYS})
+_NON_TEXT_TYPES = (inspect.BoolType, inspect.IntType, inspect.FloatType, inspect.NoneType, inspect.LiteralType)
 
 
 class Setting(NamedTuple):
@@ -50,9 +50,9 @@ class Setting(NamedTuple):
         return bool(self.value != self.default)
 
     @property
-    def is_of_site(self) -> bool:
+    def is_per_site(self) -> bool:
         """Whether each site chooses it."""
-        return self.key in PRIVATE and self.key not in SHARED
+        return self.key in PRIVATE and self.key not in ALLOWED_PRIVATE
 
 
 def settings_in(block: msgspec.Struct, prefix: str = "") -> Iterator[Setting]:
@@ -69,16 +69,19 @@ def settings_in(block: msgspec.Struct, prefix: str = "") -> Iterator[Setting]:
         yield Setting(key, value, default, _admits_text(field.type), is_for_code)
 
 
-def of_site(experiment: Experiment) -> dict[str, Any]:
+def site_settings(experiment: Experiment) -> dict[str, Any]:
     """The per-site settings that differ from their defaults, by key, except `peers`."""
-    chosen = [one for one in settings_in(experiment) if one.is_of_site and one.is_set and one.key != "peers"]
+    chosen = [one for one in settings_in(experiment) if one.is_per_site and one.is_set and one.key != "peers"]
     return {one.key: one.value for one in chosen}
 
 
-def forbidden(experiment: Experiment) -> list[str]:
+def forbidden_keys(experiment: Experiment) -> list[str]:
     """The keys that this experiment sets but must not. A site replaces `peers` by its own relay."""
     texts = [one for one in settings_in(experiment) if one.is_text and one.is_set and not one.is_for_code]
-    return [*of_site(experiment), *(one.key for one in texts if one.key not in TEXT and one.key not in PRIVATE)]
+    return [
+        *site_settings(experiment),
+        *(one.key for one in texts if one.key not in ALLOWED_TEXT and one.key not in PRIVATE),
+    ]
 
 
 def text_for_code(experiment: Experiment) -> dict[str, Any]:
@@ -88,7 +91,7 @@ def text_for_code(experiment: Experiment) -> dict[str, Any]:
 
 def pretrained_weights(experiment: Experiment) -> set[str]:
     """The settings' values that make a worker load pretrained weights."""
-    named = {one.value for one in settings_in(experiment) if one.key in PRETRAINED}
+    named = {one.value for one in settings_in(experiment) if one.key in PRETRAINED_KEYS}
     return named | ({"fd_dinov2"} & set(experiment.run.metrics))
 
 
@@ -99,16 +102,16 @@ def _fields(struct: Any) -> tuple[msgspec.structs.FieldInfo, ...]:
 
 @functools.lru_cache(maxsize=1024)
 def _admits_text(annotation: Any) -> bool:
-    return not _is_inert(inspect.type_info(annotation))
+    return not _is_non_text(inspect.type_info(annotation))
 
 
-def _is_inert(kind: inspect.Type) -> bool:
+def _is_non_text(kind: inspect.Type) -> bool:
     if isinstance(kind, inspect.Metadata):
-        return _is_inert(kind.type)
+        return _is_non_text(kind.type)
     if isinstance(kind, inspect.UnionType):
-        return all(map(_is_inert, kind.types))
+        return all(map(_is_non_text, kind.types))
     if isinstance(kind, inspect.TupleType):
-        return all(map(_is_inert, kind.item_types))
+        return all(map(_is_non_text, kind.item_types))
     if isinstance(kind, inspect.CollectionType):
-        return _is_inert(kind.item_type)
-    return isinstance(kind, _INERT)
+        return _is_non_text(kind.item_type)
+    return isinstance(kind, _NON_TEXT_TYPES)

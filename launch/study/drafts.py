@@ -17,7 +17,7 @@ from degan.settings import Experiment, yaml_text
 from degan.settings.across_sites import check_model_given
 from degan.settings.loading import FILE
 from degan.settings.schema.models import Pretrained
-from degan.settings.script import START_S
+from degan.settings.script import START_TIMEOUT_S
 from degan.storage.runs import contributors, initial_weights, outgoing
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import seats_of
@@ -31,7 +31,7 @@ from launch.study.submission import QueueIndex, Submission, sha256
 from launch.sweep.grid import GridPoint
 
 # A run's name has at most 64 characters, with the experiment's number.
-MAX_NAME = 56
+MAX_NAME_LENGTH = 56
 MANIFEST = "manifest.json"
 
 
@@ -52,7 +52,7 @@ def relay_of(experiment: Experiment) -> str:
     return experiment.peers[0].partition("#")[0]
 
 
-def drafts_of(
+def make_drafts(
     file: str,
     study: Experiment,
     code: StudyCode | None,
@@ -69,9 +69,9 @@ def drafts_of(
     Raises:
         UsageError: a point's settings are invalid, or no site would accept them.
     """
-    if code is not None and sum(map(len, code.files.values())) > invitation.MOST_BYTES:
+    if code is not None and sum(map(len, code.files.values())) > invitation.MAX_BYTES:
         raise UsageError(f"{code.option}: expected at most 4 MB; keep data and weights out of the Python files")
-    study_site_settings = allowed.of_site(study)
+    study_site_settings = allowed.site_settings(study)
     resets = _resets_for_script(study, [*overrides, *points[0].settings]) if code and code.is_script else []
     if resets:
         log.log(
@@ -92,8 +92,10 @@ def drafts_of(
     if omitted := [key for key in study_site_settings if key not in ("data.root", "init_from")]:
         log.log(f"not submitted, because each site has its own: {', '.join(omitted)}")
     first = drafts[0].experiment
-    if kind == TRAIN and _needed(first):
-        log.log(f"training needs {_needed(first)} of the {first.workers} sites, and includes all that are ready")
+    if kind == TRAIN and _min_training_sites(first):
+        log.log(
+            f"training needs {_min_training_sites(first)} of the {first.workers} sites, and includes all that are ready"
+        )
     return drafts
 
 
@@ -104,8 +106,8 @@ def _resets_for_script(study: Experiment, overrides: Sequence[str]) -> list[str]
     resets = ["data={name: own}", "optimiser={}", "device=auto"]
     resets += ["run.evaluate_every=0", "run.snapshot_every=0", "run.keep_best=false", "run.patience=null"]
     keeps_mode = not any(one.partition("=")[0].strip() in ("mode", "mode.name") for one in overrides)
-    of_mode = {"local_steps": "1", "local_time_s": "null"} if keeps_mode else {}
-    return resets + [f"mode.{key}={value}" for key, value in of_mode.items() if key in study.mode.__struct_fields__]
+    mode_resets = {"local_steps": "1", "local_time_s": "null"} if keeps_mode else {}
+    return resets + [f"mode.{key}={value}" for key, value in mode_resets.items() if key in study.mode.__struct_fields__]
 
 
 def _with_defaults(experiment: Experiment) -> Experiment:
@@ -115,30 +117,30 @@ def _with_defaults(experiment: Experiment) -> Experiment:
         bus = replace(bus, on_isolation="wait")
     needs_all = experiment.has_epsilon and (experiment.workers == 1 or not contributors.may_omit_seats(experiment))
     if bus.begin_with is None and not needs_all:
-        least = experiment.privacy.least_sites(experiment.workers) if experiment.privacy.has_secure_sum else 1
-        bus = replace(bus, begin_with=max(least, experiment.workers // 2 + 1))
+        min_sites = experiment.privacy.min_sites(experiment.workers) if experiment.privacy.has_secure_sum else 1
+        bus = replace(bus, begin_with=max(min_sites, experiment.workers // 2 + 1))
     default_s = next(one.default for one in allowed.settings_in(experiment) if one.key == "connect_timeout_s")
-    timeout_s = START_S if experiment.connect_timeout_s == default_s else experiment.connect_timeout_s
+    timeout_s = START_TIMEOUT_S if experiment.connect_timeout_s == default_s else experiment.connect_timeout_s
     return replace(experiment, bus=bus, connect_timeout_s=timeout_s)
 
 
-def _check(experiment: Experiment, study: Experiment, of_study: dict[str, Any]) -> None:
+def _check(experiment: Experiment, study: Experiment, study_site_settings: dict[str, Any]) -> None:
     if relay_of(experiment) != relay_of(study):
         raise UsageError("peers.relay: all experiments use the study's relay; leave it out")
     if unknown := [seat for seat in seats_of(experiment) if seat not in seats_of(study)]:
         raise UsageError(f"peers.seats: {unknown[0]} has no seat; add it to the study's file, and invite it")
 
-    of_site = allowed.of_site(experiment)
-    for key in allowed.forbidden(experiment):
-        if key not in of_site:
+    site_settings = allowed.site_settings(experiment)
+    for key in allowed.forbidden_keys(experiment):
+        if key not in site_settings:
             raise UsageError(f"{key}: an experiment cannot set file paths or other free text for a site; leave it out")
-        if key != "init_from" and of_site[key] != of_study.get(key):
+        if key != "init_from" and site_settings[key] != study_site_settings.get(key):
             raise UsageError(f"{key}: each site chooses this itself, so an experiment cannot; leave it out")
 
 
-def _needed(experiment: Experiment) -> int:
+def _min_training_sites(experiment: Experiment) -> int:
     """The number of training sites needed to start; see `Submission.needed`."""
-    if experiment.run.evaluate_only or not outgoing.sent_in(experiment):
+    if experiment.run.evaluate_only or not outgoing.allowed_kinds(experiment):
         return 0
     has_sum = outgoing.is_sent(experiment, "sums") or outgoing.is_sent(experiment, "masked_sums")
     # Whether custom code has such a sum shows only at the sites; see `SiteState.needs`.
@@ -154,11 +156,11 @@ def store(drafts: Sequence[Draft], queue: QueueFolder, index: QueueIndex, now: f
     submissions = []
     for number, draft in enumerate(drafts, index.last + 1):
         experiment = draft.experiment
-        name = f"{experiment.name[:MAX_NAME]}-{number:04d}"
-        plain = yaml_text.parse(degan.settings.dump(experiment)) | {"name": name}
-        for key in allowed.of_site(experiment):
+        name = f"{experiment.name[:MAX_NAME_LENGTH]}-{number:04d}"
+        values = yaml_text.parse(degan.settings.dump(experiment)) | {"name": name}
+        for key in allowed.site_settings(experiment):
             block, _, last = key.rpartition(".")
-            del (plain[block] if block else plain)[last]
+            del (values[block] if block else values)[last]
         submission = Submission(
             study=index.study,
             number=number,
@@ -169,8 +171,8 @@ def store(drafts: Sequence[Draft], queue: QueueFolder, index: QueueIndex, now: f
             overrides=draft.overrides,
             seats=tuple(seats_of(experiment)),
             trainers=experiment.workers,
-            needed=_needed(experiment) if draft.kind == TRAIN else 0,
-            settings=yaml_text.dump(plain),
+            needed=_min_training_sites(experiment) if draft.kind == TRAIN else 0,
+            settings=yaml_text.dump(values),
             submitted=now,
             expires=now + days * 86_400,
             version=version_of("degan"),
@@ -196,9 +198,9 @@ def fixed_overrides(submission: Submission, relay_url: str) -> list[str]:
     Without the mode override, an algorithm in the experiment's code would replace the mode. Raises UsageError.
     """
     try:
-        plain = invitation.parsed(submission.settings)
-        mode = plain["mode"]["name"]
-        has_names = all("#" in url for url in plain["peers"])
+        values = invitation.parse_cached(submission.settings)
+        mode = values["mode"]["name"]
+        has_names = all("#" in url for url in values["peers"])
     except (KeyError, TypeError):
         raise UsageError("the settings have no mode.name or no peers") from None
     peers = [f"{relay_url}#{seat}" if has_names else relay_url for seat in submission.seats]
@@ -210,5 +212,5 @@ def load(submission: Submission, code: StudyCode | None, relay_url: str, overrid
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         file = Path(temporary) / FILE
         file.write_text(submission.settings, encoding="utf-8")
-        given = code.unpack(Path(temporary), "code") if code else None
-        return degan.settings.load(file, [*fixed_overrides(submission, relay_url), *overrides], code=given)
+        code_value = code.unpack(Path(temporary), "code") if code else None
+        return degan.settings.load(file, [*fixed_overrides(submission, relay_url), *overrides], code=code_value)

@@ -20,7 +20,7 @@ from degan.storage.runs.lines import read_object
 FOLDER = "earlier"
 
 
-def holds_another_experiment(folder: Path, settings: Experiment, digests: Mapping[str, str]) -> bool:
+def has_other_experiment(folder: Path, settings: Experiment, digests: Mapping[str, str]) -> bool:
     """Whether the folder has a report or a model produced with different settings, code or initial weights.
 
     Args:
@@ -31,17 +31,17 @@ def holds_another_experiment(folder: Path, settings: Experiment, digests: Mappin
     if study is None or not (models or any(site.report for site in study.sites)):
         return False
     if study.experiment:
-        return study.experiment != provenance.experiment_of(settings)
+        return study.experiment != provenance.experiment_digest(settings)
 
     # degan 0.2.0 kept the first model next to the settings of later experiments, so check the model's own settings too.
     stored = read_run(folder).experiment
     agreed = [manifest_of(model).get("agreed", {}) for model in models]
     agreed += [degan.settings.agreed(stored)] if stored else []
-    ours = _decisive(degan.settings.agreed(settings))
-    return study.digests != digests or any(_decisive(one) != ours for one in agreed)
+    current = _result_settings(degan.settings.agreed(settings))
+    return study.digests != digests or any(_result_settings(one) != current for one in agreed)
 
 
-def _decisive(agreed: Mapping[str, Any]) -> dict[str, Any]:
+def _result_settings(agreed: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in json.loads(json.dumps(agreed)).items() if key not in provenance.FREE}
 
 
@@ -55,12 +55,12 @@ def manifest_of(model: Path) -> dict[str, Any]:
     return read_object(model / "manifest.json")
 
 
-def put_all_aside(folder: Path) -> Path:
+def archive_all(folder: Path) -> Path:
     """Move the folder's content; returns the new location, which is a run folder too. Raises OSError."""
     return _move(folder, [path for path in folder.iterdir() if path.name != FOLDER])
 
 
-def put_model_aside(folder: Path, model: Path) -> Path:
+def archive_model(folder: Path, model: Path) -> Path:
     """Move one checkpoint, with a copy of the settings; returns the new location. Raises OSError."""
     target = _move(folder, [model])
     (target / SETTINGS).write_bytes((folder / SETTINGS).read_bytes())
@@ -68,8 +68,8 @@ def put_model_aside(folder: Path, model: Path) -> Path:
 
 
 def _move(folder: Path, paths: Sequence[Path]) -> Path:
-    places = (folder / FOLDER / str(number) for number in itertools.count(1))
-    target = next(place for place in places if not place.exists())
+    candidates = (folder / FOLDER / str(number) for number in itertools.count(1))
+    target = next(candidate for candidate in candidates if not candidate.exists())
     # Move the identifying files last, so that after an interruption they still describe what remains.
     for path in sorted(paths, key=lambda path: path.name in (sites.FILE, SETTINGS)):
         moved = target / path.relative_to(folder)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError
-from degan.reports.study.comparison import StudyComparison, Submitted
+from degan.reports.study.comparison import StudyComparison, SubmittedExperiment
 from degan.reports.study.results import Results
 from degan.settings import Experiment
 from degan.storage.runs import sites
@@ -22,7 +22,7 @@ from launch.study.kinds import TRAIN
 from launch.study.organiser import ExperimentProgress
 
 
-def trainings(file: str) -> list[ExperimentProgress]:
+def training_experiments(file: str) -> list[ExperimentProgress]:
     """The submitted experiments that have a report; `degan stats` has its own page.
 
     Raises:
@@ -42,13 +42,13 @@ def has_begun(progress: ExperimentProgress) -> bool:
 
 def snapshot(file: str, progress: ExperimentProgress, settings: Experiment) -> dict[str, Any]:
     """Take a `launch.status.remote` snapshot, and add each site's `service`: fields of its `SiteState`."""
-    (look,) = remote.looks(file, settings=settings)
-    for one in look["workers"]:
-        site = progress.sites[one["site"]]
-        one["service"] = {"state": site.state, "reason": site.reason}
+    (result,) = remote.looks(file, settings=settings)
+    for worker in result["workers"]:
+        site = progress.sites[worker["site"]]
+        worker["service"] = {"state": site.state, "reason": site.reason}
         if site.contributors and site.state in ("running", "finished"):
-            one["service"]["contributors"] = list(site.contributors)
-    return look
+            worker["service"]["contributors"] = list(site.contributors)
+    return result
 
 
 def has_records(look: Mapping[str, Any]) -> bool:
@@ -59,12 +59,12 @@ def digests_of(file: str, number: int) -> dict[str, str]:
     return study_folder.digests(organiser.inputs_of(file, number))
 
 
-def submitted(progress: ExperimentProgress, folder: Path) -> Submitted:
+def read_results(progress: ExperimentProgress, folder: Path) -> SubmittedExperiment:
     """Read an experiment's results from its folder."""
     results = Results.of(read_run(folder, with_images=False))
     if results is None:
         raise UsageError(f"{folder} has no readable {SETTINGS} or {sites.FILE}; remove the folder and repeat")
-    return Submitted(progress.submission.number, progress.state, results)
+    return SubmittedExperiment(progress.submission.number, progress.state, results)
 
 
 def comparison(file: str, numbers: list[int]) -> StudyComparison:
@@ -77,17 +77,17 @@ def comparison(file: str, numbers: list[int]) -> StudyComparison:
         raise UsageError(
             f"{file}: expected run folders, or the file of a study with submitted experiments; see degan submit"
         )
-    found = selected(file, numbers)
+    matching = selected(file, numbers)
     experiments = []
     with tempfile.TemporaryDirectory(prefix="degan-") as home:
-        for progress in found:
+        for progress in matching:
             number = progress.submission.number
             settings = organiser.settings_of(file, number)
             folder = Path(home) / settings.name
             mirror = Mirror(folder, settings, digests_of(file, number))
-            recall(settings, folder)
+            restore_site_reports(settings, folder)
             mirror.note(snapshot(file, progress, settings))
-            experiments.append(submitted(progress, folder))
+            experiments.append(read_results(progress, folder))
     return StudyComparison(remote.settings_of(file).name, experiments)
 
 
@@ -102,13 +102,13 @@ def selected(file: str, numbers: list[int]) -> list[ExperimentProgress]:
             raise UsageError(
                 f"--experiment {number}: expected a training, but it is a degan {kind} request; choose another"
             )
-    found = [one for one in trainings(file) if not numbers or one.submission.number in numbers]
-    if not found:
+    matching = [one for one in training_experiments(file) if not numbers or one.submission.number in numbers]
+    if not matching:
         raise UsageError(f"{file}: no training has been submitted yet; see degan submit")
-    return found
+    return matching
 
 
-def recall(settings: Experiment, folder: Path) -> None:
+def restore_site_reports(settings: Experiment, folder: Path) -> None:
     """Seed a temporary folder with the site reports stored by the organiser, which the relay may have lost."""
     stored = run_folder(None, f"{settings.name}-study")
     if (stored / sites.FILE).is_file() and invitation.study_of(stored / SETTINGS) == settings.security.study:

@@ -30,7 +30,7 @@ LOGIN, MARKS = "marks-login.json", "marks.json"
 QUEUE = "queue"
 USER = "marks"
 PATTERN = "degan:*:finished"
-RIGHTS = ("resetkeys", f"~{PATTERN}", f"~{PREFIX}*", "-@all", "+select", "+keys", "+mget", "+set")
+ACL_RULES = ("resetkeys", f"~{PATTERN}", f"~{PREFIX}*", "-@all", "+select", "+keys", "+mget", "+set")
 POLL_S = 0.5
 # A relay that has not answered for this long is reported.
 WARN_AFTER_S = 30.0
@@ -43,7 +43,7 @@ class Login(msgspec.Struct, frozen=True):
     password: str
 
 
-class MarkKeeper:
+class MarkSaver:
     """Copies the marks from the file to the relay once, and from then on from the relay to the file."""
 
     def __init__(self, client: Any, file: Path):
@@ -54,7 +54,7 @@ class MarkKeeper:
         with contextlib.suppress(OSError, msgspec.DecodeError):
             self._saved = msgspec.json.decode(file.read_bytes(), type=dict[str, bytes])
 
-    def turn(self) -> None:
+    def poll_once(self) -> None:
         """Poll once. Raises redis.RedisError, OSError."""
         if not self._is_restored:
             for key, mark in self._saved.items():
@@ -69,7 +69,7 @@ class MarkKeeper:
             self._saved = marks
 
 
-class QueueKeeper:
+class QueueSaver:
     """Restores the queue from a folder once, and from then on saves it there, one file per key."""
 
     def __init__(self, client: Any, folder: Path):
@@ -78,7 +78,7 @@ class QueueKeeper:
         # The SHA-256 of each saved value by its key; None until they are restored.
         self._saved: dict[str, str] | None = None
 
-    def turn(self) -> None:
+    def poll_once(self) -> None:
         """Poll once. Raises redis.RedisError, OSError."""
         if self._saved is None:
             self._saved = self._restore()
@@ -128,20 +128,20 @@ def main() -> None:
     # The argument is the port of `degan relay --port`.
     url = re.sub(r":\d+(?=/|$)", f":{sys.argv[1]}", login.url) if any(sys.argv[1:]) else login.url
     client = make_client(url, Access(USER, login.password, CA, CERTIFICATE, KEY))
-    mark_keeper = MarkKeeper(client, Path(MARKS))
-    queue_keeper = QueueKeeper(client, Path(QUEUE))
-    worked_s = time.monotonic()
+    mark_saver = MarkSaver(client, Path(MARKS))
+    queue_saver = QueueSaver(client, Path(QUEUE))
+    last_success_s = time.monotonic()
     has_warned = False
     while True:
         try:
-            mark_keeper.turn()
+            mark_saver.poll_once()
             # The users of an older study have no rights to a queue until the organiser submits one.
             with contextlib.suppress(redis.exceptions.NoPermissionError):
-                queue_keeper.turn()
-            worked_s = time.monotonic()
+                queue_saver.poll_once()
+            last_success_s = time.monotonic()
             has_warned = False
         except (redis.RedisError, OSError) as error:
-            if not has_warned and time.monotonic() - worked_s > WARN_AFTER_S:
+            if not has_warned and time.monotonic() - last_success_s > WARN_AFTER_S:
                 fix = "check its disk and its users.acl"
                 print(f"the relay cannot save its queue and marks for a restart: {error}; {fix}", file=sys.stderr)
                 has_warned = True

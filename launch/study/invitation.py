@@ -23,14 +23,14 @@ import msgspec
 
 from degan.errors import UsageError
 from degan.settings import parse
-from degan.settings.security import CA, STORED_STUDY
+from degan.settings.security import CA, LEGACY_STUDY_PREFIX
 from degan.storage.runs import initial_weights, provenance
 from degan.storage.runs.environment import version_of
 from degan.utils import text_files as text
 from launch.study.study_code import StudyCode
 
 BEGIN, END = "-----BEGIN DEGAN INVITATION-----", "-----END DEGAN INVITATION-----"
-MOST_BYTES = 4 * 2**20
+MAX_BYTES = 4 * 2**20
 DIGEST_BYTES = 32
 
 
@@ -65,12 +65,12 @@ class Invitation(msgspec.Struct, frozen=True):
     @property
     def study_identity(self) -> str:
         """The value of `security.study`; the same in all invitations of a study, and in no other."""
-        return self.identity or stored_identity(self.files.get(CA, ""))
+        return self.identity or legacy_identity(self.files.get(CA, ""))
 
     def collects(self, key: str) -> bool:
         """Whether the study's file enables this setting of the `run` block, such as `share_verdict`."""
         try:
-            return parsed(self.settings)["run"][key] is True
+            return parse_cached(self.settings)["run"][key] is True
         except (UsageError, KeyError, TypeError):
             return False
 
@@ -79,7 +79,7 @@ class Invitation(msgspec.Struct, frozen=True):
         """The value of `security.inputs`."""
         batch_size = None
         with contextlib.suppress(UsageError, KeyError, TypeError):
-            batch_size = parsed(self.settings)["data"]["batch_size"]
+            batch_size = parse_cached(self.settings)["data"]["batch_size"]
         return inputs_digest(self.code, self.weights_sha256, batch_size)
 
     def text(self) -> str:
@@ -94,7 +94,7 @@ class Invitation(msgspec.Struct, frozen=True):
 
 
 @functools.lru_cache(maxsize=16)
-def parsed(settings: str) -> Any:
+def parse_cached(settings: str) -> Any:
     """Parse settings into plain values, which are cached and must not be modified. Raises UsageError."""
     return parse(settings)
 
@@ -106,9 +106,9 @@ def inputs_digest(code: StudyCode | None, weights: str, batch_size: int | None) 
     )
 
 
-def stored_identity(ca: str) -> str:
+def legacy_identity(ca: str) -> str:
     """The identity of a study that predates identities, derived from its CA certificate."""
-    return STORED_STUDY + hashlib.sha256(ca.encode()).hexdigest()[:16]
+    return LEGACY_STUDY_PREFIX + hashlib.sha256(ca.encode()).hexdigest()[:16]
 
 
 def weights_sha256(init_from: str) -> str:
@@ -135,7 +135,7 @@ def read(path: Path) -> Invitation:
     Raises:
         UsageError: the file cannot be read, others can read it, it is damaged, or it has expired.
     """
-    content = text.read(path, str(path), MOST_BYTES)
+    content = text.read(path, str(path), MAX_BYTES)
     # A mail program may have changed the spaces.
     content = re.sub(r"[ \t]+", " ", content)
     _, _, rest = content.partition(BEGIN)
@@ -157,7 +157,7 @@ def read(path: Path) -> Invitation:
     names = [invitation.study, *invitation.files, *(invitation.code.files or [""] if invitation.code else ())]
     if any(not name or Path(name).name != name or not name.isprintable() for name in names):
         raise UsageError(f"{path}: this invitation has an invalid file name; ask the organiser for it again")
-    check_valid(invitation, path)
+    check_not_expired(invitation, path)
     return invitation
 
 
@@ -169,12 +169,12 @@ def study_of(settings: Path) -> str | None:
 def stored_setting(settings: Path, block: str, key: str) -> str | None:
     """One value of an experiment file, without validating the file; None if it is missing or unreadable."""
     try:
-        return str(parse(text.read(settings, str(settings), MOST_BYTES))[block][key] or "") or None
+        return str(parse(text.read(settings, str(settings), MAX_BYTES))[block][key] or "") or None
     except (UsageError, KeyError, TypeError):
         return None
 
 
-def check_valid(invitation: Invitation, path: Path) -> None:
+def check_not_expired(invitation: Invitation, path: Path) -> None:
     """Raises UsageError: the invitation has expired."""
     if time.time() >= invitation.until:
         day = time.strftime("%Y-%m-%d", time.gmtime(invitation.until))

@@ -19,25 +19,25 @@ from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from launch.hosts.nodes import new_password
 from launch.study import organiser, relay, study_code
-from launch.study.invitation import MOST_BYTES, Invitation, check_weights_complete, weights_sha256
+from launch.study.invitation import MAX_BYTES, Invitation, check_weights_complete, weights_sha256
 from launch.study.queue_folder import QueueFolder
 from launch.study.study_code import StudyCode
 from launch.study.study_folder import (
-    DAYS,
     IDENTITY,
-    MARKS,
+    MARKS_ENTRY,
     ORGANISER_ENTRY,
     PASSWORDS,
-    authority_of,
+    VALIDITY_DAYS,
+    folder_errors,
     folder_of,
     inputs_of,
     load,
+    load_authority,
     read_passwords,
     save,
     store_inputs,
     update_relay_users,
-    using,
-    warn_of_dealt_data,
+    warn_if_one_dataset,
 )
 
 
@@ -69,9 +69,9 @@ def invite(
         UsageError: there is no such seat, or the study has no secrets yet.
     """
     if is_withdrawn and code is not None:
-        raise UsageError(f"{code_option.words(code)[0]}: --withdraw writes no invitation; leave it out")
-    if not is_withdrawn and not 1 <= days <= DAYS:
-        raise UsageError(f"--days {days}: expected 1 to {DAYS}")
+        raise UsageError(f"{code_option.to_args(code)[0]}: --withdraw writes no invitation; leave it out")
+    if not is_withdrawn and not 1 <= days <= VALIDITY_DAYS:
+        raise UsageError(f"--days {days}: expected 1 to {VALIDITY_DAYS}")
     folder = folder_of(file, study)
     if not is_withdrawn:
         relay.wait_for_start(file, folder, log)
@@ -109,9 +109,9 @@ def _write_invitation(
         passwords = _without_sites(passwords)
     password = passwords.setdefault(seats_of(experiment)[worker], new_password())
 
-    with using(folder):
+    with folder_errors(folder):
         run_key = secrets.token_hex(32) if has_new_key else (folder / RUN_KEY).read_text()
-        authority = authority_of(folder, days)
+        authority = load_authority(folder, days)
         identity = (folder / IDENTITY).read_text().strip() if (folder / IDENTITY).exists() else ""
         organiser_key = QueueFolder(folder).public_key()
     certificate, key = authority.issue(user_of(worker), hosts=[])
@@ -133,7 +133,7 @@ def _write_invitation(
         weights_sha256=weights,
         organiser_key=organiser_key,
     )
-    if len(invitation.text()) > MOST_BYTES // 2:
+    if len(invitation.text()) > MAX_BYTES // 2:
         option = custom.option if custom else "--code"
         raise UsageError(f"{option}: too large for an invitation; keep data and weights out of the Python files")
     path = Path(out or f"{site}.invite")
@@ -142,7 +142,7 @@ def _write_invitation(
     except OSError as error:
         raise UsageError(f"{path}: {error.strerror or error}; choose another --out") from None
 
-    warn_of_dealt_data(experiment, log)
+    warn_if_one_dataset(experiment, log)
     store_inputs(folder, experiment.name, custom, weights, log)
     users = save(experiment, folder, passwords, log, is_withdrawal=has_new_key)
     if has_new_key:
@@ -156,7 +156,7 @@ def _write_invitation(
         log.log(f"it holds the code {custom.described()}, which the site sees before it runs")
     if custom is not None and custom.is_script:
         log.log(f"every site runs: {study_code.command_of(custom, experiment.script.arguments)}")
-        _warn_of_packages(code, log)
+        _warn_about_packages(code, log)
     if experiment.init_from:
         log.log(f"send the initial weights too: {initial_weights.locate(experiment.init_from)} (sha256 {weights})")
     log.log(f"there: python -m launch join {path.name} --root THEIR-DATA{' --init-from FILE' if weights else ''}")
@@ -172,7 +172,7 @@ def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -
     experiment = load(file, inputs_of(folder, file).code)
     passwords = read_passwords(folder, file)
     # A site that has been removed from the seats is still known by its password.
-    is_known = site in passwords and site not in (ORGANISER_ENTRY, MARKS)
+    is_known = site in passwords and site not in (ORGANISER_ENTRY, MARKS_ENTRY)
     passwords.pop(site if is_known else seats_of(experiment)[_seat_number(experiment, site)], None)
     if has_new_key:
         passwords = _without_sites(passwords)
@@ -190,8 +190,8 @@ def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -
         )
 
 
-def _warn_of_packages(code: str | None, log: Log) -> None:
-    if code and (names := code_option.packages_beside(code_option.parted(code)[0])):
+def _warn_about_packages(code: str | None, log: Log) -> None:
+    if code and (names := code_option.packages_beside(code_option.parse_option(code)[0])):
         log.warn(
             f"warning: the script imports {', '.join(names)} from a folder, which is neither in the invitation nor in "
             "its digest; each site must install it"
@@ -199,11 +199,11 @@ def _warn_of_packages(code: str | None, log: Log) -> None:
 
 
 def _without_sites(passwords: dict[str, str]) -> dict[str, str]:
-    return {name: password for name, password in passwords.items() if name in (ORGANISER_ENTRY, MARKS)}
+    return {name: password for name, password in passwords.items() if name in (ORGANISER_ENTRY, MARKS_ENTRY)}
 
 
 def _save_key(folder: Path, run_key: str, log: Log) -> None:
-    with using(folder):
+    with folder_errors(folder):
         write_atomically(folder / RUN_KEY, run_key, mode=PRIVATE)
     log.log("the run key is new, and all earlier invitations are void: invite the sites again, which keep their work")
 

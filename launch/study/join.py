@@ -29,7 +29,7 @@ from degan.utils.pid_files import holder
 from degan.utils.sweeper import removed_if_killed
 from launch import processes
 from launch.hosts import nodes
-from launch.interrupts import handling
+from launch.interrupts import handle_signals
 from launch.local import pages
 from launch.study import check, invitation, seat, study_code
 
@@ -76,7 +76,7 @@ def run(
         files = {**invited.files, FILE: invited.settings}
         nodes.write_secrets(Path(secrets), files)
         settings = Path(secrets) / FILE
-        code, unread = _resolve_code(invited, code, log)
+        code, review_hint = _resolve_code(invited, code, log)
         study_overrides = seat.study_overrides(invited, Path(secrets), root)
         site_overrides = [*overrides, *seat.label_overrides(labels), *_weights_override(invited, init_from, overrides)]
         all_overrides = [*study_overrides, *site_overrides]
@@ -96,18 +96,18 @@ def run(
         for key, (what, is_shared) in shared.items():
             if is_shared and not invited.collects(key):
                 raise UsageError(f"run.{key}: this study does not collect {what}; leave it out")
-        if kept := _keep_isolation(experiment, invited, log):
-            all_overrides += kept
+        if isolation_overrides := _isolation_override(experiment, invited, log):
+            all_overrides += isolation_overrides
             experiment = degan.settings.load(settings, all_overrides, code=code)
-        as_invited = _as_invited(settings, study_overrides, code) if site_overrides else None
+        as_invited = _load_as_invited(settings, study_overrides, code) if site_overrides else None
         changed = _changed_keys(experiment, as_invited) if as_invited else []
-        _check_own_settings(experiment, invited)
+        _check_site_settings(experiment, invited)
         _check_folder(folder, invited)
         _check_inputs(folder, invited, experiment, log)
-        if not (root or unread):
+        if not (root or review_hint):
             seat.check_root(experiment)
 
-        verb = "is invited to" if is_check or unread else "takes part in"
+        verb = "is invited to" if is_check or review_hint else "takes part in"
         log.log(f"{invited.site} {verb} the study {invited.study}.")
         for line in [*disclosure(experiment.at_site(invited.worker)), *protection.statement(experiment)]:
             log.log(line)
@@ -118,22 +118,27 @@ def run(
             log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
         if experiment.is_script and invited.code is not None:
             _describe_script(invited.code, experiment, script_words, log)
-        words = seat.worker_arguments(invited.worker, settings, folder, all_overrides, code, experiment)
-        command = [sys.executable, "-m", "degan.worker", *words]
-        own_words = ["--", *script_words] if script_words else []
+        args = seat.worker_arguments(invited.worker, settings, folder, all_overrides, code, experiment)
+        command = [sys.executable, "-m", "degan.worker", *args]
+        script_args = ["--", *script_words] if script_words else []
         if is_check:
-            dry = [*command, "--dry-run", *own_words]
+            dry_run_command = [*command, "--dry-run", *script_args]
             return check.run(
-                experiment, invited.worker, changed, unread, lambda: _wait(dry, invited.until, Path(secrets)), log
+                experiment,
+                invited.worker,
+                changed,
+                review_hint,
+                lambda: _run_worker(dry_run_command, invited.until, Path(secrets)),
+                log,
             )
-        if unread:
-            raise UsageError(unread)
+        if review_hint:
+            raise UsageError(review_hint)
 
         if changed:
             log.warn(f"warning: --set changes {', '.join(changed)}, so this site's result will not count for the study")
-        _follow_seat_number(folder, invited, code)
-        exit_code = _wait(
-            [*command, "--resume", "latest", *own_words],
+        _rename_worker_folder(folder, invited, code)
+        exit_code = _run_worker(
+            [*command, "--resume", "latest", *script_args],
             invited.until,
             Path(secrets),
             changed,
@@ -141,12 +146,12 @@ def run(
         )
         if exit_code == 0 and (folder / FILE).exists():
             pages.report(folder, log)
-            end = events.end_of_worker(folder / f"w{invited.worker}")
+            end = events.worker_end_event(folder / f"w{invited.worker}")
             if end is not None and end.name == "stopped":
                 log.log("to resume, run the same command again")
             elif line := next_command.after_finish(folder, experiment, code):
                 log.log(line)
-        invitation.check_valid(invited, Path(file))
+        invitation.check_not_expired(invited, Path(file))
         return exit_code
 
 
@@ -159,43 +164,43 @@ def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
     log.log(f"{path} has this summary, for whoever approves the study.")
 
 
-def _resolve_code(invited: invitation.Invitation, given: str | None, log: Log) -> tuple[str | None, str]:
+def _resolve_code(invited: invitation.Invitation, code_value: str | None, log: Log) -> tuple[str | None, str]:
     """The value of `--code`, and what the site must do before the study's code may run ("" if nothing).
 
     Raises:
         UsageError: the code that the site passed differs from the study's.
     """
-    if code_option.is_script(given) and not (invited.code and invited.code.is_script):
+    if code_option.is_script(code_value) and not (invited.code and invited.code.is_script):
         raise UsageError("--script: this study has no script; leave it out")
     if invited.code is None:
-        return given, ""
+        return code_value, ""
     prefix = f"{invited.study}-code"
-    if given is not None:
-        code = study_code.verified(invited.code, given, prefix)
+    if code_value is not None:
+        code = study_code.verify_copy(invited.code, code_value, prefix)
         log.log(f"The code is the study's: {invited.code.described()}.")
         return code, ""
     code = invited.code.unpack(Path(), prefix)
     study_code.show(invited.code, log)
     return code, (
         "the study has custom code, which would run with your rights and has not run; read it above, and if you "
-        f"agree, add {invited.code.option} {shlex.quote(code_option.parted(code)[0])}"
+        f"agree, add {invited.code.option} {shlex.quote(code_option.parse_option(code)[0])}"
     )
 
 
-def _describe_script(code: study_code.StudyCode, experiment: Experiment, own_words: Sequence[str], log: Log) -> None:
-    command = study_code.command_of(code, [*experiment.script.arguments, *own_words])
+def _describe_script(code: study_code.StudyCode, experiment: Experiment, script_args: Sequence[str], log: Log) -> None:
+    command = study_code.command_of(code, [*experiment.script.arguments, *script_args])
     log.log(f"This site runs {command}, for {experiment.run.steps:,} passes. The list covers only what degan sends.")
-    for line in script.cost_of_verdict(experiment):
+    for line in script.verdict_notice(experiment):
         log.log(line)
 
 
-def _weights_override(invited: invitation.Invitation, given: str | None, overrides: Sequence[str]) -> list[str]:
+def _weights_override(invited: invitation.Invitation, init_from: str | None, overrides: Sequence[str]) -> list[str]:
     """The override for the study's initial weights. Raises UsageError: they are missing, or have another digest."""
     for key, _, value in (one.partition("=") for one in overrides):
-        if key.strip() == "init_from" and given is None:
-            given = str(degan.settings.parse(value))
+        if key.strip() == "init_from" and init_from is None:
+            init_from = str(degan.settings.parse(value))
     expected = invited.weights_sha256
-    if given is None:
+    if init_from is None:
         if expected:
             raise UsageError(
                 f"the study starts from initial weights (sha256 {expected}); ask the organiser for the file, and "
@@ -203,19 +208,19 @@ def _weights_override(invited: invitation.Invitation, given: str | None, overrid
             )
         return []
     if not expected:
-        raise UsageError(f"--init-from {given}: this study has no initial weights; leave it out")
-    if (found := invitation.weights_sha256(given)) != expected:
+        raise UsageError(f"--init-from {init_from}: this study has no initial weights; leave it out")
+    if (found := invitation.weights_sha256(init_from)) != expected:
         raise UsageError(
-            f"--init-from {given}: its sha256 is {found}, but the study's initial weights have {expected}; ask the "
+            f"--init-from {init_from}: its sha256 is {found}, but the study's initial weights have {expected}; ask the "
             "organiser for the file"
         )
-    return [seat.override("init_from", str(Path(given).expanduser().absolute()))]
+    return [seat.override("init_from", str(Path(init_from).expanduser().absolute()))]
 
 
-def _as_invited(settings: Path, given: Sequence[str], code: str | None) -> Experiment | None:
+def _load_as_invited(settings: Path, overrides: Sequence[str], code: str | None) -> Experiment | None:
     """Load the experiment without the site's overrides; None if it is incomplete without them."""
     try:
-        return degan.settings.load(settings, given, code=code)
+        return degan.settings.load(settings, overrides, code=code)
     except UsageError:
         return None
 
@@ -226,7 +231,7 @@ def _changed_keys(experiment: Experiment, as_invited: Experiment) -> list[str]:
     return [key for key, value in degan.settings.between_workers(experiment).items() if invited.get(key) != value]
 
 
-def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) -> None:
+def _check_site_settings(experiment: Experiment, invited: invitation.Invitation) -> None:
     """Refuse settings with which one site could use up the study's steps, or claim another study's identity.
 
     Raises:
@@ -249,7 +254,7 @@ def _check_own_settings(experiment: Experiment, invited: invitation.Invitation) 
         )
 
 
-def _keep_isolation(experiment: Experiment, invited: invitation.Invitation, log: Log) -> list[str]:
+def _isolation_override(experiment: Experiment, invited: invitation.Invitation, log: Log) -> list[str]:
     """The override that restores the study's `bus.on_isolation`, if the site's would let it train alone longer.
 
     This is not an error, because a site that never loses its peers trains the same with either value.
@@ -291,25 +296,25 @@ def _check_inputs(folder: Path, invited: invitation.Invitation, experiment: Expe
 
 def _check_folder(folder: Path, invited: invitation.Invitation) -> None:
     """Refuse the run folder of another study. Raises UsageError."""
-    found = invitation.study_of(folder / FILE)
+    identity = invitation.study_of(folder / FILE)
     # A folder from before study identities existed stores no identity.
-    is_older = found is None and not invited.identity
-    if (folder / FILE).exists() and found != invited.study_identity and not is_older:
+    is_older = identity is None and not invited.identity
+    if (folder / FILE).exists() and identity != invited.study_identity and not is_older:
         raise UsageError(f"{folder} holds a run of a different study; choose another --out")
 
 
-def _follow_seat_number(folder: Path, invited: invitation.Invitation, code: str | None) -> None:
+def _rename_worker_folder(folder: Path, invited: invitation.Invitation, code: str | None) -> None:
     """Rename a site's worker folder if its number has changed, as it does when an earlier seat is removed."""
-    own = folder / f"w{invited.worker}"
-    if own.exists() or not (folder / FILE).exists():
+    new_folder = folder / f"w{invited.worker}"
+    if new_folder.exists() or not (folder / FILE).exists():
         return
     seats = degan.settings.load(folder / FILE, code=code).seats
-    before = folder / f"w{seats.index(invited.site)}" if invited.site in seats else own
-    if before.exists() and holder(before / "pid") is None:
-        before.rename(own)
+    old_folder = folder / f"w{seats.index(invited.site)}" if invited.site in seats else new_folder
+    if old_folder.exists() and holder(old_folder / "pid") is None:
+        old_folder.rename(new_folder)
 
 
-def _wait(
+def _run_worker(
     command: list[str],
     until: float,
     secrets: Path,
@@ -334,17 +339,17 @@ def _wait(
         is_repeated = signalled_s[-1] - signalled_s[0] > SAME_REQUEST_S
         child.send_signal(number if is_repeated else signal.SIGUSR2)
 
-    ending = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2]
+    stop_signals = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2]
     # Under nohup SIGHUP is ignored, and stays so.
-    forwarded = [one for one in ending if one == signal.SIGINT or signal.getsignal(one) != signal.SIG_IGN]
+    forwarded = [one for one in stop_signals if one == signal.SIGINT or signal.getsignal(one) != signal.SIG_IGN]
     with removed_if_killed(secrets) as held:
-        bond = processes.Bond.IN_OUR_GROUP
+        bond = processes.Lifetime.IN_OUR_GROUP
         child = processes.start(command, None, None, bond=bond, environment=environment, stdin=None, passed=[held])
-        with handling(forwarded, forward):
+        with handle_signals(forwarded, forward):
             while child.poll() is None and time.time() < until:
                 tend()
                 time.sleep(processes.POLL_S)
             child.terminate()
             code = child.wait()
     # A worker that is still starting has no handler, and nothing to save.
-    return 0 if -code in ending and signalled_s and signalled_s[-1] - signalled_s[0] <= SAME_REQUEST_S else code
+    return 0 if -code in stop_signals and signalled_s and signalled_s[-1] - signalled_s[0] <= SAME_REQUEST_S else code

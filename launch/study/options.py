@@ -8,7 +8,7 @@ from degan.settings import code_option
 from launch import options
 
 
-def _overrides(parser: ArgumentParser, text: str) -> None:
+def _add_overrides(parser: ArgumentParser, text: str) -> None:
     parser.add_argument("--set", dest="overrides", metavar="a.b=c", action="append", default=[], help=text)
 
 
@@ -16,18 +16,20 @@ def serve(parser: ArgumentParser) -> None:
     parser.add_argument("file", metavar="INVITATION", help="the invitation file from the study's organiser")
     parser.add_argument("--root", metavar="DIR", help="the folder with this site's data")
     parser.add_argument("--out", metavar="DIR", help="the service's folder; default: runs/STUDY-SITE-service")
-    _overrides(parser, "override a setting of this site, such as device; repeatable")
-    instead = parser.add_mutually_exclusive_group()
-    instead.add_argument(
+    _add_overrides(parser, "override a setting of this site, such as device; repeatable")
+    exclusive = parser.add_mutually_exclusive_group()
+    exclusive.add_argument(
         "--check", dest="is_check", action="store_true", help="write the policy, check data and connection, and exit"
     )
-    instead.add_argument("--systemd", dest="is_unit", action="store_true", help="print a systemd unit for this command")
-    options.site_data(parser)
+    exclusive.add_argument(
+        "--systemd", dest="is_unit", action="store_true", help="print a systemd unit for this command"
+    )
+    options.add_site_data_options(parser)
 
 
 def submit(parser: ArgumentParser) -> None:
     parser.add_argument("file", metavar="EXPERIMENT", help="experiment file of the study")
-    _overrides(parser, "override a setting; repeatable")
+    _add_overrides(parser, "override a setting; repeatable")
     parser.add_argument(
         "--grid",
         dest="grids",

@@ -14,7 +14,7 @@ import redis
 
 from degan.errors import UsageError
 from degan.settings import Experiment
-from degan.settings.peers_wording import in_degans_words
+from degan.settings.peers_wording import degan_wording
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import Log
@@ -22,14 +22,14 @@ from launch.status import commands
 from launch.study import drafts, invitation, study_folder
 from launch.study.kinds import TRAIN
 from launch.study.queue_folder import QueueFolder
-from launch.study.relay_queue import OUT, RelayQueue, SiteState, States
+from launch.study.relay_queue import DROPPED_OUT, RelayQueue, SiteState, States
 from launch.study.service import schedule
 from launch.study.study_code import StudyCode
-from launch.study.study_folder import ExperimentInputs, using
-from launch.study.submission import InvalidRecordError, QueueIndex, Submission, verified
+from launch.study.study_folder import ExperimentInputs, folder_errors
+from launch.study.submission import InvalidRecordError, QueueIndex, Submission, verify_record
 from launch.sweep.grid import GridPoint, cells
 
-MAX_GRID = 1000
+MAX_GRID_POINTS = 1000
 # How long `submit` waits for the relay to save the queue.
 SAVE_TIMEOUT_S = 15.0
 POLL_S = 0.1
@@ -130,18 +130,20 @@ def submit(
     Raises:
         UsageError: an experiment is invalid or has a setting that no site would accept, or the relay does not answer.
     """
-    if not 1 <= days <= study_folder.DAYS:
-        raise UsageError(f"--days {days}: expected 1 to {study_folder.DAYS}")
+    if not 1 <= days <= study_folder.VALIDITY_DAYS:
+        raise UsageError(f"--days {days}: expected 1 to {study_folder.VALIDITY_DAYS}")
     points = cells(grid) if grid else [GridPoint("", ())]
-    if len(points) > MAX_GRID:
-        raise UsageError(f"--grid: expected at most {MAX_GRID:,} experiments, found {len(points):,}; list fewer values")
+    if len(points) > MAX_GRID_POINTS:
+        raise UsageError(
+            f"--grid: expected at most {MAX_GRID_POINTS:,} experiments, found {len(points):,}; list fewer values"
+        )
     study = _Study(file)
     custom = StudyCode.of(code, script_words) if code else study.code
-    planned = drafts.drafts_of(file, study.settings, custom, overrides, points, kind, log)
+    planned = drafts.make_drafts(file, study.settings, custom, overrides, points, kind, log)
 
     with study.queue.locked(), study.connected() as relay:
         index = study.checked_index(relay)
-        with using(study.folder):
+        with folder_errors(study.folder):
             added = drafts.store(planned, study.queue, index, time.time(), days)
             study.queue.commit(msgspec.structs.replace(index, last=added[-1].number))
         for one in added:
@@ -149,7 +151,7 @@ def submit(
         for digest in dict.fromkeys(filter(None, (one.code_digest for one in added))):
             log.log(f"each site must approve the code {digest[:16]}, unless it has done so before")
         study.publish(relay, log)
-        _await_saving(relay, log)
+        _wait_until_saved(relay, log)
         online = relay.sites(added[0].seats)[0]
     if offline := [seat for seat in added[0].seats if seat not in online]:
         log.log(f"not online: {', '.join(offline)}; a site comes online with python -m launch serve SITE.invite")
@@ -162,7 +164,7 @@ def stop(file: str, number: int) -> None:
     study = _Study(file)
     with study.queue.locked(), study.connected() as relay:
         index = study.checked_index(relay)
-        with using(study.folder):
+        with folder_errors(study.folder):
             study.queue.commit(msgspec.structs.replace(index, stopped=tuple(sorted({*index.stopped, number}))))
         study.publish(relay)
 
@@ -173,7 +175,7 @@ def request_model(file: str, number: int) -> None:
     study = _Study(file)
     with study.queue.locked(), study.connected() as relay:
         index = study.checked_index(relay)
-        with using(study.folder):
+        with folder_errors(study.folder):
             study.queue.commit(msgspec.structs.replace(index, wanted=index.wanted | {number: time.time()}))
         study.publish(relay)
 
@@ -186,17 +188,17 @@ def submissions(file: str) -> list[Submission]:
     if not Path(file).is_file():
         return []
     folder = study_folder.folder_of(file, None)
-    with using(folder):
+    with folder_errors(folder):
         return QueueFolder(folder).submissions()
 
 
 def submission(file: str, number: int) -> Submission:
     """Return the submitted experiment with this number. Raises UsageError: there is none."""
-    known = submissions(file)
-    if not 1 <= number <= len(known):
-        found = f"expected 1 to {len(known)}" if known else f"{file} is not a study with submitted experiments"
+    submitted = submissions(file)
+    if not 1 <= number <= len(submitted):
+        found = f"expected 1 to {len(submitted)}" if submitted else f"{file} is not a study with submitted experiments"
         raise UsageError(f"--experiment {number}: {found}")
-    return known[number - 1]
+    return submitted[number - 1]
 
 
 def inputs_of(file: str, number: int) -> ExperimentInputs:
@@ -204,33 +206,37 @@ def inputs_of(file: str, number: int) -> ExperimentInputs:
     return _inputs(file, submission(file, number))
 
 
-def _inputs(file: str, one: Submission) -> ExperimentInputs:
+def _inputs(file: str, submitted: Submission) -> ExperimentInputs:
     folder = study_folder.folder_of(file, None)
-    with using(folder):
+    with folder_errors(folder):
         code = (
-            msgspec.json.decode(QueueFolder(folder).file(one.code).read_bytes(), type=StudyCode) if one.code else None
+            msgspec.json.decode(QueueFolder(folder).file(submitted.code).read_bytes(), type=StudyCode)
+            if submitted.code
+            else None
         )
-    return ExperimentInputs(code, one.weights)
+    return ExperimentInputs(code, submitted.weights)
 
 
 def settings_of(file: str, number: int) -> Experiment:
     """Load an experiment's settings as the sites do, with the study's current relay. Raises UsageError."""
-    one = submission(file, number)
-    inputs = _inputs(file, one)
-    plain = invitation.parsed(one.settings)
-    digest = invitation.inputs_digest(inputs.code, inputs.weights, plain["data"]["batch_size"])
-    overrides = [f"security.study={one.study}", f"security.inputs={json.dumps(digest)}"]
-    overrides += ["run.baseline=true"] if plain["run"]["share_verdict"] else []
+    submitted = submission(file, number)
+    inputs = _inputs(file, submitted)
+    values = invitation.parse_cached(submitted.settings)
+    digest = invitation.inputs_digest(inputs.code, inputs.weights, values["data"]["batch_size"])
+    overrides = [f"security.study={submitted.study}", f"security.inputs={json.dumps(digest)}"]
+    overrides += ["run.baseline=true"] if values["run"]["share_verdict"] else []
     study = _Study(file)
-    overrides += [f"init_from={json.dumps(str(study.queue.file(one.weights).absolute()))}"] if one.weights else []
-    return drafts.load(one, inputs.code, study.relay_url, overrides)
+    overrides += (
+        [f"init_from={json.dumps(str(study.queue.file(submitted.weights).absolute()))}"] if submitted.weights else []
+    )
+    return drafts.load(submitted, inputs.code, study.relay_url, overrides)
 
 
 def overview(file: str) -> Overview:
     """The state of each experiment. It also restores a queue that the relay has lost. Raises UsageError."""
     study = _Study(file)
-    known = submissions(file)
-    seats = sorted({*seats_of(study.settings), *(seat for one in known for seat in one.seats)})
+    submitted = submissions(file)
+    seats = sorted({*seats_of(study.settings), *(seat for one in submitted for seat in one.seats)})
     states: dict[str, dict[int, SiteState]] = {}
     with contextlib.suppress(OSError, msgspec.DecodeError):
         states = msgspec.json.decode(study.queue.states_file.read_bytes(), type=dict[str, dict[int, SiteState]])
@@ -239,8 +245,8 @@ def overview(file: str) -> Overview:
     why = ""
     try:
         with study.connected() as relay:
-            with using(study.folder):
-                is_outdated = known and relay.index() != study.queue.signed_index()
+            with folder_errors(study.folder):
+                is_outdated = submitted and relay.index() != study.queue.signed_index()
             if is_outdated:
                 with study.queue.locked():
                     study.checked_index(relay)
@@ -253,10 +259,10 @@ def overview(file: str) -> Overview:
     except UsageError as error:
         why = str(error)
 
-    with using(study.folder):
+    with folder_errors(study.folder):
         index = study.queue.index()
     stopped = index.stopped if index else ()
-    experiments = [progress(one, states, online, one.number in stopped, time.time()) for one in known]
+    experiments = [progress(one, states, online, one.number in stopped, time.time()) for one in submitted]
     return Overview(experiments, frozenset(online), why)
 
 
@@ -270,7 +276,7 @@ def progress(
             sites[seat] = SiteState("unseen" if site.state == "unseen" else "accepted", "offline")
     site_states = {site.state for site in sites.values()}
     trainers = one.seats[: one.trainers] if one.needed else one.seats
-    out = [seat for seat in trainers if sites[seat].state in OUT]
+    dropped_out = [seat for seat in trainers if sites[seat].state in DROPPED_OUT]
 
     if "running" in site_states:
         return ExperimentProgress(one, "running", "", sites)
@@ -281,11 +287,11 @@ def progress(
         return ExperimentProgress(one, "running" if is_pending and not is_stopped else "finished", "", sites)
     if is_stopped:
         return ExperimentProgress(one, "stopped", "", sites)
-    if now >= one.expires or "expired" in site_states and len(out) == len(trainers):
+    if now >= one.expires or "expired" in site_states and len(dropped_out) == len(trainers):
         return ExperimentProgress(one, "expired", "submit it again", sites)
 
     if obstacle := schedule.obstacle(one, states):
-        others = [seat for seat in one.seats if seat not in out]
+        others = [seat for seat in one.seats if seat not in dropped_out]
         fix = f"; to run it without them, submit it with --set 'peers.seats=[{', '.join(others)}]'"
         detail = obstacle + fix * (len(others) > 1)
         return ExperimentProgress(one, "failed" if "failed" in site_states else "blocked", detail, sites)
@@ -314,7 +320,7 @@ class _Study:
     @contextlib.contextmanager
     def connected(self) -> Iterator[RelayQueue]:
         """Yield a connection to the relay's queue. Raises UsageError: the relay does not answer."""
-        with using(self.folder):
+        with folder_errors(self.folder):
             relay = RelayQueue(self.relay_url, *study_folder.organiser_login(self._file))
         try:
             try:
@@ -324,7 +330,7 @@ class _Study:
                 self._update_users(Log())
             yield relay
         except redis.RedisError as error:
-            with in_degans_words(is_leader=True):
+            with degan_wording(is_leader=True):
                 raise UsageError(f"the relay does not answer: {relay.explain(error)}") from None
         finally:
             relay.close()
@@ -332,11 +338,11 @@ class _Study:
     def checked_index(self, relay: RelayQueue) -> QueueIndex:
         """The folder's index. Raises UsageError: the relay has a newer one, so numbers would be used twice."""
         identity = study_folder.identity_of(self.folder)
-        with using(self.folder):
+        with folder_errors(self.folder):
             index = self.queue.index() or QueueIndex(identity)
             public_key = self.queue.public_key()
         with contextlib.suppress(InvalidRecordError):
-            theirs = verified(relay.index() or b"", QueueIndex, public_key, identity)
+            theirs = verify_record(relay.index() or b"", QueueIndex, public_key, identity)
             if theirs.serial >= index.serial and theirs != index:
                 raise UsageError(
                     f"the relay has {theirs.last} experiments from another copy of {self.folder}, and this copy has "
@@ -346,23 +352,23 @@ class _Study:
 
     def publish(self, relay: RelayQueue, log: Log | None = None) -> None:
         """Bring the relay's users and queue up to date with the folder. Raises UsageError."""
-        later = f"the change is saved, and python -m launch status {self._file} sends it"
+        retry_hint = f"the change is saved, and python -m launch status {self._file} sends it"
         try:
             self._update_users(log or Log())
         except UsageError as error:
-            raise UsageError(f"{error}; {later}") from None
-        with using(self.folder):
+            raise UsageError(f"{error}; {retry_hint}") from None
+        with folder_errors(self.folder):
             index = self.queue.index()
             signed_index = self.queue.signed_index()
-            known = self.queue.submissions()
+            submitted = self.queue.submissions()
             assert index is not None and signed_index is not None, "an experiment has been submitted"
-            current = [one for one in known if one.expires > time.time() and one.number not in index.stopped]
+            current = [one for one in submitted if one.expires > time.time() and one.number not in index.stopped]
             digests = {digest for one in current for digest in (one.code, one.weights, one.manifest) if digest}
-            signed = {one.number: self.queue.signed(one.number) for one in known}
+            signed = {one.number: self.queue.signed(one.number) for one in submitted}
             try:
                 relay.publish(signed_index, signed, [self.queue.file(digest) for digest in sorted(digests)])
             except redis.RedisError as error:
-                raise UsageError(f"the relay did not accept the queue: {relay.explain(error)}; {later}") from None
+                raise UsageError(f"the relay did not accept the queue: {relay.explain(error)}; {retry_hint}") from None
 
     def _update_users(self, log: Log) -> None:
         passwords = study_folder.read_passwords(self.folder, self._file)
@@ -370,7 +376,7 @@ class _Study:
         study_folder.update_relay_users(self.settings, self.folder, passwords, users)
 
 
-def _await_saving(relay: RelayQueue, log: Log) -> None:
+def _wait_until_saved(relay: RelayQueue, log: Log) -> None:
     deadline = time.monotonic() + SAVE_TIMEOUT_S
     while not relay.is_saved():
         if time.monotonic() >= deadline:

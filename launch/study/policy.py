@@ -12,9 +12,9 @@ import msgspec
 from degan.errors import UsageError
 from degan.settings import Experiment, parse
 from degan.settings.schema.base import Natural, Positive, Settings, Weight
-from degan.settings.schema.modes import in_rounds
+from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.privacy import MIN_SITES, Epsilon
-from degan.settings.validation import converted
+from degan.settings.validation import to_struct
 from degan.storage.runs import outgoing
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
@@ -78,15 +78,15 @@ COMMENTS = {
 }
 
 
-def of_invitation(experiment: Experiment) -> Policy:
+def initial_policy(experiment: Experiment) -> Policy:
     """The policy that allows what `degan join` would do with these settings, except running code."""
     privacy = experiment.privacy
-    secure_sum = privacy.least_sites(experiment.workers) if privacy.has_secure_sum else None
+    secure_sum = privacy.min_sites(experiment.workers) if privacy.has_secure_sum else None
     # The privacy ledger does not track gossip noise across experiments.
     has_gossip_noise = outgoing.has_noise(experiment) and not experiment.has_epsilon
     # Another split would let the organiser select samples, and the privacy guarantee would not cover one site's
     # messages.
-    required = ["data.split.kind"] * (not experiment.deals_samples)
+    required = ["data.split.kind"] * (not experiment.splits_one_dataset)
     required += ["keep_local"] * bool(experiment.keep_local) + ["mode.noise"] * has_gossip_noise
     return Policy(
         data=(experiment.data.name,) if experiment.data.name != "own" else (),
@@ -105,7 +105,7 @@ def of_invitation(experiment: Experiment) -> Policy:
 
 def data_sent(experiment: Experiment) -> dict[str, str]:
     """By name, a description of each kind of data that a site of this experiment sends, without control messages."""
-    kinds = [kind for kind in outgoing.sent_in(experiment) if kind.with_noise is not outgoing.WithNoise.PUBLIC]
+    kinds = [kind for kind in outgoing.allowed_kinds(experiment) if kind.with_noise is not outgoing.WithNoise.PUBLIC]
     carried = {
         "generator": experiment.model is not None,
         "class_shares": experiment.tracks_classes,
@@ -125,20 +125,20 @@ def sites_in_a_round(experiment: Experiment) -> int:
     if experiment.has_epsilon:
         return sites_at_start(experiment)
     if experiment.privacy.has_secure_sum:
-        return experiment.privacy.least_sites(experiment.workers) + (not in_rounds(experiment.mode).leader_trains)
+        return experiment.privacy.min_sites(experiment.workers) + (not as_round_settings(experiment.mode).leader_trains)
     if experiment.mode.traits.exchanges_at_end:
         return 1
-    return 1 + max(experiment.bus.never_alone(experiment.workers), experiment.bus.min_peers)
+    return 1 + max(experiment.bus.waits_when_alone(experiment.workers), experiment.bus.min_peers)
 
 
-def objections(policy: Policy, experiment: Experiment) -> Iterator[str]:
+def policy_violations(policy: Policy, experiment: Experiment) -> Iterator[str]:
     """Yield each way in which a training experiment would weaken the site's protection."""
     privacy = experiment.privacy
-    terms = privacy.least_sites(experiment.workers) if privacy.has_secure_sum else 0
-    if (sites := terms or sites_at_start(experiment)) < policy.min_sites:
+    min_summands = privacy.min_sites(experiment.workers) if privacy.has_secure_sum else 0
+    if (sites := min_summands or sites_at_start(experiment)) < policy.min_sites:
         yield f"min_sites is {policy.min_sites}, and the experiment may begin with {sites}"
-    if policy.secure_sum is not None and terms < policy.secure_sum:
-        yield f"secure_sum is {policy.secure_sum}, and the experiment has {terms or 'none'}"
+    if policy.secure_sum is not None and min_summands < policy.secure_sum:
+        yield f"secure_sum is {policy.secure_sum}, and the experiment has {min_summands or 'none'}"
 
     for key, limit in (("epsilon", policy.epsilon), ("budget", policy.budget)):
         # Training without noise would exceed any budget.
@@ -153,8 +153,8 @@ def objections(policy: Policy, experiment: Experiment) -> Iterator[str]:
     if experiment.bus.keep_result_h > policy.keep_result_h:
         yield f"keep_result_h is {policy.keep_result_h:g}, and the experiment has {experiment.bus.keep_result_h:g}"
     for key, required in policy.require.items():
-        if (found := _value_of(experiment, key)) != required:
-            yield f"it requires {key}: {json.dumps(required)}, and the experiment has {json.dumps(found)}"
+        if (actual := _value_of(experiment, key)) != required:
+            yield f"it requires {key}: {json.dumps(required)}, and the experiment has {json.dumps(actual)}"
 
 
 def _value_of(experiment: Experiment, key: str) -> Any:
@@ -171,7 +171,7 @@ def read(path: Path) -> Policy:
     if not isinstance(data, dict):
         raise UsageError(f"{path}: expected lines such as min_sites: 2; correct it, or delete it and restart")
     try:
-        policy = converted(data, Policy)
+        policy = to_struct(data, Policy)
     except UsageError as error:
         raise UsageError(f"{path}: {error}") from None
     if unknown := [name for name in policy.send if name not in outgoing.BY_NAME and name not in CONTENTS]:

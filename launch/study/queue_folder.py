@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from degan.errors import UsageError
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.locks import NoLocksError, acquire
-from launch.study.submission import QueueIndex, Submission, sha256, sign, unverified
+from launch.study.submission import QueueIndex, Submission, decode_unverified, sha256, sign
 
 SIGNING_KEY = "organiser.key"
 LOCK_TIMEOUT_S = 600.0
@@ -31,7 +31,7 @@ LOCK_TIMEOUT_S = 600.0
 class QueueFolder:
     """The queue's files in a study's folder.
 
-    Methods raise OSError, ValueError and msgspec.DecodeError; see `launch.study.study_folder.using`.
+    Methods raise OSError, ValueError and msgspec.DecodeError; see `launch.study.study_folder.folder_errors`.
     """
 
     def __init__(self, study: Path):
@@ -69,7 +69,7 @@ class QueueFolder:
 
     def index(self) -> QueueIndex | None:
         signed = self.signed_index()
-        return None if signed is None else unverified(signed, QueueIndex)
+        return None if signed is None else decode_unverified(signed, QueueIndex)
 
     def commit(self, index: QueueIndex) -> None:
         """Store the index with the next serial number."""
@@ -81,7 +81,9 @@ class QueueFolder:
 
     def submissions(self) -> list[Submission]:
         index = self.index()
-        return [unverified(self.signed(number), Submission) for number in range(1, index.last + 1)] if index else []
+        return (
+            [decode_unverified(self.signed(number), Submission) for number in range(1, index.last + 1)] if index else []
+        )
 
     def add(self, submission: Submission) -> None:
         self._home.mkdir(exist_ok=True)

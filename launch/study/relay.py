@@ -26,29 +26,29 @@ from degan.settings.security import RUN_KEY
 from degan.utils.logs import Log
 from launch import processes
 from launch.hosts import nodes
-from launch.interrupts import handling
+from launch.interrupts import handle_signals
 from launch.local import servers
 from launch.study import finish_marks
 from launch.study.study_code import StudyCode
 from launch.study.study_folder import (
     RELAY,
+    create_folder,
     folder_of,
     inputs_of,
     load,
-    make,
     read_passwords,
     save,
     store_inputs,
-    warn_of_dealt_data,
+    warn_if_one_dataset,
 )
 
 MEMORY_SHARE = 0.5
 # How long `invite` waits for a relay process to appear, and for it to finish starting.
-FIRST_SIGN_S, START_S = 5.0, 60.0
+APPEAR_TIMEOUT_S, START_TIMEOUT_S = 5.0, 60.0
 # Redis and Valkey have no other way to report readiness than this line of their log.
-READY = "Ready to accept connections"
+READY_LINE = "Ready to accept connections"
 # A warning in that log: process, role, time, `#`, text.
-WARNING = re.compile(r"\d+:\w .*? # (.*)")
+WARNING_PATTERN = re.compile(r"\d+:\w .*? # (.*)")
 
 
 def relay(
@@ -79,7 +79,7 @@ def relay(
         raise UsageError(f"--port {port}: expected 1 to 65535")
     if (Path(file) / nodes.CONF).is_file():
         if code is not None:
-            raise UsageError(f"{code_option.words(code)[0]}: a copied folder `relay` needs no code; leave it out")
+            raise UsageError(f"{code_option.to_args(code)[0]}: a copied folder `relay` needs no code; leave it out")
         return _serve(Path(file), memory, port, log, lambda: None)
     if (Path(file) / RELAY / nodes.CONF).is_file():
         raise UsageError(f"{file} is the folder of a study; name the study's file, or {Path(file) / RELAY}")
@@ -92,13 +92,13 @@ def relay(
 
 
 def wait_for_start(file: str, folder: Path, log: Log) -> None:
-    """Return once no relay of this study is starting on this machine, or after `START_S`."""
+    """Return once no relay of this study is starting on this machine, or after `START_TIMEOUT_S`."""
     began_s = time.monotonic()
     has_logged = False
-    while (waited_s := time.monotonic() - began_s) < START_S:
+    while (waited_s := time.monotonic() - began_s) < START_TIMEOUT_S:
         with _locked(file, fcntl.LOCK_EX | fcntl.LOCK_NB) as is_free:
-            may_come = waited_s < FIRST_SIGN_S and Path(file).is_file() and not folder.exists()
-        if is_free and not may_come:
+            may_appear = waited_s < APPEAR_TIMEOUT_S and Path(file).is_file() and not folder.exists()
+        if is_free and not may_appear:
             return
         if waited_s > 1 and not has_logged:
             log.log("waiting for the relay to start")
@@ -128,11 +128,11 @@ def _prepare(file: str, folder: Path, code: str | None, script_words: Sequence[s
         custom = StudyCode.of(code, script_words or earlier)
     experiment = load(file, custom)
     if not (folder / RELAY / nodes.CONF).is_file():
-        make(experiment, folder, datetime.datetime.now(datetime.timezone.utc))
+        create_folder(experiment, folder, datetime.datetime.now(datetime.timezone.utc))
         log.log(f"made {folder}: keep it secret; only {folder / RELAY} may be copied to the relay's machine")
         if experiment.bus.begin_with is None and not experiment.has_epsilon:
             log.log("all sites must be there at the start; with bus.begin_with: N the study begins with N of them")
-    warn_of_dealt_data(experiment, log)
+    warn_if_one_dataset(experiment, log)
     passwords = read_passwords(folder, file)
     store_inputs(folder, experiment.name, custom, None, log)
     save(experiment, folder, passwords, log)
@@ -145,9 +145,9 @@ def _serve(folder: Path, memory: str | None, port: int | None, log: Log, on_read
     program = servers.find_with_tls()
     conf = (folder / nodes.CONF).read_text()
     public = re.search(r"(?m)^tls-port (\d+)", conf)
-    own_port = port or (int(public[1]) if public else None)
-    if own_port is not None:
-        _check_port(own_port)
+    listen_port = port or (int(public[1]) if public else None)
+    if listen_port is not None:
+        _check_port(listen_port)
     limit = memory or f"{int(MEMORY_SHARE * os.sysconf('SC_PAGE_SIZE') * os.sysconf('SC_PHYS_PAGES')) // 2**20}mb"
     command = [program, nodes.CONF, "--maxmemory", limit, "--logfile", "", "--loglevel", "notice", "--daemonize", "no"]
     command += ["--tls-port", str(port)] if port else []
@@ -155,8 +155,8 @@ def _serve(folder: Path, memory: str | None, port: int | None, log: Log, on_read
     children = [server := processes.start(command, processes.PIPE, folder=folder)]
     assert server.stdout is not None
     if (folder / finish_marks.LOGIN).is_file():
-        keeper = [sys.executable, "-m", "launch.study.finish_marks", str(port or "")]
-        children.append(processes.start(keeper, None, None, folder=folder))
+        saver_command = [sys.executable, "-m", "launch.study.finish_marks", str(port or "")]
+        children.append(processes.start(saver_command, None, None, folder=folder))
     signals: list[int] = []
 
     def stop(number: int) -> None:
@@ -166,17 +166,17 @@ def _serve(folder: Path, memory: str | None, port: int | None, log: Log, on_read
             server.terminate()
 
     is_ready = False
-    newest: collections.deque[str] = collections.deque(maxlen=2)
-    with handling([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], stop), server.stdout:
+    log_tail: collections.deque[str] = collections.deque(maxlen=2)
+    with handle_signals([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], stop), server.stdout:
         for raw in server.stdout:
             line = raw.decode(errors="replace").strip()
-            warning = WARNING.fullmatch(line)
-            if not is_ready and READY in line:
+            warning = WARNING_PATTERN.fullmatch(line)
+            if not is_ready and READY_LINE in line:
                 is_ready = True
-                log.log("\n".join(_summary(folder, conf, limit, own_port, is_forwarded=port is not None)))
+                log.log("\n".join(_summary(folder, conf, limit, listen_port, is_forwarded=port is not None)))
                 on_ready()
             elif not is_ready and line:
-                newest.append(warning[1] if warning else line)
+                log_tail.append(warning[1] if warning else line)
             elif warning and not signals:
                 log.warn(f"Redis: {warning[1]}")
         code = server.wait()
@@ -189,7 +189,7 @@ def _serve(folder: Path, memory: str | None, port: int | None, log: Log, on_read
         return 0
     if not is_ready:
         raise UsageError(
-            f"Redis did not start ({' '.join(newest)}); check {folder / nodes.CONF} and the files beside it"
+            f"Redis did not start ({' '.join(log_tail)}); check {folder / nodes.CONF} and the files beside it"
         )
     cause = f"signal {-code}" if code < 0 else f"exit code {code}"
     log.error(f"error: Redis has ended with {cause}; start the relay again, with less --memory if memory ran out")
@@ -209,7 +209,7 @@ def _summary(folder: Path, conf: str, limit: str, port: int | None, is_forwarded
     else:
         messages = "encrypted, and their key is not in this folder"
     return [
-        f"{READY} on port {port}.",
+        f"{READY_LINE} on port {port}.",
         f"  network:  {network}",
         f"  memory:   at most {limit} (--memory); no site's model is written to disk",
         f"  messages: {messages}",

@@ -5,7 +5,7 @@
 | index, experiment:NUMBER | the organiser | the signed records of `launch.study.submission` |
 | file:SHA256:PART | the organiser | attached code and weights |
 | site:SEAT:states | that site | its `SiteState` for each experiment |
-| site:SEAT:online | that site | the ID of its service; expires after `PRESENCE_S` |
+| site:SEAT:online | that site | the ID of its service; expires after `PRESENCE_TTL_S` |
 | saved | the relay | the SHA-256 of the index that is on its disk |
 
 The relay's ACL enforces the writers, so no site can forge another's state. Each site logs in under its name, which
@@ -27,23 +27,23 @@ from launch.hosts import nodes
 from launch.study.submission import Submission, sha256
 from peers.bus.redis.cipher import Cipher
 from peers.bus.redis.client import disconnect, make_client
-from peers.bus.redis.diagnosis import cause_of
+from peers.bus.redis.diagnosis import diagnose
 from peers.bus.redis.tls import Access
 
 PREFIX = "degan-queue:"
 INDEX = f"{PREFIX}index"
 SAVED = f"{PREFIX}saved"
-PRESENCE_S = 20.0
+PRESENCE_TTL_S = 20.0
 # One chunk of a file must cross a slow link within the client's socket timeout.
-PART_BYTES = 2**19
+CHUNK_BYTES = 2**19
 MAX_STATES_BYTES = 8 * 2**20
-MAX_REASON = 300
+MAX_REASON_LENGTH = 300
 
 State = Literal[
     "unseen", "waiting", "accepted", "running", "finished", "declined", "failed", "missed", "stopped", "expired"
 ]
 # In these states a site will not take part, unless its operator acts.
-OUT = frozenset({"declined", "failed", "missed", "stopped", "expired"})
+DROPPED_OUT = frozenset({"declined", "failed", "missed", "stopped", "expired"})
 
 
 class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -60,7 +60,7 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     state: State = "unseen"
-    reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON)] = ""
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] = ""
     is_busy: bool = False
     has_begun: bool = False
     needs: tuple[str, ...] = ()
@@ -80,9 +80,9 @@ def site_rules(seat: str, submissions: Sequence[Submission]) -> list[str]:
     commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys")]
     rules = ["resetkeys", "resetchannels", "-@all", *commands, f"%R~{PREFIX}*"]
     rules += [f"%W~{_states_key(seat)}", f"%W~{_online_key(seat)}"]
-    for one in reversed(submissions):
-        if seat in one.seats:
-            rules += nodes.key_rules(one.name, one.seats.index(seat))
+    for submission in reversed(submissions):
+        if seat in submission.seats:
+            rules += nodes.key_rules(submission.name, submission.seats.index(seat))
     return rules
 
 
@@ -118,20 +118,20 @@ class RelayQueue:
 
     def explain(self, error: redis.RedisError) -> str:
         """The cause of an error, and its fix."""
-        cause = cause_of(error, self._url, self._access)
+        cause = diagnose(error, self._url, self._access)
         return f"{cause.seen}; {cause.fix}"
 
-    def _encrypted(self, key: str, content: bytes) -> bytes:
+    def _encrypt(self, key: str, content: bytes) -> bytes:
         return Cipher(self.run_key, key).field("", content)
 
-    def _decrypted(self, key: str, value: bytes | None) -> bytes | None:
+    def _decrypt(self, key: str, value: bytes | None) -> bytes | None:
         return None if value is None else Cipher(self.run_key, key).open_field("", value) or b""
 
     def _get(self, key: str) -> bytes | None:
-        return self._decrypted(key, self.client.get(key))
+        return self._decrypt(key, self.client.get(key))
 
     def _set(self, key: str, content: bytes, **options: Any) -> None:
-        self.client.set(key, self._encrypted(key, content), **options)
+        self.client.set(key, self._encrypt(key, content), **options)
 
     # --- reading ------------------------------------------------------------------------------
 
@@ -143,8 +143,8 @@ class RelayQueue:
 
     def file(self, digest: str) -> Iterator[bytes]:
         """Yield the chunks of an attached file; the caller checks their digest."""
-        for part in itertools.count():
-            if not (content := self._get(f"{PREFIX}file:{digest}:{part}")):
+        for chunk_index in itertools.count():
+            if not (content := self._get(f"{PREFIX}file:{digest}:{chunk_index}")):
                 return
             yield content
 
@@ -154,12 +154,12 @@ class RelayQueue:
         keys = [key for seat in seats for key in (_online_key(seat), _states_key(seat))]
         values = self.client.mget(keys) if keys else []
         for seat, presence, value in zip(seats, values[::2], values[1::2], strict=True):
-            if service := self._decrypted(_online_key(seat), presence):
+            if service := self._decrypt(_online_key(seat), presence):
                 online[seat] = service.decode(errors="replace")
             if seat not in self._decoded or self._decoded[seat][0] != value:
-                self._decoded[seat] = value, _decode_states(self._decrypted(_states_key(seat), value) or b"")
-            if found := self._decoded[seat][1]:
-                states[seat] = found
+                self._decoded[seat] = value, _decode_states(self._decrypt(_states_key(seat), value) or b"")
+            if site_states := self._decoded[seat][1]:
+                states[seat] = site_states
         return online, states
 
     def is_saved(self) -> bool:
@@ -170,7 +170,7 @@ class RelayQueue:
     # --- a site -------------------------------------------------------------------------------
 
     def announce(self, seat: str, service: str) -> None:
-        self._set(_online_key(seat), service.encode(), px=int(1000 * PRESENCE_S))
+        self._set(_online_key(seat), service.encode(), px=int(1000 * PRESENCE_TTL_S))
 
     def leave(self, seat: str) -> None:
         self.client.delete(_online_key(seat))
@@ -189,13 +189,13 @@ class RelayQueue:
 
         contents = {_experiment_key(number): signed for number, signed in experiments.items()}
         for (key, signed), value in zip(contents.items(), self.client.mget(list(contents)), strict=True):
-            if self._decrypted(key, value) != signed:
+            if self._decrypt(key, value) != signed:
                 self._set(key, signed)
 
         for path in files:
             with open(path, "rb") as file:
-                for part, content in enumerate(iter(lambda: file.read(PART_BYTES), b"")):
-                    key = f"{PREFIX}file:{path.name}:{part}"
+                for chunk_index, content in enumerate(iter(lambda: file.read(CHUNK_BYTES), b"")):
+                    key = f"{PREFIX}file:{path.name}:{chunk_index}"
                     if self._get(key) != content:
                         self._set(key, content)
         self._set(INDEX, index)

@@ -27,7 +27,7 @@ from launch.status.mirror import Mirror
 from launch.study import earlier, experiments, invitation, organiser, study_folder
 from launch.study.kinds import TRAIN
 from launch.study.organiser import ExperimentProgress
-from launch.study.service.run_keys import KEPT_MODELS
+from launch.study.service.run_keys import MAX_KEPT_MODELS
 from launch.study.study_code import StudyCode
 
 
@@ -58,10 +58,10 @@ def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> 
 def _write_joined(file: str, settings: Experiment, folder: Path, log: Log) -> int:
     """Report on the experiment in the study's file, which sites train with `degan join`."""
     _check_folder(folder, settings)
-    (look,) = remote.looks(file)
+    (snapshot,) = remote.looks(file)
     inputs = study_folder.inputs_of(study_folder.folder_of(file, None), file)
     fetch = functools.partial(_fetch_model, file, settings, inputs.code, folder)
-    return update(folder, settings, study_folder.digests(inputs), _answered(look), fetch, log)
+    return update(folder, settings, study_folder.digests(inputs), _require_reachable(snapshot), fetch, log)
 
 
 def _write_one(file: str, number: int, out: str | None, log: Log) -> int:
@@ -86,11 +86,11 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
             code = _write_joined(file, settings, parent / f"{settings.name}-study", log)
         except UsageError as error:
             log.error(f"error: {error}")
-            code = console.FIX
+            code = console.USAGE_ERROR
 
     begun = [one for one in selected if experiments.has_begun(one)]
     # Each attempt to fetch a model starts a process, and the relay keeps only the newest models.
-    evicted = [one for one in begun if one.state == "finished"][:-KEPT_MODELS]
+    evicted = [one for one in begun if one.state == "finished"][:-MAX_KEPT_MODELS]
     reported = []
     lacking = []
     for progress in begun:
@@ -101,9 +101,9 @@ def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: st
                 lacking.append(number)
         except UsageError as error:
             log.error(f"error: experiment {number}: {error}")
-            code = console.FIX
+            code = console.USAGE_ERROR
         else:
-            reported.append(experiments.submitted(progress, folder))
+            reported.append(experiments.read_results(progress, folder))
 
     if reported:
         comparison = StudyComparison(settings.name, reported)
@@ -125,9 +125,9 @@ def _write_submitted(
     settings = organiser.settings_of(file, number)
     inputs = organiser.inputs_of(file, number)
     _check_folder(folder, settings)
-    look = _answered(experiments.snapshot(file, progress, settings))
+    snapshot = _require_reachable(experiments.snapshot(file, progress, settings))
     fetch = functools.partial(_fetch_model, file, settings, inputs.code, folder) if may_fetch else lambda: None
-    return update(folder, settings, study_folder.digests(inputs), look, fetch, log, is_brief)
+    return update(folder, settings, study_folder.digests(inputs), snapshot, fetch, log, is_brief)
 
 
 def _check_folder(folder: Path, settings: Experiment) -> None:
@@ -136,10 +136,10 @@ def _check_folder(folder: Path, settings: Experiment) -> None:
         raise UsageError(f"{folder} holds something other than the report of this study; choose another --out")
 
 
-def _answered(look: dict[str, Any]) -> dict[str, Any]:
-    if remote.is_dark(look):
-        raise UsageError(f"the relay does not answer: {look['workers'][0]['why']}")
-    return look
+def _require_reachable(snapshot: dict[str, Any]) -> dict[str, Any]:
+    if remote.is_unreachable(snapshot):
+        raise UsageError(f"the relay does not answer: {snapshot['workers'][0]['why']}")
+    return snapshot
 
 
 def update(
@@ -160,8 +160,8 @@ def update(
         fetch_model: runs `degan.worker.fetch_result.fetch`, and prints the cause if that fails.
         is_brief: print only the page's path and warnings.
     """
-    if earlier.holds_another_experiment(folder, settings, digests):
-        log.log(f"the settings or the code have changed; the earlier results are in {earlier.put_all_aside(folder)}")
+    if earlier.has_other_experiment(folder, settings, digests):
+        log.log(f"the settings or the code have changed; the earlier results are in {earlier.archive_all(folder)}")
     Mirror(folder, settings, digests).note(look)
     site_records = (sites.read(folder) or sites.Study([])).sites
     votes = sites.vote(site_records)
@@ -170,21 +170,21 @@ def update(
     best_votes = sites.vote(site_records, provenance.BEST)
     best = model.with_name(f"{best_votes.step:06d}") if best_votes.step else None
     is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in site_records)
-    has_begun_again = not is_finished and any(site.provenance for site in site_records)
+    has_restarted = not is_finished and any(site.provenance for site in site_records)
     for stored in earlier.models_in(folder):
-        weights = _weights_of(stored)
-        its_votes = votes if stored == model else best_votes
-        is_rejected = stored not in (model, best) or bool(weights) and not its_votes.accepts(settings, weights)
-        if has_begun_again or votes.seats and is_rejected:
+        weights = _weights_digest(stored)
+        stored_votes = votes if stored == model else best_votes
+        is_rejected = stored not in (model, best) or bool(weights) and not stored_votes.accepts(settings, weights)
+        if has_restarted or votes.seats and is_rejected:
             log.log(
-                f"the stored model is no longer the sites' result; it is in {earlier.put_model_aside(folder, stored)}"
+                f"the stored model is no longer the sites' result; it is in {earlier.archive_model(folder, stored)}"
             )
 
     has_model = sites.is_mixed_by_organiser(settings) or outgoing.is_sent(settings, "final")
     is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
     # Without a majority, fetch again: each site that finishes may change the chosen model, or extend a mixture.
-    is_settled = votes.agreed is not None and _weights_of(model) == votes.agreed[0].weights
-    stored_best_step = choice.of_checkpoint(earlier.manifest_of(model).get("values", {})).best
+    is_settled = votes.agreed is not None and _weights_digest(model) == votes.agreed[0].weights
+    stored_best_step = choice.from_checkpoint(earlier.manifest_of(model).get("values", {})).best
     is_settled = is_settled and stored_best_step == best_votes.step and (best is None or best.exists())
     if is_finished and has_model and not is_disputed and not is_settled:
         fetch_model()
@@ -195,7 +195,7 @@ def update(
     if is_brief:
         log.show(f"report: {page}")
     else:
-        log.show(study_table.of(run.study, run, settings).markdown())
+        log.show(study_table.build_table(run.study, run, settings).markdown())
         log.show(f"report: {page}, with its methods, figures and table ({', '.join(study_table.FILES)}) beside it")
     if is_disputed:
         raise UsageError(
@@ -204,7 +204,7 @@ def update(
         )
     if provenance.has_one_model(settings) and len(votes.seats) > 1:
         log.warn(f"warning: the sites' final models differ ({votes}); the majority's model counts")
-    code = console.FIX if is_finished and has_model and not model.exists() else 0
+    code = console.USAGE_ERROR if is_finished and has_model and not model.exists() else 0
     if is_brief or settings.run.evaluate_only:
         return code
     if model.exists():
@@ -219,9 +219,9 @@ def update(
     return code
 
 
-def _weights_of(model: Path) -> str:
+def _weights_digest(model: Path) -> str:
     """The digest of a fetched model; "" for a mixture, and for a model that degan 0.2.0 has fetched."""
-    return str(earlier.manifest_of(model).get("values", {}).get(sites.WEIGHTS, ""))
+    return str(earlier.manifest_of(model).get("values", {}).get(sites.WEIGHTS_KEY, ""))
 
 
 def _why_no_model(settings: Experiment) -> str:

@@ -38,14 +38,16 @@ def study_overrides(invited: Invitation, secrets: Path, root: str | None) -> lis
 
 def label_overrides(labels: Sequence[str]) -> list[str]:
     """The override for the values of `--label`. Raises UsageError."""
-    found: dict[str, str] = {}
+    label_map: dict[str, str] = {}
     for label in labels:
         spelling, _, name = (part.strip() for part in label.rpartition("="))
         if not spelling or not name:
             raise UsageError(f"--label {label}: expected SPELLING=CLASS, as in --label Pneumonie=pneumonia")
-        if found.setdefault(spelling, name) != name:
-            raise UsageError(f"--label {label}: {spelling} is {found[spelling]} already; give each spelling one class")
-    return [override("data.label_map", found)] if found else []
+        if label_map.setdefault(spelling, name) != name:
+            raise UsageError(
+                f"--label {label}: {spelling} is {label_map[spelling]} already; give each spelling one class"
+            )
+    return [override("data.label_map", label_map)] if label_map else []
 
 
 def check_root(experiment: Experiment) -> None:
@@ -59,9 +61,9 @@ def worker_arguments(
     worker: int, settings: Path, folder: Path, overrides: Sequence[str], code: str | None, experiment: Experiment
 ) -> list[str]:
     """The arguments of `python -m degan.worker`."""
-    words = [str(worker), "--config", str(settings), "--out", str(folder)]
-    words += [word for one in overrides for word in ("--set", one)]
-    return words + code_option.words(code_option.for_workers(code, experiment))
+    args = [str(worker), "--config", str(settings), "--out", str(folder)]
+    args += [word for one in overrides for word in ("--set", one)]
+    return args + code_option.to_args(code_option.for_workers(code, experiment))
 
 
 def restore_secrets(folder: Path, files: Mapping[str, str]) -> None:

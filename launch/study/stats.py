@@ -12,7 +12,7 @@ from degan.errors import UsageError
 from degan.reports import statistics_page
 from degan.reports.page import write_page
 from degan.settings import Experiment
-from degan.settings.peers_wording import in_degans_words
+from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import statistics
 from degan.storage.runs.statistics import Statistics, StatsAnswer
 from degan.utils.logs import Log
@@ -23,7 +23,7 @@ from launch.study.study_code import StudyCode
 from peers.bus.redis.observer import RunObserver
 
 KIND = "stats"
-PAGE, FIGURES = "statistics.html", "statistics.json"
+PAGE, JSON_FILE = "statistics.html", "statistics.json"
 POLL_S = 0.5
 # The states of a site that may still answer without action by its operator.
 PENDING = ("unseen", "accepted", "running")
@@ -62,27 +62,27 @@ def run(
         )
     settings = organiser.settings_of(file, request.number)
 
-    with in_degans_words(is_leader=True):
-        states = _wait(file, request.number, wait_s, log)
-        summary = Statistics.of(request.name, request.seats, _answers(file, settings, request.seats), states)
-    again = f"python -m launch stats {file} --experiment {request.number} adds later answers"
+    with degan_wording(is_leader=True):
+        states = _wait_for_sites(file, request.number, wait_s, log)
+        summary = Statistics.of(request.name, request.seats, _read_answers(file, settings, request.seats), states)
+    retry_hint = f"python -m launch stats {file} --experiment {request.number} adds later answers"
     if not summary.columns:
         reasons = "; ".join(f"{seat}: {reason}" for seat, reason in summary.missing.items())
-        raise UsageError(f"no site has sent statistics ({reasons}); {again}")
+        raise UsageError(f"no site has sent statistics ({reasons}); {retry_hint}")
 
     folder = run_folder(out, f"{settings.name}-study")
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(f"cannot create {folder}: {error.strerror or error}; choose another --out") from None
-    write_page(folder / FIGURES, msgspec.json.format(msgspec.json.encode(summary)).decode())
+    write_page(folder / JSON_FILE, msgspec.json.format(msgspec.json.encode(summary)).decode())
     write_page(folder / PAGE, statistics_page.page(summary))
     log.show(statistics_page.text(summary))
-    log.show(f"page: {folder / PAGE}" + f"; {again}" * bool(summary.missing))
+    log.show(f"page: {folder / PAGE}" + f"; {retry_hint}" * bool(summary.missing))
     return 0
 
 
-def _wait(file: str, number: int, wait_s: float, log: Log) -> dict[str, str]:
+def _wait_for_sites(file: str, number: int, wait_s: float, log: Log) -> dict[str, str]:
     """Wait for the sites that are online; returns each seat's state in words."""
     deadline_s = time.monotonic() + wait_s
     awaited: list[str] = []
@@ -96,30 +96,30 @@ def _wait(file: str, number: int, wait_s: float, log: Log) -> dict[str, str]:
                 log.log(f"waiting for {', '.join(pending)}")
             awaited = pending
         if not awaited or time.monotonic() >= deadline_s:
-            return {seat: _in_words(site, seat in overview.online) for seat, site in sites.items()}
+            return {seat: _describe_state(site, seat in overview.online) for seat, site in sites.items()}
         time.sleep(POLL_S)
 
 
-def _in_words(site: SiteState, is_online: bool) -> str:
+def _describe_state(site: SiteState, is_online: bool) -> str:
     if site.state in PENDING:
         return "it has not answered yet" if is_online else "its service is not online"
     if site.state == "finished":
         return "the relay no longer has its answer"
-    words = {
+    descriptions = {
         "waiting": "it waits for its operator's approval",
         "declined": "it has declined",
         "failed": "it has failed",
     }
-    return words.get(site.state, site.state) + (f" ({site.reason})" if site.reason else "")
+    return descriptions.get(site.state, site.state) + (f" ({site.reason})" if site.reason else "")
 
 
-def _answers(file: str, settings: Experiment, seats: Sequence[str]) -> dict[str, StatsAnswer]:
+def _read_answers(file: str, settings: Experiment, seats: Sequence[str]) -> dict[str, StatsAnswer]:
     """Read the sites' answers, by seat. Raises UsageError: the relay does not answer."""
     assert isinstance(settings.peers, list), "a study has a relay"
     access, run_key = study_folder.logins(file, settings)[0]
     with contextlib.closing(RunObserver(settings.name, settings.peers, access, run_key)) as observer:
         statuses = observer.look()
-    if all(sight.why for sight in statuses):
+    if all(status.why for status in statuses):
         raise UsageError(f"the relay does not answer: {statuses[0].why}")
-    answers = {seat: statistics.decode(sight.mark) for seat, sight in zip(seats, statuses, strict=True)}
+    answers = {seat: statistics.decode(status.mark) for seat, status in zip(seats, statuses, strict=True)}
     return {seat: answer for seat, answer in answers.items() if answer is not None}

@@ -38,7 +38,7 @@ class StudyCode(msgspec.Struct, frozen=True, omit_defaults=True):
     @staticmethod
     def of(given: str, arguments: Sequence[str] = ()) -> StudyCode:
         """Read a `--code` file and the sibling files that it imports. Raises UsageError."""
-        file = code_option.parted(given)[0]
+        file = code_option.parse_option(given)[0]
         if code_option.is_script(given) and not Path(file).is_file():
             raise UsageError(f"--script {file}: no such file")
         files = {name: Path(file).with_name(name).read_bytes() for name in code_option.files_of(file)}
@@ -78,7 +78,7 @@ class StudyCode(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"{main}{self.names}"
 
 
-def verified(code: StudyCode, given: str, prefix: str) -> str:
+def verify_copy(code: StudyCode, given: str, prefix: str) -> str:
     """Check that the site's file is a copy of the study's code, and return the worker's `--code` value.
 
     Args:
@@ -88,14 +88,14 @@ def verified(code: StudyCode, given: str, prefix: str) -> str:
     Raises:
         UsageError: the site's files differ.
     """
-    file = code_option.parted(given)[0]
-    found = StudyCode.of(file)
-    if _contents(found) == _contents(code):
+    file = code_option.parse_option(given)[0]
+    site_copy = StudyCode.of(file)
+    if _contents(site_copy) == _contents(code):
         return f"{file}{code.names}"
-    if _contents(found, is_loose=True) == _contents(code, is_loose=True):
+    if _contents(site_copy, is_loose=True) == _contents(code, is_loose=True):
         return code.unpack(Path(), prefix)
     raise UsageError(
-        f"{code.option} {file} is not the study's code, and was not run: it has {found.described()}, and the "
+        f"{code.option} {file} is not the study's code, and was not run: it has {site_copy.described()}, and the "
         f"invitation has {code.described()}; without {code.option} this command shows and saves the study's code"
     )
 
@@ -112,15 +112,15 @@ def show(code: StudyCode, log: Log) -> None:
     """Print the files. Control characters could hide lines on a terminal, so they are shown as escapes."""
     for name, digest in code.digests.items():
         lines = code.files[name].decode(errors="replace").replace("\r\n", "\n").rstrip("\n").split("\n")
-        shown = [f"{number:4}  {_visible(line)}" for number, line in enumerate(lines[:MAX_LINES], 1)]
+        shown = [f"{number:4}  {_escape_control(line)}" for number, line in enumerate(lines[:MAX_LINES], 1)]
         rest = [f"      and {len(lines) - MAX_LINES:,} more lines"] if len(lines) > MAX_LINES else []
         log.show("\n".join([f"--- {name} (sha256 {digest})", *shown, *rest]))
 
 
 def command_of(code: StudyCode, arguments: Sequence[str]) -> str:
     """A script with its arguments, for the site to read."""
-    return _visible(shlex.join([next(iter(code.files)), *arguments]))
+    return _escape_control(shlex.join([next(iter(code.files)), *arguments]))
 
 
-def _visible(line: str) -> str:
+def _escape_control(line: str) -> str:
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in line.expandtabs())

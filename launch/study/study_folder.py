@@ -33,7 +33,7 @@ import redis
 import degan.settings
 from degan.errors import UsageError
 from degan.settings import Experiment, script
-from degan.settings.peers_wording import in_degans_words
+from degan.settings.peers_wording import degan_wording
 from degan.settings.redis_urls import parse
 from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, USER, user_of
 from degan.storage.runs.provenance import seats_of
@@ -42,15 +42,15 @@ from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
 from launch.hosts import nodes
-from launch.hosts.certificates import LOCAL, Authority, is_local, serves
+from launch.hosts.certificates import LOCAL_NAMES, Authority, is_local, matches_host
 from launch.hosts.nodes import CA_KEY, NodeAddress, new_password
 from launch.local import servers
 from launch.study import finish_marks, relay_queue
-from launch.study.invitation import MOST_BYTES, inputs_digest, stored_identity
+from launch.study.invitation import MAX_BYTES, inputs_digest, legacy_identity
 from launch.study.queue_folder import QueueFolder
 from launch.study.study_code import StudyCode
 from peers.bus.redis.client import disconnect, make_client
-from peers.bus.redis.diagnosis import cause_of
+from peers.bus.redis.diagnosis import diagnose
 from peers.bus.redis.tls import Access
 from peers.errors import SetupError
 
@@ -58,9 +58,9 @@ PASSWORDS, RELAY, IDENTITY = "passwords.json", "relay", "identity"
 CODE, WEIGHTS, INPUTS = "code.json", "weights.sha256", "inputs.json"
 ORGANISER_USER = "keeper"
 # The keys in passwords.json for the organiser and for `launch.study.finish_marks`. No seat can have these names.
-ORGANISER_ENTRY, MARKS = "(keeper)", "(marks)"
+ORGANISER_ENTRY, MARKS_ENTRY = "(keeper)", "(marks)"
 # The validity of the CA and of the relay's certificate; invitations expire earlier.
-DAYS = 3650
+VALIDITY_DAYS = 3650
 NO_SITE_INVITED = "no site is invited, and this command reads the relay with a site's login; invite one"
 
 
@@ -85,19 +85,19 @@ def inputs_of(folder: Path, file: str) -> ExperimentInputs:
     name = None
     # `load` reports what is wrong with the file.
     with contextlib.suppress(UsageError, KeyError, TypeError):
-        name = str(degan.settings.parse(text_files.read(Path(file), file, MOST_BYTES))["name"])
+        name = str(degan.settings.parse(text_files.read(Path(file), file, MAX_BYTES))["name"])
     return _inputs_by_name(folder).get(name or "") or _newest_inputs(folder)
 
 
 def _newest_inputs(folder: Path) -> ExperimentInputs:
-    with using(folder):
+    with folder_errors(folder):
         code = msgspec.json.decode((folder / CODE).read_bytes(), type=StudyCode) if (folder / CODE).exists() else None
         return ExperimentInputs(code, (folder / WEIGHTS).read_text() if (folder / WEIGHTS).exists() else "")
 
 
 def _inputs_by_name(folder: Path) -> dict[str, ExperimentInputs]:
     """The inputs of each name that the relay serves. An older folder has its one name only in the relay's ACL."""
-    with using(folder):
+    with folder_errors(folder):
         if (folder / INPUTS).exists():
             return msgspec.json.decode((folder / INPUTS).read_bytes(), type=dict[str, ExperimentInputs])
         users = folder / RELAY / nodes.USERS
@@ -118,7 +118,7 @@ def store_inputs(folder: Path, name: str, code: StudyCode | None, weights: str |
     if before is not None and (folder / WEIGHTS).exists() and before.weights != inputs.weights:
         log.log("the initial weights have changed: sites with different ones refuse each other, so invite all again")
 
-    with using(folder):
+    with folder_errors(folder):
         write_atomically(folder / INPUTS, msgspec.json.encode(by_name | {name: inputs}), mode=PRIVATE)
         if code is not None:
             write_atomically(folder / CODE, msgspec.json.encode(code), mode=PRIVATE)
@@ -128,8 +128,8 @@ def store_inputs(folder: Path, name: str, code: StudyCode | None, weights: str |
 
 def digests(inputs: ExperimentInputs) -> dict[str, str]:
     """The SHA-256 of each file of the code, and of the initial weights."""
-    of_code = inputs.code.digests if inputs.code else {}
-    return of_code | ({INITIAL_WEIGHTS: inputs.weights} if inputs.weights else {})
+    code_digests = inputs.code.digests if inputs.code else {}
+    return code_digests | ({INITIAL_WEIGHTS: inputs.weights} if inputs.weights else {})
 
 
 def organiser_settings(file: str) -> Experiment | None:
@@ -145,10 +145,10 @@ def organiser_settings(file: str) -> Experiment | None:
 
 def identity_of(folder: Path) -> str:
     """The value of `security.study`. Raises UsageError."""
-    with using(folder):
+    with folder_errors(folder):
         if (folder / IDENTITY).exists():
             return (folder / IDENTITY).read_text().strip()
-        return stored_identity((folder / CA).read_text())
+        return legacy_identity((folder / CA).read_text())
 
 
 def load(file: str, code: StudyCode | None, overrides: Sequence[str] = ()) -> Experiment:
@@ -170,19 +170,19 @@ def load(file: str, code: StudyCode | None, overrides: Sequence[str] = ()) -> Ex
     return experiment
 
 
-def warn_of_dealt_data(experiment: Experiment, log: Log) -> None:
+def warn_if_one_dataset(experiment: Experiment, log: Log) -> None:
     """Warn if the split assumes that all sites have the same dataset (the default), which is rare for folders."""
-    if experiment.data.name == "folder" and experiment.deals_samples:
+    if experiment.data.name == "folder" and experiment.splits_one_dataset:
         log.warn(
             "warning: data.split divides one dataset, so all sites need the same images; if each has its own, set "
             "data.split: {kind: own} before you invite them"
         )
 
 
-def make(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
+def create_folder(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
     node = nodes.nodes_of(experiment)[0]
-    authority = Authority(f"degan {experiment.name}", DAYS, now)
-    certificate, key = authority.issue(RELAY, [node.host, *LOCAL])
+    authority = Authority(f"degan {experiment.name}", VALIDITY_DAYS, now)
+    certificate, key = authority.issue(RELAY, [node.host, *LOCAL_NAMES])
     passwords = {name: new_password() for name in (ORGANISER_ENTRY, *seats_of(experiment))}
     files: dict[str, str | bytes] = {
         CA: authority.certificate,
@@ -206,9 +206,9 @@ def _update_address(node: NodeAddress, folder: Path, log: Log) -> None:
     """Update the relay's certificate and port to its address in the experiment. Raises OSError, ValueError."""
     relay_folder = folder / RELAY
     certificate = (relay_folder / CERTIFICATE).read_bytes()
-    has_moved = not serves(certificate, node.host)
-    if has_moved or not serves(certificate, servers.HOST):
-        certificate, key = authority_of(folder, DAYS).issue(RELAY, [node.host, *LOCAL])
+    has_moved = not matches_host(certificate, node.host)
+    if has_moved or not matches_host(certificate, servers.HOST):
+        certificate, key = load_authority(folder, VALIDITY_DAYS).issue(RELAY, [node.host, *LOCAL_NAMES])
         write_atomically(relay_folder / KEY, key, mode=PRIVATE)
         write_atomically(relay_folder / CERTIFICATE, certificate, mode=0o644)
 
@@ -226,14 +226,14 @@ def _update_address(node: NodeAddress, folder: Path, log: Log) -> None:
         )
 
 
-def authority_of(folder: Path, days: int) -> Authority:
+def load_authority(folder: Path, days: int) -> Authority:
     """The study's CA, which issues certificates that are valid for `days`. Raises OSError, ValueError."""
     now = datetime.datetime.now(datetime.timezone.utc)
     return Authority.load((folder / CA).read_bytes(), (folder / CA_KEY).read_bytes(), days, now)
 
 
 @contextlib.contextmanager
-def using(folder: Path) -> Iterator[None]:
+def folder_errors(folder: Path) -> Iterator[None]:
     """A context in which a missing or damaged file of the study raises UsageError."""
     try:
         yield
@@ -257,7 +257,7 @@ def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
     if _is_submitted(folder, experiment):
         return [organiser_login(file)]
     passwords = read_passwords(folder, file)
-    with using(folder):
+    with folder_errors(folder):
         run_key = bytes.fromhex((folder / RUN_KEY).read_text())
     if passwords.keys().isdisjoint(seats_of(experiment)):
         raise UsageError(NO_SITE_INVITED)
@@ -269,14 +269,14 @@ def organiser_login(file: str) -> tuple[Access, bytes]:
     """The organiser's own credentials, and the run key. Raises UsageError."""
     folder = folder_of(file, None)
     passwords = read_passwords(folder, file)
-    with using(folder):
+    with folder_errors(folder):
         return _access(folder, ORGANISER_USER, passwords[ORGANISER_ENTRY]), bytes.fromhex(
             (folder / RUN_KEY).read_text()
         )
 
 
 def _is_submitted(folder: Path, experiment: Experiment) -> bool:
-    with using(folder):
+    with folder_errors(folder):
         return any(one.name == experiment.name for one in QueueFolder(folder).submissions())
 
 
@@ -288,7 +288,7 @@ def write_reader_secrets(file: str, experiment: Experiment, target: Path) -> int
     """
     folder = folder_of(file, None)
     passwords = read_passwords(folder, file)
-    with using(folder):
+    with folder_errors(folder):
         paths = folder / CA, folder / RUN_KEY, folder / RELAY / CERTIFICATE, folder / RELAY / KEY
         files = {path.name: path.read_bytes() for path in paths}
     if _is_submitted(folder, experiment):
@@ -318,14 +318,14 @@ def save(
             void.
         is_withdrawal: whether the user has asked to lock sites out.
     """
-    places = nodes.nodes_of(experiment)
+    addresses = nodes.nodes_of(experiment)
     sites = seats_of(experiment)
-    for site in sorted(passwords.keys() - {ORGANISER_ENTRY, MARKS, *sites}):
+    for site in sorted(passwords.keys() - {ORGANISER_ENTRY, MARKS_ENTRY, *sites}):
         del passwords[site]
         log.log(f"{site} has no seat any more; its invitation is void")
-    passwords.setdefault(MARKS, new_password())
+    passwords.setdefault(MARKS_ENTRY, new_password())
 
-    lines = nodes.users(experiment.name, places, places[0].place, [passwords.get(site, "") for site in sites])
+    lines = nodes.users(experiment.name, addresses, addresses[0].place, [passwords.get(site, "") for site in sites])
     users = {user: rules for _, user, *rules in map(str.split, lines.splitlines())}
     others = sorted(_inputs_by_name(folder).keys() - {experiment.name})
     for worker, site in enumerate(sites):
@@ -333,41 +333,56 @@ def save(
         users[user_of(worker)] += [rule for name in others for rule in nodes.key_rules(name, worker)]
         if site not in passwords:
             del users[user_of(worker)]
-    with using(folder):
+    with folder_errors(folder):
         submissions = QueueFolder(folder).submissions()
     for site in filter(passwords.__contains__, sites):
         rules = relay_queue.site_rules(site, submissions)
-        users[relay_queue.user_of(site)] = ["on", "resetpass", _digest(passwords[site]), *rules]
-    if others and not is_withdrawal and (moved := _locked_out(folder, users)):
+        users[relay_queue.user_of(site)] = ["on", "resetpass", _password_rule(passwords[site]), *rules]
+    if others and not is_withdrawal and (locked_out := _locked_out_sites(folder, users)):
         log.warn(
             f"warning: {experiment.name} shares its relay with {', '.join(others)}, and has different seats; this "
-            f"locks {moved} out of the other experiments; to run both, give each its own relay"
+            f"locks {locked_out} out of the other experiments; to run both, give each its own relay"
         )
     commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys", "acl", "client")]
-    users[ORGANISER_USER] = ["on", "resetpass", _digest(passwords[ORGANISER_ENTRY]), "allkeys", "-@all", *commands]
-    users[finish_marks.USER] = ["on", "resetpass", _digest(passwords[MARKS]), *finish_marks.RIGHTS]
+    users[ORGANISER_USER] = [
+        "on",
+        "resetpass",
+        _password_rule(passwords[ORGANISER_ENTRY]),
+        "allkeys",
+        "-@all",
+        *commands,
+    ]
+    users[finish_marks.USER] = ["on", "resetpass", _password_rule(passwords[MARKS_ENTRY]), *finish_marks.ACL_RULES]
 
     text = "".join(f"user {user} {' '.join(rules)}\n" for user, rules in users.items())
-    login = finish_marks.Login(NodeAddress(servers.HOST, places[0].port, places[0].database).url, passwords[MARKS])
-    with using(folder):
-        _update_address(places[0], folder, log)
+    login = finish_marks.Login(
+        NodeAddress(servers.HOST, addresses[0].port, addresses[0].database).url, passwords[MARKS_ENTRY]
+    )
+    with folder_errors(folder):
+        _update_address(addresses[0], folder, log)
         write_atomically(folder / PASSWORDS, json.dumps(passwords), mode=PRIVATE)
         write_atomically(folder / RELAY / nodes.USERS, text, mode=PRIVATE)
         write_atomically(folder / RELAY / finish_marks.LOGIN, msgspec.json.encode(login), mode=PRIVATE)
     return users
 
 
-def _locked_out(folder: Path, users: Mapping[str, list[str]]) -> str:
+def _locked_out_sites(folder: Path, users: Mapping[str, list[str]]) -> str:
     """The invited sites that would be locked out if the relay's ACL were replaced by `users`."""
-    with using(folder):
+    with folder_errors(folder):
         passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
         lines = (folder / RELAY / nodes.USERS).read_text().splitlines()
-    sites = {_digest(password): site for site, password in passwords.items() if site not in (ORGANISER_ENTRY, MARKS)}
-    held = [(user, rule) for _, user, *rules in map(str.split, lines) for rule in rules if rule in sites]
-    return ", ".join(dict.fromkeys(sites[digest] for user, digest in held if digest not in users.get(user, ())))
+    sites = {
+        _password_rule(password): site
+        for site, password in passwords.items()
+        if site not in (ORGANISER_ENTRY, MARKS_ENTRY)
+    }
+    password_rules = [(user, rule) for _, user, *rules in map(str.split, lines) for rule in rules if rule in sites]
+    return ", ".join(
+        dict.fromkeys(sites[digest] for user, digest in password_rules if digest not in users.get(user, ()))
+    )
 
 
-def _digest(password: str) -> str:
+def _password_rule(password: str) -> str:
     """A password's hash, as an ACL rule."""
     return f"#{hashlib.sha256(password.encode()).hexdigest()}"
 
@@ -378,7 +393,7 @@ def update_relay_users(
     """Replace the running relay's users by these. Raises UsageError: the relay does not answer."""
     address = NodeAddress(*nodes.nodes_of(experiment)[0].place)
     access = _access(folder, ORGANISER_USER, passwords[ORGANISER_ENTRY])
-    with using(folder):
+    with folder_errors(folder):
         client: Any = make_client(address.url, access)
     try:
         for _, user, *rules in (line.split() for line in client.acl_list()):
@@ -390,8 +405,8 @@ def update_relay_users(
         # The relay may be on another machine, with its own ACL file.
         client.acl_save()
     except redis.RedisError as error:
-        with in_degans_words():
-            cause = cause_of(error, address.url, access)
+        with degan_wording():
+            cause = diagnose(error, address.url, access)
         raise UsageError(
             f"the relay does not answer ({cause.seen}); the change applies once it starts with "
             f"{folder / RELAY / nodes.USERS}, so copy that file if the relay is on another machine"

@@ -95,23 +95,23 @@ def sha256(content: bytes) -> str:
 def sign(record: Submission | QueueIndex, key: Ed25519PrivateKey) -> bytes:
     """Sign a record; returns the signature followed by the record as JSON."""
     content = msgspec.json.encode(record)
-    return key.sign(_context(type(record)) + content) + content
+    return key.sign(_signing_prefix(type(record)) + content) + content
 
 
-def unverified(signed: bytes, kind: type[SignedT]) -> SignedT:
+def decode_unverified(signed: bytes, kind: type[SignedT]) -> SignedT:
     """Decode a locally stored record without checking its signature. Raises msgspec.DecodeError."""
     return msgspec.json.decode(signed[SIGNATURE_BYTES:], type=kind)
 
 
-def verified(signed: bytes, kind: type[SignedT], public_key: str, study: str) -> SignedT:
+def verify_record(signed: bytes, kind: type[SignedT], public_key: str, study: str) -> SignedT:
     """Verify and decode a record from the relay. Raises InvalidRecordError."""
     try:
         key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key))
-        key.verify(signed[:SIGNATURE_BYTES], _context(kind) + signed[SIGNATURE_BYTES:])
+        key.verify(signed[:SIGNATURE_BYTES], _signing_prefix(kind) + signed[SIGNATURE_BYTES:])
     except (InvalidSignature, ValueError):
         raise InvalidRecordError("it is forged or altered (the signature is not the organiser's)") from None
     try:
-        record = unverified(signed, kind)
+        record = decode_unverified(signed, kind)
     except msgspec.DecodeError as error:
         raise InvalidRecordError(f"it needs a newer degan ({error})") from None
     if record.study != study:
@@ -119,13 +119,13 @@ def verified(signed: bytes, kind: type[SignedT], public_key: str, study: str) ->
     return record
 
 
-def verified_submission(signed: bytes, number: int, public_key: str, study: str) -> Submission:
+def verify_submission(signed: bytes, number: int, public_key: str, study: str) -> Submission:
     """Verify and decode a submission, and check that it has this number. Raises InvalidRecordError."""
-    submission = verified(signed, Submission, public_key, study)
+    submission = verify_record(signed, Submission, public_key, study)
     if submission.number != number:
         raise InvalidRecordError(f"it is a replay of experiment {submission.number}")
     return submission
 
 
-def _context(kind: type) -> bytes:
+def _signing_prefix(kind: type) -> bytes:
     return b"degan index\n" if kind is QueueIndex else b"degan experiment\n"

@@ -28,10 +28,10 @@ from typing import Any, NamedTuple
 import degan.settings
 from degan.errors import UsageError
 from degan.reports import compare_data, cross_validation
-from degan.reports.text import duration, octets, or_dash, word
+from degan.reports.text import byte_size, duration, or_dash, word
 from degan.settings import code_option
 from degan.settings.loading import FILE as SETTINGS
-from degan.settings.schema.data import OF_SITES
+from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.runs import facts, lock, next_command
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
@@ -44,7 +44,7 @@ from launch.hosts import places
 from launch.interrupts import Interrupts
 from launch.local import pages
 from launch.local.dry_run import check_data
-from launch.local.plan import Commands, check_agreement
+from launch.local.plan import Commands, check_same_settings
 from launch.sweep import grid
 from launch.sweep.grid import GridPoint
 
@@ -108,7 +108,7 @@ class Sweep:
 
 def command(on: str, hosts: str | None, options: str, is_dry: bool, log: Log, **others: Any) -> int:
     """The `sweep` command. The remaining options are passed to `make`."""
-    sweep = make(way=way_of(on, hosts, options), **others)
+    sweep = make(way=make_launcher(on, hosts, options), **others)
     return dry(sweep, log) if is_dry else run(sweep, log)
 
 
@@ -133,17 +133,17 @@ def make(
         raise UsageError(f"--at-once {at_once}: expected a number of runs, 1 or more")
     if not grids:
         raise UsageError("sweep: give the settings that change, such as --grid mode.parts=1,4 --grid seed=1..3")
-    cells = grid.cells(grids)
+    points = grid.cells(grids)
     # If the grid sets the mode, the base settings are never trained, so they skip the checks for starting a run.
-    has_modes = any(setting.startswith("mode.name=") for setting in cells[0].settings)
+    has_modes = any(setting.startswith("mode.name=") for setting in points[0].settings)
     base = degan.settings.load(file, overrides, is_start=not has_modes, code=code)
-    for cell in cells:
-        degan.settings.load(file, [*overrides, *cell.settings], code=code)
+    for point in points:
+        degan.settings.load(file, [*overrides, *point.settings], code=code)
     folder = run_folder(out, f"{base.name}-sweep")
     lock.check_free(folder)
     _check_folder(folder, base, resume)
     code = code if has_modes else code_option.for_workers(code, base)
-    return Sweep(folder, base, cells, at_once, resume, code, way, commands or Commands())
+    return Sweep(folder, base, points, at_once, resume, code, way, commands or Commands())
 
 
 def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -> None:
@@ -152,7 +152,7 @@ def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -
         if not resume:
             raise UsageError(f"{folder} already holds a sweep; choose another --out, or resume it: --resume")
         before = degan.settings.load(folder / SETTINGS)
-        check_agreement(before, base, folder)
+        check_same_settings(before, base, folder)
         if before.run.steps != base.run.steps:
             # Runs that are finished are not touched again.
             raise UsageError(
@@ -164,15 +164,15 @@ def _check_folder(folder: Path, base: degan.settings.Experiment, resume: bool) -
         raise UsageError(f"{folder} exists and holds no sweep; choose another --out")
 
 
-def way_of(where: str, hosts: str | None, options: str) -> RunLauncher:
+def make_launcher(where: str, hosts: str | None, options: str) -> RunLauncher:
     """The launcher for `--on`, with its hosts and options. Raises UsageError."""
-    way = {way.command: way for way in (LOCAL, HOSTS, SLURM)}[where]
-    if (hosts is not None) != (way is HOSTS):
-        raise UsageError(f"--on {where}: {'give' if way is HOSTS else 'leave out'} --hosts")
-    if options and way is LOCAL:
+    launcher = {launcher.command: launcher for launcher in (LOCAL, HOSTS, SLURM)}[where]
+    if (hosts is not None) != (launcher is HOSTS):
+        raise UsageError(f"--on {where}: {'give' if launcher is HOSTS else 'leave out'} --hosts")
+    if options and launcher is LOCAL:
         raise UsageError("--with: needs --on hosts or --on slurm")
-    more = ["--hosts", hosts] if hosts is not None else []
-    return way._replace(options=(*way.options, *more, *processes.words_of("--with", options)))
+    host_args = ["--hosts", hosts] if hosts is not None else []
+    return launcher._replace(options=(*launcher.options, *host_args, *processes.split_args("--with", options)))
 
 
 @dataclass
@@ -209,7 +209,7 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
         raise UsageError(f"cannot write to {sweep.out}: {error.strerror or error}") from None
     log.log_to(sweep.out / LOG)
     finished = sweep.finished
-    waiting = deque(cell for cell in sweep.cells if cell.name not in finished)
+    waiting = deque(point for point in sweep.cells if point.name not in finished)
     log.log(f"{len(sweep.cells)} runs in {sweep.out}, {len(waiting)} to go, {sweep.at_once} at once")
     running: list[_RunningProcess] = []
     with Interrupts() as interrupts:
@@ -218,64 +218,70 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
                 while waiting and len(running) < sweep.at_once:
                     running.append(_start(sweep, waiting.popleft()))
                     log.write("stage", f"{running[-1].cell.name} begins")
-                for one in [one for one in running if one.process.poll() is not None]:
-                    running.remove(one)
-                    _note(sweep, one, log)
+                for child in [child for child in running if child.process.poll() is not None]:
+                    running.remove(child)
+                    _record_result(sweep, child, log)
                 interrupts.wait(processes.POLL_S)
             if interrupts.count:
                 log.log(f"{interrupts.name}: the runs save and exit; a second Ctrl-C kills them")
                 seen = interrupts.count
                 processes.stop(
-                    [one.process for one in running], signal.SIGINT, GRACE_S, lambda: interrupts.count > seen
+                    [child.process for child in running], signal.SIGINT, GRACE_S, lambda: interrupts.count > seen
                 )
         finally:
-            for one in running:
-                processes.kill(one.process)
+            for child in running:
+                processes.kill(child.process)
         if interrupts.count:
             log.log(f"to resume, run the same command with --resume; {len(sweep.finished)} runs are finished")
             return interrupts.exit_code
     return _conclude(sweep, log)
 
 
-def _start(sweep: Sweep, cell: GridPoint) -> _RunningProcess:
-    folder = sweep.folder(cell)
-    overrides = [part for setting in cell.settings for part in ("--set", setting)]
-    way = sweep.way
-    resume = way.resume if (folder / way.mark).exists() else ()
-    output = sweep.out / f"{cell.name}.log"
-    code = code_option.words(sweep.code)
-    words = [str(sweep.out / SETTINGS), "--out", str(folder), *overrides, *code, *way.options, *resume]
+def _start(sweep: Sweep, point: GridPoint) -> _RunningProcess:
+    folder = sweep.folder(point)
+    overrides = [part for setting in point.settings for part in ("--set", setting)]
+    launcher = sweep.way
+    resume = launcher.resume if (folder / launcher.mark).exists() else ()
+    output = sweep.out / f"{point.name}.log"
+    code = code_option.to_args(sweep.code)
+    args = [str(sweep.out / SETTINGS), "--out", str(folder), *overrides, *code, *launcher.options, *resume]
     with open(output, "wb") as file:
-        process = processes.start([*sweep.commands.launch, way.command, *words], file)
-    return _RunningProcess(cell, process, output, time.monotonic())
+        process = processes.start([*sweep.commands.launch, launcher.command, *args], file)
+    return _RunningProcess(point, process, output, time.monotonic())
 
 
-def _note(sweep: Sweep, one: _RunningProcess, log: Log) -> None:
+def _record_result(sweep: Sweep, child: _RunningProcess, log: Log) -> None:
     """Append an ended run to the journal."""
-    seconds = time.monotonic() - one.began_s
-    code = one.process.returncode
-    last = processes.last_lines(one.output, count=1) or [processes.how_it_ended(code)]
+    seconds = time.monotonic() - child.began_s
+    code = child.process.returncode
+    last = processes.last_lines(child.output, count=1) or [processes.describe_exit(code)]
     why = "" if code == 0 else last[0].strip().removeprefix("error: ")
-    line = {"run": one.cell.name, "settings": one.cell.settings, "code": code, "seconds": round(seconds, 1), "why": why}
+    line = {
+        "run": child.cell.name,
+        "settings": child.cell.settings,
+        "code": code,
+        "seconds": round(seconds, 1),
+        "why": why,
+    }
     with open(sweep.out / JOURNAL, "a", encoding="utf-8") as file:
         file.write(json.dumps(line) + "\n")
-    log.log(f"{one.cell.name} {'ended' if code == 0 else 'failed'} after {duration(seconds)}{': ' * bool(why)}{why}")
+    log.log(f"{child.cell.name} {'ended' if code == 0 else 'failed'} after {duration(seconds)}{': ' * bool(why)}{why}")
 
 
 def _conclude(sweep: Sweep, log: Log) -> int:
     """Print the table and the failures, and write the page."""
     finished = sweep.finished
-    done = [cell for cell in sweep.cells if cell.name in finished]
+    done = [point for point in sweep.cells if point.name in finished]
     if done:
         log.log(table(sweep, done))
     if len(done) > 1 and any(setting.startswith("data.fold=") for setting in done[0].settings):
-        _log_cross_validations([sweep.folder(cell) for cell in done], log)
-    whys = {line.get("run"): line.get("why") for line in sweep.journal()}
-    for cell in sweep.cells:
-        if cell.name not in finished:
-            log.error(f"{cell.name} failed: {whys.get(cell.name)}; its output is {sweep.out / cell.name}.log")
+        _log_cross_validations([sweep.folder(point) for point in done], log)
+    reasons = {line.get("run"): line.get("why") for line in sweep.journal()}
+    for point in sweep.cells:
+        if point.name not in finished:
+            log.error(f"{point.name} failed: {reasons.get(point.name)}; its output is {sweep.out / point.name}.log")
     if len(done) > 1:
-        pages.compare([sweep.folder(cell) for cell in done], sweep.out / PAGE, log)
+        pages.compare([sweep.folder(point) for point in done], sweep.out / PAGE, log)
     if len(done) < len(sweep.cells):
         log.log("to retry the failed runs, run the same command with --resume")
     elif line := next_command.after_finish(sweep.folder(done[0]), sweep.base, sweep.code):
@@ -292,7 +298,7 @@ def _log_cross_validations(folders: Sequence[Path], log: Log) -> None:
 
 def table(sweep: Sweep, done: Sequence[GridPoint]) -> str:
     """Tabulate each run: its worst worker's last and best metric value, the total bytes sent, and the time."""
-    rows = [["run", "", "last", "best", "sent", "time"], *(_row(sweep.folder(cell)) for cell in done)]
+    rows = [["run", "", "last", "best", "sent", "time"], *(_row(sweep.folder(point)) for point in done)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []
     for label, *cells in rows:
@@ -307,7 +313,7 @@ def _row(folder: Path) -> list[str]:
     except UsageError:
         # The user may have removed the folder of a finished run.
         return [folder.name, "", "-", "-", "-", "-"]
-    name = facts.principal(run) or ""
+    name = facts.primary_metric(run) or ""
     values = [point.value for point in facts.curve(run, name)]
     best = point.value if (point := facts.best(run, name)) else None
     return [
@@ -315,7 +321,7 @@ def _row(folder: Path) -> list[str]:
         word(name) if name else "",
         or_dash(values[-1] if values else None),
         or_dash(best),
-        or_dash(facts.total(run, "sent_bytes") or None, octets),
+        or_dash(facts.total(run, "sent_bytes") or None, byte_size),
         or_dash(facts.seconds(run) or None, duration),
     ]
 
@@ -323,12 +329,12 @@ def _row(folder: Path) -> list[str]:
 def dry(sweep: Sweep, log: Log) -> int:
     """Print the runs without running them. Raises UsageError: a local sweep's data cannot be read."""
     swept = {setting.partition("=")[0] for setting in sweep.cells[0].settings}
-    has_files = sweep.base.data.name in OF_SITES or sweep.base.data.root
+    has_files = sweep.base.data.name in SITE_DATASETS or sweep.base.data.root
     if sweep.way.command == LOCAL.command and has_files and not swept & {"data", "data.name", "data.root"}:
         check_data(
             degan.settings.changed(sweep.base, mode={"name": "local"}, privacy={}), sweep.code, sweep.commands, log
         )
     finished = sweep.finished
-    for cell in sweep.cells:
-        log.show(f"{cell.name}{' (finished)' if cell.name in finished else ''}")
+    for point in sweep.cells:
+        log.show(f"{point.name}{' (finished)' if point.name in finished else ''}")
     return 0

@@ -9,8 +9,8 @@ import threading
 import time
 from collections.abc import Callable
 
-# For QUIET_S after a logged recovery, a new outage is only counted, unless it lasts LONG_S.
-QUIET_S, LONG_S = 10.0, 2.0
+# For QUIET_PERIOD_S after a logged recovery, a new outage is only counted, unless it lasts LONG_OUTAGE_S.
+QUIET_PERIOD_S, LONG_OUTAGE_S = 10.0, 2.0
 
 
 class Outage:
@@ -23,14 +23,14 @@ class Outage:
     """
 
     def __init__(self, what: str, log: Callable[[str], None], now: Callable[[], float] = time.monotonic):
-        self._what = what
+        self._server_name = what
         self._log = log
         self._now = now
         self._lock = threading.Lock()
         self._since: float | None = None
         self._is_logged = False
         self._quiet_until = float("-inf")
-        self._uncounted = 0
+        self._unlogged_outages = 0
 
     @property
     def is_on(self) -> bool:
@@ -47,14 +47,14 @@ class Outage:
             now = self._now()
             if self._since is None:
                 self._since = now
-            if self._is_logged or (now < self._quiet_until and now - self._since < LONG_S):
+            if self._is_logged or (now < self._quiet_until and now - self._since < LONG_OUTAGE_S):
                 return
             self._is_logged = True
-            more = f" ({self._uncounted} short outages before this one)" if self._uncounted else ""
-            self._uncounted = 0
+            more = f" ({self._unlogged_outages} short outages before this one)" if self._unlogged_outages else ""
+            self._unlogged_outages = 0
         self._log(line + more)
 
-    def succeeds(self) -> None:
+    def record_success(self) -> None:
         """Record a successful command."""
         if self._since is None:
             return
@@ -65,8 +65,8 @@ class Outage:
             was_logged = self._is_logged
             self._since = None
             self._is_logged = False
-            self._uncounted += not was_logged
+            self._unlogged_outages += not was_logged
             if was_logged:
-                self._quiet_until = self._now() + QUIET_S
+                self._quiet_until = self._now() + QUIET_PERIOD_S
         if was_logged:
-            self._log(f"{self._what} answers again, after {lasted_s:.1f} s")
+            self._log(f"{self._server_name} answers again, after {lasted_s:.1f} s")

@@ -22,9 +22,9 @@ import numpy as np
 
 NAMES = ("sign_flip", "scale", "constant", "small_enough", "nan")
 SCALE = 100.0
-CONSTANT = 10.0
+CONSTANT_NORM_FACTOR = 10.0
 Z = 1.5
-REMEMBERED = 8
+HISTORY_LENGTH = 8
 
 
 class Attack:
@@ -39,29 +39,29 @@ class Attack:
             raise ValueError(f"unknown attack {name!r}; expected one of {', '.join(NAMES)}")
         self.name = name
         # The last honest values, for `small_enough`.
-        self._seen: deque[np.ndarray] = deque(maxlen=REMEMBERED)
+        self._history: deque[np.ndarray] = deque(maxlen=HISTORY_LENGTH)
 
     def __call__(self, values: np.ndarray) -> np.ndarray:
         """Return the vector to send instead of `values`, float32 of any shape."""
         with np.errstate(over="ignore", invalid="ignore"):
             match self.name:
                 case "sign_flip":
-                    return _times(values, -1)
+                    return _multiply(values, -1)
                 case "scale":
-                    return _times(values, SCALE)
+                    return _multiply(values, SCALE)
                 case "constant":
-                    return np.full_like(values, CONSTANT * float(np.sqrt(np.mean(np.square(values)))))
+                    return np.full_like(values, CONSTANT_NORM_FACTOR * float(np.sqrt(np.mean(np.square(values)))))
                 case "nan":
                     return np.full_like(values, np.nan)
                 case _:
                     return self._small_enough(values)
 
     def _small_enough(self, values: np.ndarray) -> np.ndarray:
-        self._seen.append(values.copy())
-        small: np.ndarray = np.mean(self._seen, axis=0) - np.float32(Z) * np.std(self._seen, axis=0)
+        self._history.append(values.copy())
+        small: np.ndarray = np.mean(self._history, axis=0) - np.float32(Z) * np.std(self._history, axis=0)
         return small
 
 
-def _times(values: np.ndarray, factor: float) -> np.ndarray:
+def _multiply(values: np.ndarray, factor: float) -> np.ndarray:
     product: np.ndarray = values * np.float32(factor)
     return product

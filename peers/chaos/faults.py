@@ -35,25 +35,25 @@ from dataclasses import dataclass
 from peers.chaos.attacks import NAMES as ATTACKS
 from peers.errors import SetupError
 
-VARIABLE = "DEGAN_FAULTS"
+ENV_VARIABLE = "DEGAN_FAULTS"
 BEGIN, SAVING = "", "saving"
 WIRE_HOOKS = ("before_publish", "between_chunks", "after_publish")
 HOOKS = (*WIRE_HOOKS, "before_apply", SAVING)
 
 SIGNALS = ("kill", "term", "int", "usr1")
-DISK = ("disk_full", "torn")
-# STANDING actions may be given without a step. LASTING actions stay in effect from their step on.
-STANDING = ("slow", "nan", "attack", *DISK)
+DISK_ACTIONS = ("disk_full", "torn")
+# STEP_OPTIONAL_ACTIONS actions may be given without a step. LASTING actions stay in effect from their step on.
+STEP_OPTIONAL_ACTIONS = ("slow", "nan", "attack", *DISK_ACTIONS)
 LASTING = ("slow", "attack")
-WORKER_ACTIONS = (*SIGNALS, "stop", *STANDING)
+WORKER_ACTIONS = (*SIGNALS, "stop", *STEP_OPTIONAL_ACTIONS)
 REDIS_ACTIONS = ("restart", "kill", "stop", "full", "back")
 # The random actions that target a Redis, with their names in the script. All others target a worker.
-DRAWN_REDIS = {"restart": "restart", "redis_kill": "kill", "redis_stop": "stop"}
-DRAWN = ("kill", "term", "stop", "nan", *DISK, *DRAWN_REDIS)
+RANDOM_REDIS_ACTIONS = {"restart": "restart", "redis_kill": "kill", "redis_stop": "stop"}
+RANDOM_ACTIONS = ("kill", "term", "stop", "nan", *DISK_ACTIONS, *RANDOM_REDIS_ACTIONS)
 
 _ITEM = re.compile(r"(?P<who>w|redis)(?P<number>\d{1,6})(@step(?P<step>\d{1,12})(\.(?P<hook>\w+))?)?:(?P<what>.+)")
 _SECONDS = re.compile(r"\d+(\.\d+)?s")
-SHAPE = "WHO[@stepN[.HOOK]]:ACTION[:ARGUMENT] with WHO wN or redisN"
+ITEM_SYNTAX = "WHO[@stepN[.HOOK]]:ACTION[:ARGUMENT] with WHO wN or redisN"
 
 
 @dataclass(frozen=True)
@@ -84,8 +84,8 @@ class Fault:
     @property
     def seconds(self) -> float | None:
         """How long the fault lasts; None if the script gives no duration."""
-        found = [word for word in self.arguments if _SECONDS.fullmatch(word)]
-        return float(found[0][:-1]) if found else None
+        durations = [word for word in self.arguments if _SECONDS.fullmatch(word)]
+        return float(durations[0][:-1]) if durations else None
 
     @property
     def factor(self) -> float:
@@ -151,11 +151,11 @@ class Faults:
         faults: list[Fault] = []
         for item in filter(None, (part.strip() for part in text.split(","))):
             if item.startswith("random"):
-                faults += _drawn(item, workers)
+                faults += _expand_random(item, workers)
                 continue
-            fault = _parsed(item)
+            fault = _parse_item(item)
             if workers is not None and fault.number >= workers:
-                raise _wrong(item, f"a number from 0 to {workers - 1}")
+                raise _item_error(item, f"a number from 0 to {workers - 1}")
             faults.append(fault)
         return cls(tuple(faults))
 
@@ -182,60 +182,60 @@ def attack_of(text: str, worker: int) -> str | None:
     return faults[-1].arguments[0] if faults else None
 
 
-def _wrong(item: str, expected: str) -> SetupError:
-    return SetupError(f"{VARIABLE}: {item!r}: expected {expected}")
+def _item_error(item: str, expected: str) -> SetupError:
+    return SetupError(f"{ENV_VARIABLE}: {item!r}: expected {expected}")
 
 
-def _parsed(item: str) -> Fault:
+def _parse_item(item: str) -> Fault:
     match = _ITEM.fullmatch(item)
     if match is None:
-        raise _wrong(item, SHAPE)
+        raise _item_error(item, ITEM_SYNTAX)
     is_redis = match["who"] == "redis"
     step = match["step"]
     hook = match["hook"] or BEGIN
     action, *arguments = match["what"].split(":")
     allowed = REDIS_ACTIONS if is_redis else WORKER_ACTIONS
     if action not in allowed:
-        raise _wrong(item, f"one of the actions {', '.join(allowed)}")
-    if step is None and (is_redis or action not in STANDING):
-        raise _wrong(item, f"a step, as in {match['who']}{match['number']}@step12:{action}")
+        raise _item_error(item, f"one of the actions {', '.join(allowed)}")
+    if step is None and (is_redis or action not in STEP_OPTIONAL_ACTIONS):
+        raise _item_error(item, f"a step, as in {match['who']}{match['number']}@step12:{action}")
     if step is not None and action == "attack":
-        raise _wrong(item, "no step, because an attack applies from the start")
-    if action in DISK:
+        raise _item_error(item, "no step, because an attack applies from the start")
+    if action in DISK_ACTIONS:
         hook = hook or SAVING
         if hook != SAVING:
-            raise _wrong(item, f"{action} at the hook {SAVING}")
-    elif hook and (is_redis or action in STANDING):
-        raise _wrong(item, f"no hook: {action} is due when the step begins")
+            raise _item_error(item, f"{action} at the hook {SAVING}")
+    elif hook and (is_redis or action in STEP_OPTIONAL_ACTIONS):
+        raise _item_error(item, f"no hook: {action} is due when the step begins")
     elif hook and hook not in HOOKS:
-        raise _wrong(item, f"one of the hooks {', '.join(HOOKS)}")
+        raise _item_error(item, f"one of the hooks {', '.join(HOOKS)}")
     _check_arguments(item, action, arguments)
     return Fault(is_redis, int(match["number"]), None if step is None else int(step), hook, action, tuple(arguments))
 
 
 def _check_arguments(item: str, action: str, arguments: list[str]) -> None:
     expected = "no argument"
-    is_right = not arguments
+    is_valid = not arguments
     match action:
         case "stop":
             expected = "seconds, as in stop:8s"
-            is_right = len(arguments) == 1 and _are_seconds(arguments)
+            is_valid = len(arguments) == 1 and _are_seconds(arguments)
         case "slow":
             expected = "a factor of at least 1, as in slow:10"
-            is_right = len(arguments) == 1 and _is_factor(arguments[0])
+            is_valid = len(arguments) == 1 and _is_factor(arguments[0])
         case "attack":
             expected = f"one of the attacks {', '.join(ATTACKS)}"
-            is_right = len(arguments) == 1 and arguments[0] in ATTACKS
+            is_valid = len(arguments) == 1 and arguments[0] in ATTACKS
         case "full":
             expected = "bytes, as in full:1000000 or full:1000000:20s"
-            is_right = 1 <= len(arguments) <= 2 and _is_size(arguments[0]) and _are_seconds(arguments[1:])
+            is_valid = 1 <= len(arguments) <= 2 and _is_size(arguments[0]) and _are_seconds(arguments[1:])
         case "restart" | "kill" if arguments:
             # A killed worker cannot restart itself, so it takes no duration.
             is_redis = item.startswith("redis")
             expected = f"nothing or seconds, as in {action}:8s" if is_redis else expected
-            is_right = is_redis and len(arguments) == 1 and _are_seconds(arguments)
-    if not is_right:
-        raise _wrong(item, expected)
+            is_valid = is_redis and len(arguments) == 1 and _are_seconds(arguments)
+    if not is_valid:
+        raise _item_error(item, expected)
 
 
 def _are_seconds(words: list[str]) -> bool:
@@ -250,35 +250,35 @@ def _is_size(word: str) -> bool:
     return bool(re.fullmatch(r"[1-9]\d{0,17}", word))
 
 
-def _drawn(item: str, workers: int | None) -> list[Fault]:
+def _expand_random(item: str, workers: int | None) -> list[Fault]:
     """Expand a `random` item."""
-    shape = "random:seed=N:every=STEPS:actions=A+B:until=STEP"
-    words = dict(word.partition("=")[::2] for word in item.split(":")[1:])
-    numbers = {name: words.get(name, "") for name in ("seed", "every", "until")}
-    if words.keys() != {*numbers, "actions"} or not all(re.fullmatch(r"\d{1,9}", word) for word in numbers.values()):
-        raise _wrong(item, shape)
+    syntax = "random:seed=N:every=STEPS:actions=A+B:until=STEP"
+    options = dict(word.partition("=")[::2] for word in item.split(":")[1:])
+    numbers = {name: options.get(name, "") for name in ("seed", "every", "until")}
+    if options.keys() != {*numbers, "actions"} or not all(re.fullmatch(r"\d{1,9}", word) for word in numbers.values()):
+        raise _item_error(item, syntax)
     if not workers:
-        raise _wrong(item, "a number of workers to draw from")
-    actions = words["actions"].split("+")
+        raise _item_error(item, "a number of workers to draw from")
+    actions = options["actions"].split("+")
     every = int(numbers["every"])
-    if unknown := [action for action in actions if action not in DRAWN]:
-        raise _wrong(item, f"actions of {', '.join(DRAWN)}, not {unknown[0]!r}")
+    if unknown := [action for action in actions if action not in RANDOM_ACTIONS]:
+        raise _item_error(item, f"actions of {', '.join(RANDOM_ACTIONS)}, not {unknown[0]!r}")
     if not every:
-        raise _wrong(item, "every= of at least 1")
+        raise _item_error(item, "every= of at least 1")
     # A string seed gives the same numbers in every version of Python.
-    draw = random.Random(f"degan faults {numbers['seed']}")
+    rng = random.Random(f"degan faults {numbers['seed']}")
     steps = range(every, int(numbers["until"]) + 1, every)
-    return [_draw_one(draw, draw.choice(actions), step, workers) for step in steps]
+    return [_draw_one(rng, rng.choice(actions), step, workers) for step in steps]
 
 
-def _draw_one(draw: random.Random, action: str, step: int, workers: int) -> Fault:
-    number = draw.randrange(workers)
-    seconds = f"{draw.randint(1, 8)}s"
-    if action in DRAWN_REDIS:
-        return Fault(True, number, step, BEGIN, DRAWN_REDIS[action], (seconds,))
-    hook = draw.choice((BEGIN, *WIRE_HOOKS, "before_apply"))
-    if action in DISK:
+def _draw_one(rng: random.Random, action: str, step: int, workers: int) -> Fault:
+    number = rng.randrange(workers)
+    seconds = f"{rng.randint(1, 8)}s"
+    if action in RANDOM_REDIS_ACTIONS:
+        return Fault(True, number, step, BEGIN, RANDOM_REDIS_ACTIONS[action], (seconds,))
+    hook = rng.choice((BEGIN, *WIRE_HOOKS, "before_apply"))
+    if action in DISK_ACTIONS:
         hook = SAVING
-    elif action in STANDING:
+    elif action in STEP_OPTIONAL_ACTIONS:
         hook = BEGIN
     return Fault(False, number, step, hook, action, (seconds,) if action == "stop" else ())

@@ -49,36 +49,36 @@ class FaultyBus:
 
     def post(self, round: int, entries: Entries, kept: int, board: str = "") -> None:
         def injecting() -> Iterator[tuple[bytes, Buffer]]:
-            self._at(round, "before_publish")
+            self._fire_hook(round, "before_publish")
             for index, entry in enumerate(entries):
                 if index == 1:
-                    self._at(round, "between_chunks")
+                    self._fire_hook(round, "between_chunks")
                 yield entry
 
         self._bus.post(round, injecting(), kept, board)
-        self._at(round, "after_publish")
+        self._fire_hook(round, "after_publish")
 
-    def _inject_around(self, log: Callable[[Entries], None], entries: Entries) -> None:
+    def _inject_around(self, write: Callable[[Entries], None], entries: Entries) -> None:
         rest = iter(entries)
         first = list(itertools.islice(rest, 1))
-        step = _round(first[0][0]) if first else 0
-        self._at(step, "before_publish")
+        step = _header_round(first[0][0]) if first else 0
+        self._fire_hook(step, "before_publish")
         second = list(itertools.islice(rest, 1))
         between = self._plan.due(step, "between_chunks") if second else []
         if between:
-            log(first)
+            write(first)
             first = []
             for fault in between:
                 self._act(fault)
-        log(itertools.chain(first, second, rest))
-        self._at(step, "after_publish")
+        write(itertools.chain(first, second, rest))
+        self._fire_hook(step, "after_publish")
 
-    def _at(self, step: int, hook: str) -> None:
+    def _fire_hook(self, step: int, hook: str) -> None:
         for fault in self._plan.due(step, hook):
             self._act(fault)
 
 
-def _round(header: bytes) -> int:
+def _header_round(header: bytes) -> int:
     return int(msgpack.unpackb(header)["r"])
 
 

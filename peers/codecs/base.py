@@ -60,7 +60,7 @@ class Codec(abc.ABC):
         """
 
     @abc.abstractmethod
-    def encode_and_keep(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
+    def encode_with_feedback(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
         """Encode `values + kept` with error feedback, leaving the encoding error in `kept`.
 
         A non-finite value is sent, so that the receiver sees it, but its residual is zeroed, so that it is sent once.
@@ -71,7 +71,7 @@ class Codec(abc.ABC):
         """
 
 
-def round_off(codec: Codec, values: np.ndarray) -> np.ndarray:
+def round_trip(codec: Codec, values: np.ndarray) -> np.ndarray:
     """Round-trip float32 (size,) through the codec in place, and return the same array."""
     if not codec.is_exact:
         for start in range(0, values.size, codec.chunk_values):

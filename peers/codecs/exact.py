@@ -8,7 +8,7 @@ from peers.codecs.base import Codec, as_bytes
 from peers.types import Buffer
 
 # Each entry wakes Redis, the reader, and Redis again, so fewer entries are faster. Larger ones gained nothing.
-RAW_BYTES = 1024 * 1024
+RAW_CHUNK_BYTES = 1024 * 1024
 
 
 class Raw(Codec):
@@ -16,7 +16,7 @@ class Raw(Codec):
 
     name = "raw"
     is_exact = True
-    chunk_values = RAW_BYTES // 4
+    chunk_values = RAW_CHUNK_BYTES // 4
 
     def encoded_bytes(self, count: int) -> int:
         return 4 * count
@@ -24,7 +24,7 @@ class Raw(Codec):
     def encode(self, values: np.ndarray) -> Buffer:
         return as_bytes(np.ascontiguousarray(values, dtype="<f4"))
 
-    def encode_and_keep(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
+    def encode_with_feedback(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
         with np.errstate(over="ignore", invalid="ignore"):
             values = np.add(values, kept)
         kept[:] = 0

@@ -25,21 +25,21 @@ class ErrorFeedback:
 
     def __init__(self, codec: Codec, size: int):
         self.codec = codec
-        self._kept = None if codec.is_exact else np.zeros(size, dtype=np.float32)
+        self._residual = None if codec.is_exact else np.zeros(size, dtype=np.float32)
         self._scratch = np.empty(0 if codec.is_exact else min(size, codec.chunk_values), dtype=np.float32)
 
     def encode(self, chunk: Slice, values: np.ndarray) -> Buffer:
         """Encode the float32 (chunk.size,) values at `chunk` of the vector, without modifying them."""
-        if self._kept is None:
+        if self._residual is None:
             return self.codec.encode(values)
-        kept = self._kept[chunk.start : chunk.stop]
+        residual = self._residual[chunk.start : chunk.stop]
         scratch = self._scratch[: chunk.size]
-        return self.codec.at(chunk).encode_and_keep(values, kept, scratch)
+        return self.codec.at(chunk).encode_with_feedback(values, residual, scratch)
 
     def state(self) -> np.ndarray:
         """Return a copy of the residual: float32 (size,), or (0,) for an exact codec."""
-        return np.zeros(0, dtype=np.float32) if self._kept is None else self._kept.copy()
+        return np.zeros(0, dtype=np.float32) if self._residual is None else self._residual.copy()
 
     def load_state(self, values: np.ndarray) -> None:
-        if self._kept is not None and values.size:
-            self._kept[:] = values
+        if self._residual is not None and values.size:
+            self._residual[:] = values

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 
 from peers.codecs.base import Codec, as_bytes, zero_non_finite
-from peers.codecs.exact import RAW_BYTES
+from peers.codecs.exact import RAW_CHUNK_BYTES
 from peers.types import Buffer
 
 # numpy has no bfloat16, so it is stored as uint16.
@@ -47,7 +47,7 @@ class Half(Codec):
     """
 
     # The same as for the raw codec.
-    chunk_values = RAW_BYTES // 4
+    chunk_values = RAW_CHUNK_BYTES // 4
 
     def __init__(self, name: str, cast: Cast = numpy_cast):
         self.name = name
@@ -63,28 +63,28 @@ class Half(Codec):
     def encode(self, values: np.ndarray) -> Buffer:
         return as_bytes(self._write(values)[0])
 
-    def encode_and_keep(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
+    def encode_with_feedback(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
         scratch = np.empty_like(kept) if scratch is None else scratch
         with np.errstate(over="ignore", invalid="ignore"):
             np.add(values, kept, out=kept)
-            written, is_finite = self._write(kept)
-            self._cast(written, scratch)
+            halves, is_finite = self._write(kept)
+            self._cast(halves, scratch)
             np.subtract(kept, scratch, out=kept)
         if not is_finite:
             zero_non_finite(kept)
-        return as_bytes(written)
+        return as_bytes(halves)
 
     def _write(self, values: np.ndarray) -> tuple[np.ndarray, bool]:
         """Return the values in half precision, and whether all are finite."""
-        written = np.empty(values.size, dtype=self._dtype)
-        self._cast(values, written)
-        bits = written.view("<u2")
+        halves = np.empty(values.size, dtype=self._dtype)
+        self._cast(values, halves)
+        bits = halves.view("<u2")
         # Checking for non-finite values (the largest codes of either sign) is cheaper than clipping every value.
         is_finite = bits.max(initial=0) < 0x8000 | self._infinity and bits.view("<i2").max(initial=0) < self._infinity
         if not is_finite:
             bits[(bits & 0x7FFF == self._infinity) & np.isfinite(values)] -= 1
             bits[np.isnan(values)] = self._nan
-        return written, bool(is_finite)
+        return halves, bool(is_finite)
 
     def decode(self, payload: Buffer, out: np.ndarray) -> None:
         self._cast(np.frombuffer(payload, dtype=self._dtype), out)

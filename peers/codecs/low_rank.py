@@ -30,11 +30,11 @@ from peers.types import Buffer, Slice
 
 RANKS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
 # Codes are in [-7, 7], and are stored with an offset of 8.
-TOP, ZERO = 7, 8
+MAX_CODE, ZERO_POINT = 7, 8
 # The two codes of a byte, (256, 2).
-CODES = np.stack([np.arange(256) >> 4, np.arange(256) & 15], axis=1).astype(np.float32) - ZERO
+CODES = np.stack([np.arange(256) >> 4, np.arange(256) & 15], axis=1).astype(np.float32) - ZERO_POINT
 # Tensors are added to a chunk until it has at least this many values.
-PIECE_VALUES = CHUNK_BYTES
+MIN_CHUNK_VALUES = CHUNK_BYTES
 
 
 class MatrixSpan(NamedTuple):
@@ -67,7 +67,7 @@ class LowRank(Codec):
         self._rank = rank
         self._int8 = Int8()
         # Keeps a sum of `rank` products of two codes, one of them shifted, within 2^24.
-        self._most_shift = int(math.log2(2**24 / (rank * ZERO * ZERO)))
+        self._max_shift = int(math.log2(2**24 / (rank * ZERO_POINT * ZERO_POINT)))
         self._matrices: list[MatrixSpan] = []
         others = [np.arange(0)]
         start = 0
@@ -81,7 +81,7 @@ class LowRank(Codec):
                 others.append(np.arange(start, start + size))
             start += size
         self.chunk_values = start
-        self._others = np.concatenate(others)
+        self._int8_indices = np.concatenate(others)
 
     @functools.cached_property
     def _pieces(self) -> dict[Slice, LowRank]:
@@ -91,7 +91,7 @@ class LowRank(Codec):
         for index, shape in enumerate(self._shapes, 1):
             shapes.append(shape)
             size = sum(map(math.prod, shapes))
-            if size >= PIECE_VALUES or index == len(self._shapes):
+            if size >= MIN_CHUNK_VALUES or index == len(self._shapes):
                 pieces[Slice(start, start + size)] = LowRank(shapes, self._rank)
                 start += size
                 shapes = []
@@ -109,14 +109,14 @@ class LowRank(Codec):
         return 4 + self._rank + -(-self._rank * (matrix.rows + matrix.columns) // 2)
 
     def encoded_bytes(self, count: int) -> int:
-        return sum(map(self._matrix_bytes, self._matrices)) + self._int8.encoded_bytes(self._others.size)
+        return sum(map(self._matrix_bytes, self._matrices)) + self._int8.encoded_bytes(self._int8_indices.size)
 
     def encode(self, values: np.ndarray) -> Buffer:
-        matrices = [self._write(values[place.start : place.stop].reshape(place.rows, -1)) for place in self._matrices]
-        others = np.frombuffer(self._int8.encode(values[self._others]), np.uint8)
+        matrices = [self._write(values[span.start : span.stop].reshape(span.rows, -1)) for span in self._matrices]
+        others = np.frombuffer(self._int8.encode(values[self._int8_indices]), np.uint8)
         return as_bytes(np.concatenate([*matrices, others]))
 
-    def encode_and_keep(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
+    def encode_with_feedback(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
         with np.errstate(over="ignore", invalid="ignore"):
             values = np.add(values, kept, out=scratch)
             payload = self.encode(values)
@@ -137,44 +137,46 @@ class LowRank(Codec):
             if not np.isfinite(largest):
                 scale = np.float32(np.nan)
             elif largest >= np.finfo(np.float32).tiny:
-                rest = matrix / largest
+                remainder = matrix / largest
                 unit = np.float32(0)
                 # The second half of the pairs approximates the residual of the quantised first half.
                 for half in np.array_split(np.arange(rank), min(rank, 2)):
-                    left, right, halved, unit = coded(rest, half.size, unit)
+                    left, right, halvings, unit = quantise_factors(remainder, half.size, unit)
                     # Zero the pairs that are too small for the range of the shifts.
-                    left[halved > self._most_shift] = 0
-                    halved = np.minimum(halved, self._most_shift)
-                    rest -= (left * np.exp2(-halved)[:, None] * unit).astype(np.float32).T @ right
+                    left[halvings > self._max_shift] = 0
+                    halvings = np.minimum(halvings, self._max_shift)
+                    remainder -= (left * np.exp2(-halvings)[:, None] * unit).astype(np.float32).T @ right
                     lefts[half] = left
                     rights[half] = right
-                    shifts[half] = self._most_shift - halved
-                scale = np.float32(largest * unit * 2.0**-self._most_shift)
+                    shifts[half] = self._max_shift - halvings
+                scale = np.float32(largest * unit * 2.0**-self._max_shift)
         codes = np.concatenate([lefts, rights], axis=None)
         # Two codes per byte; an odd count is padded with a zero.
-        codes = np.append(codes, np.zeros(codes.size % 2)) + ZERO
+        codes = np.append(codes, np.zeros(codes.size % 2)) + ZERO_POINT
         codes = codes.astype(np.uint8)
         return np.concatenate([np.array([scale], "<f4").view(np.uint8), shifts, codes[::2] << 4 | codes[1::2]])
 
     def decode(self, payload: Buffer, out: np.ndarray) -> None:
-        read = np.frombuffer(payload, np.uint8)
+        octets = np.frombuffer(payload, np.uint8)
         rank = self._rank
         for matrix in self._matrices:
-            scale, shifts, codes, read = np.split(read, [4, 4 + rank, self._matrix_bytes(matrix)])
+            scale, shifts, codes, octets = np.split(octets, [4, 4 + rank, self._matrix_bytes(matrix)])
             columns = CODES[codes].reshape(-1)
             lefts = columns[: rank * matrix.rows].reshape(rank, -1)
             rights = columns[lefts.size :][: rank * matrix.columns].reshape(rank, -1)
-            factors = np.exp2(np.minimum(shifts, self._most_shift), dtype=np.float32)
+            factors = np.exp2(np.minimum(shifts, self._max_shift), dtype=np.float32)
             product = out[matrix.start : matrix.stop]
             np.matmul(lefts.T, rights * factors[:, None], out=product.reshape(matrix.rows, -1))
             with np.errstate(over="ignore", invalid="ignore"):
                 product *= scale.view("<f4")[0]
-        others = np.empty(self._others.size, np.float32)
-        self._int8.decode(read.data, others)
-        out[self._others] = others
+        others = np.empty(self._int8_indices.size, np.float32)
+        self._int8.decode(octets.data, others)
+        out[self._int8_indices] = others
 
 
-def coded(matrix: np.ndarray, rank: int, unit: np.float32) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.float32]:
+def quantise_factors(
+    matrix: np.ndarray, rank: int, unit: np.float32
+) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.float32]:
     """Compute and quantise the top `rank` pairs of singular vectors of a matrix.
 
     Args:
@@ -185,30 +187,30 @@ def coded(matrix: np.ndarray, rank: int, unit: np.float32) -> tuple[np.ndarray, 
         the left codes (rank, rows); the right codes (rank, columns); each pair's step as a number of halvings of the
         unit (rank,); and the unit.
     """
-    left, right = strongest(matrix, rank)
+    left, right = randomised_svd_factors(matrix, rank)
     # A pair's step is the product of its columns' steps.
-    steps = np.abs(left).max(axis=0) / TOP, np.abs(right).max(axis=0) / TOP
+    steps = np.abs(left).max(axis=0) / MAX_CODE, np.abs(right).max(axis=0) / MAX_CODE
     pairs = np.maximum(steps[0] * steps[1], np.finfo(np.float32).tiny)
     unit = unit or pairs.max()
-    halved = np.maximum(np.floor(np.log2(unit / pairs)), 0)
+    halvings = np.maximum(np.floor(np.log2(unit / pairs)), 0)
     left_steps = np.where(steps[0] > 0, steps[0], 1)
     lefts = left / left_steps
-    rights = right * left_steps / (unit * np.exp2(-halved))
-    lefts, rights = (np.clip(np.rint(codes.T), -TOP, TOP) for codes in (lefts, rights))
-    return lefts, rights, halved, unit
+    rights = right * left_steps / (unit * np.exp2(-halvings))
+    lefts, rights = (np.clip(np.rint(codes.T), -MAX_CODE, MAX_CODE) for codes in (lefts, rights))
+    return lefts, rights, halvings, unit
 
 
-def strongest(matrix: np.ndarray, rank: int) -> tuple[np.ndarray, np.ndarray]:
+def randomised_svd_factors(matrix: np.ndarray, rank: int) -> tuple[np.ndarray, np.ndarray]:
     """Return the factors of a rank-`rank` approximation, (rows, rank) and (columns, rank)."""
-    right = matrix.T @ (matrix @ start_of(matrix.shape[1], rank))
-    left = orthonormal(matrix @ right)
+    right = matrix.T @ (matrix @ random_projection(matrix.shape[1], rank))
+    left = orthonormalise(matrix @ right)
     right = matrix.T @ left
     # Rotate to singular vectors, so that each pair has its own magnitude.
     _, rotation = np.linalg.eigh(right.T @ right)
     return left @ rotation, right @ rotation
 
 
-def orthonormal(columns: np.ndarray) -> np.ndarray:
+def orthonormalise(columns: np.ndarray) -> np.ndarray:
     """Return an orthonormal basis of the columns' span, float32 (rows, rank), zero-padded if it is rank-deficient."""
     exact = columns.astype(np.float64)
     eigenvalues, rotation = np.linalg.eigh(exact.T @ exact)
@@ -220,6 +222,6 @@ def orthonormal(columns: np.ndarray) -> np.ndarray:
 
 
 @functools.cache
-def start_of(columns: int, rank: int) -> np.ndarray:
+def random_projection(columns: int, rank: int) -> np.ndarray:
     """Return the fixed random start vectors for matrices of this width, float32 (columns, rank)."""
     return np.random.default_rng(columns).standard_normal((columns, rank), dtype=np.float32)

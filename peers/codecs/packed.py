@@ -13,7 +13,7 @@ from peers.codecs.quantised import Int8
 from peers.errors import MessageError
 from peers.types import Buffer
 
-LEVEL = 1
+ZSTD_LEVEL = 1
 
 
 class PackedInt8(Int8):
@@ -28,23 +28,23 @@ class PackedInt8(Int8):
         return size <= self.encoded_bytes(count)
 
     def encode(self, values: np.ndarray) -> Buffer:
-        return pack(super().encode(values))
+        return compress(super().encode(values))
 
-    def encode_and_keep(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
-        return pack(super().encode_and_keep(values, kept, scratch))
+    def encode_with_feedback(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
+        return compress(super().encode_with_feedback(values, kept, scratch))
 
     def decode(self, payload: Buffer, out: np.ndarray) -> None:
         size = self.encoded_bytes(out.size)
-        super().decode(payload if len(payload) == size else unpack(payload, size), out)
+        super().decode(payload if len(payload) == size else decompress(payload, size), out)
 
 
-def pack(payload: Buffer) -> Buffer:
+def compress(payload: Buffer) -> Buffer:
     """Return the compressed payload, or the original if compression does not shrink it."""
-    packed = zstandard.ZstdCompressor(LEVEL).compress(payload)
+    packed = zstandard.ZstdCompressor(ZSTD_LEVEL).compress(payload)
     return packed if len(packed) < len(payload) else payload
 
 
-def unpack(packed: Buffer, size: int) -> bytes:
+def decompress(packed: Buffer, size: int) -> bytes:
     """Decompress a payload whose original size is `size`.
 
     Raises:

@@ -22,7 +22,7 @@ from peers.types import Buffer
 
 MAX_BLOCK = 2**22
 # The threshold is estimated from every 17th value. An odd stride does not align with the rows of a matrix.
-STRIDE = 17
+SAMPLE_STRIDE = 17
 
 
 class Sparse(Codec):
@@ -44,7 +44,7 @@ class Sparse(Codec):
     def __init__(self, fraction: float, values: Codec, rest: float = math.nan, block: int | None = None):
         self.fraction = fraction
         self._values = values
-        self._rest = rest
+        self._fill_value = rest
         self._block = block or min(MAX_BLOCK, int(values.chunk_values / fraction))
         # A multiple of the block size, so that the selection does not depend on the chunking.
         self.chunk_values = self._block * max(1, values.chunk_values // self._block)
@@ -52,9 +52,9 @@ class Sparse(Codec):
     def sent(self, count: int) -> int:
         """Return how many of `count` values are sent."""
         blocks, last = divmod(count, self._block)
-        return blocks * self._sent_of_block(self._block) + self._sent_of_block(last)
+        return blocks * self._sent_per_block(self._block) + self._sent_per_block(last)
 
-    def _sent_of_block(self, count: int) -> int:
+    def _sent_per_block(self, count: int) -> int:
         return min(count, max(1, math.ceil(self.fraction * count)))
 
     def encoded_bytes(self, count: int) -> int:
@@ -65,11 +65,11 @@ class Sparse(Codec):
         chosen = [np.arange(0)]
         for start in range(0, scores.size, self._block):
             block = scores[start : start + self._block]
-            chosen.append(start + largest(block, self._sent_of_block(block.size)))
+            chosen.append(start + topk_indices(block, self._sent_per_block(block.size)))
         return np.concatenate(chosen)
 
     def encode(self, values: np.ndarray) -> Buffer:
-        if not math.isnan(self._rest):
+        if not math.isnan(self._fill_value):
             return self._write(values, self.choose(values))
         is_missing = np.isnan(values)
         count = self.sent(values.size)
@@ -79,7 +79,7 @@ class Sparse(Codec):
             positions = np.sort(np.argsort(is_missing, kind="stable")[:count])
         return self._write(values, positions)
 
-    def encode_and_keep(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
+    def encode_with_feedback(self, values: np.ndarray, kept: np.ndarray, scratch: np.ndarray | None = None) -> Buffer:
         with np.errstate(over="ignore", invalid="ignore"):
             np.add(values, kept, out=kept)
         positions = self.choose(kept)
@@ -100,7 +100,7 @@ class Sparse(Codec):
         positions = _unpack(memoryview(payload)[cut:], out.size, count)
         values = np.empty(count, np.float32)
         self._values.decode(memoryview(payload)[:cut], values)
-        out[:] = self._rest
+        out[:] = self._fill_value
         out[positions] = values
 
 
@@ -117,7 +117,7 @@ def topk(fraction: float) -> Sparse:
     return Sparse(fraction, Raw(), rest=0.0, block=min(2**16, int(43_690 / fraction)))
 
 
-def largest(values: np.ndarray, count: int) -> np.ndarray:
+def topk_indices(values: np.ndarray, count: int) -> np.ndarray:
     """Return the ascending positions of the `count` largest magnitudes, int64 (count,); lower indices win ties.
 
     Partitioning a whole block is slow, so a threshold estimated from a sample first discards most values. If the
@@ -126,23 +126,23 @@ def largest(values: np.ndarray, count: int) -> np.ndarray:
     if count == values.size:
         return np.arange(count)
     # Viewed as integers, float magnitudes keep their order, with infinity and NaN last.
-    sizes = values.view(np.uint32) & np.uint32(0x7FFFFFFF)
-    positions = np.flatnonzero(sizes >= likely_bound(sizes, count))
+    magnitudes = values.view(np.uint32) & np.uint32(0x7FFFFFFF)
+    positions = np.flatnonzero(magnitudes >= estimate_threshold(magnitudes, count))
     if positions.size < count:
         positions = np.arange(values.size)
-    sizes = sizes[positions]
-    least = np.partition(sizes, sizes.size - count)[sizes.size - count]
-    is_sent = sizes > least
-    equal = np.flatnonzero(sizes == least)
+    magnitudes = magnitudes[positions]
+    threshold = np.partition(magnitudes, magnitudes.size - count)[magnitudes.size - count]
+    is_sent = magnitudes > threshold
+    equal = np.flatnonzero(magnitudes == threshold)
     is_sent[equal[: count - np.count_nonzero(is_sent)]] = True
     sent: np.ndarray = positions[is_sent]
     return sent
 
 
-def likely_bound(sizes: np.ndarray, count: int) -> np.uint32:
+def estimate_threshold(sizes: np.ndarray, count: int) -> np.uint32:
     """Estimate a magnitude that slightly more than `count` values reach, with high probability."""
-    sample = sizes[::STRIDE]
-    expected = count / STRIDE
+    sample = sizes[::SAMPLE_STRIDE]
+    expected = count / SAMPLE_STRIDE
     rank = min(sample.size, math.ceil(expected + 4 * math.sqrt(expected)) + 1)
     bound: np.uint32 = np.partition(sample, sample.size - rank)[sample.size - rank]
     return bound
@@ -178,12 +178,12 @@ def _unpack(payload: Buffer, size: int, count: int) -> np.ndarray:
     if size == count:
         return np.arange(count)
     low = _low_bits(size, count)
-    read = np.frombuffer(payload, np.uint8)
+    octets = np.frombuffer(payload, np.uint8)
     cut = -(-count * low // 8)
-    ends = np.flatnonzero(np.unpackbits(read[cut:]).view(np.bool_))
+    ends = np.flatnonzero(np.unpackbits(octets[cut:]).view(np.bool_))
     if ends.size == count:
         positions: np.ndarray = (ends - np.arange(count)) << low
-        for bit, row in enumerate(np.unpackbits(read[:cut], count=count * low).reshape(low, count)):
+        for bit, row in enumerate(np.unpackbits(octets[:cut], count=count * low).reshape(low, count)):
             positions += row.astype(np.int64) << bit
         if positions[-1] < size and (positions[1:] > positions[:-1]).all():
             return positions

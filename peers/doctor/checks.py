@@ -16,24 +16,24 @@ from peers.bus.redis.client import REPLY_BYTES
 from peers.bus.redis.diagnosis import known_cause, printable
 from peers.bus.redis.misplaced import client_name
 from peers.codecs.base import CHUNK_BYTES
-from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
-from peers.doctor.node import PROBE_S, InspectedNode
+from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
+from peers.doctor.node import PROBE_TTL_S, InspectedNode
 from peers.doctor.traces import left_over
 from peers.errors import NotReportedError
 from peers.wording import term
 
 # The size of a test PING; larger than any network's MTU.
-LARGE_BYTES = 20_000
+LARGE_PING_BYTES = 20_000
 # The major versions that introduced streams, and ACLs with separate read and write key patterns.
-STREAMS_SINCE, OWN_KEYS_SINCE = 5, 7
+STREAMS_SINCE, KEY_ACL_SINCE = 5, 7
 # The commands that a worker uses at another host's node.
-READING = ("GET", "MGET", "XRANGE", "XREVRANGE", "XREAD", "HMGET")
+READ_COMMANDS = ("GET", "MGET", "XRANGE", "XREVRANGE", "XREAD", "HMGET")
 # The allocator's overhead factor, and the memory of an empty server.
-MARGIN, EMPTY_BYTES = 1.25, 16 * 2**20
+ALLOCATOR_OVERHEAD, EMPTY_SERVER_BYTES = 1.25, 16 * 2**20
 # An XREAD reply can be this large, so a reader's output buffer must hold as much.
 MIN_BUFFER_BYTES = 8 * 2**20
-TIMES, MAX_OFFSET_S = 5, 0.5
-PINGS, MAX_PINGS_S, FAR_S = 20, 2.0, 0.1
+CLOCK_SAMPLES, MAX_OFFSET_S = 5, 0.5
+PINGS, MAX_PINGS_S, HIGH_LATENCY_S = 20, 2.0, 0.1
 
 
 # --- server and ACL user --------------------------------------------------------------------------
@@ -65,7 +65,7 @@ def packets(node: InspectedNode) -> Finding:
     """Check that large messages arrive. A tunnel may silently drop packets that exceed its MTU."""
     node.ask("PING")
     # Even an error reply shows that the message arrived.
-    node.may("PING", "-" * LARGE_BYTES)
+    node.may("PING", "-" * LARGE_PING_BYTES)
     if node.gone:
         fix = "set a smaller MTU on both hosts, as in: ip link set dev DEVICE mtu 1280"
         return Finding(
@@ -95,7 +95,7 @@ def version(node: InspectedNode) -> Finding:
         return Finding("version", WARN, seen, "a stand-in for tests; install redis-server or valkey-server")
     if major < STREAMS_SINCE:
         return Finding("version", FAIL, f"{seen}, which has no streams", "install Redis 7 or newer")
-    if major < OWN_KEYS_SINCE:
+    if major < KEY_ACL_SINCE:
         return Finding(
             "version", WARN, f"{seen}; users restricted to their own keys need version 7", "install Redis 7 or newer"
         )
@@ -112,15 +112,15 @@ def clients(node: InspectedNode) -> Finding:
         # Some of this run's workers may already be connected, and a brand-new connection has no name yet. A user that
         # may not run CLIENT sees no other clients.
         with contextlib.suppress(NotReportedError):
-            ours = client_name(node.visit.run, 0).removesuffix("0")
-            there = node.ask("CLIENT LIST")
-            others = sum(int(one["age"]) > 0 and not one["name"].startswith(ours) for one in there)
+            run_prefix = client_name(node.visit.run, 0).removesuffix("0")
+            client_list = node.ask("CLIENT LIST")
+            others = sum(int(one["age"]) > 0 and not one["name"].startswith(run_prefix) for one in client_list)
     seen = f"maxclients is {limit}; this run needs {needed}" + (f", and other clients use {others}" if others else "")
     if limit < needed + others:
-        fix = f"{_set(node, 'maxclients', needed + others)} (its `ulimit -n` must be 32 above that)"
+        fix = f"{_config_fix(node, 'maxclients', needed + others)} (its `ulimit -n` must be 32 above that)"
         return Finding("clients", FAIL, seen, f"{fix}, or give some workers another Redis")
     if limit < 2 * needed + others:
-        fix = _set(node, "maxclients", 2 * needed + others)
+        fix = _config_fix(node, "maxclients", 2 * needed + others)
         return Finding(
             "clients", WARN, f"{seen}; after a network outage, stale connections also count for several minutes", fix
         )
@@ -139,7 +139,7 @@ def access(node: InspectedNode) -> Finding:
     node.check()
     advice = term("own_users")
     if not node.login.get("password"):
-        fix = f"{_set(node, 'requirepass', '...')}, or {advice}"
+        fix = f"{_config_fix(node, 'requirepass', '...')}, or {advice}"
         return Finding("access", WARN, f"{who}, no password: anybody who reaches the port can write", fix)
     if open_commands:
         return Finding("access", WARN, f"{who} may use {', '.join(open_commands)}: more than training needs", advice)
@@ -154,8 +154,8 @@ def reading(node: InspectedNode) -> Finding:
 
 def writing(node: InspectedNode) -> Finding:
     """Check the permissions that a worker needs on its own node. The test writes are one transaction."""
-    string, stream, table = node.probes.values()
-    keep_s = str(PROBE_S)
+    string, stream, hash_key = node.probes.values()
+    keep_s = str(PROBE_TTL_S)
     refused_reads = _refused_reads(node)
     refused = node.refusals(
         [
@@ -165,11 +165,11 @@ def writing(node: InspectedNode) -> Finding:
             ("SET", string, "1", "EX", keep_s),
             ("XADD", stream, "MAXLEN", "1", "1-0", "h", "1"),
             ("EXPIRE", stream, keep_s),
-            ("HSET", table, "f", "1"),
-            ("EXPIRE", table, keep_s),
+            ("HSET", hash_key, "f", "1"),
+            ("EXPIRE", hash_key, keep_s),
             ("XTRIM", stream, "MAXLEN", "1"),
-            ("HDEL", table, "f"),
-            ("DEL", string, stream, table),
+            ("HDEL", hash_key, "f"),
+            ("DEL", string, stream, hash_key),
             ("EXEC",),
         ]
     )
@@ -181,7 +181,7 @@ def writing(node: InspectedNode) -> Finding:
 
 
 def _refused_reads(node: InspectedNode) -> dict[str, str]:
-    string, stream, table = node.probes.values()
+    string, stream, hash_key = node.probes.values()
     return node.refusals(
         [
             ("GET", string),
@@ -189,7 +189,7 @@ def _refused_reads(node: InspectedNode) -> dict[str, str]:
             ("XRANGE", stream, "-", "+", "COUNT", "1"),
             ("XREVRANGE", stream, "+", "-", "COUNT", "1"),
             ("XREAD", "COUNT", "1", "STREAMS", stream, "0"),
-            ("HMGET", table, "f"),
+            ("HMGET", hash_key, "f"),
         ]
     )
 
@@ -211,18 +211,18 @@ def _permissions_finding(node: InspectedNode) -> Finding:
     rights = "%RW"
     seen = f"may not {', '.join(denied)} under {prefix}"
     if not node.visit.is_own:
-        wanted = [name for name in denied if name in READING]
+        wanted = [name for name in denied if name in READ_COMMANDS]
         rights = "%R"
         seen = f"may not even read ({', '.join(wanted)}) under {prefix}"
     if not wanted:
         return Finding(
             "writing", OK, f"may read but not write under {prefix}, which is correct for another host's node"
         )
-    named = " ".join(f"+{name.lower()}" for name in wanted)
-    return Finding("writing", FAIL, seen, printable(f"redis-cli ACL SETUSER {node.user} '{rights}~{prefix}*' {named}"))
+    grants = " ".join(f"+{name.lower()}" for name in wanted)
+    return Finding("writing", FAIL, seen, printable(f"redis-cli ACL SETUSER {node.user} '{rights}~{prefix}*' {grants}"))
 
 
-def _set(node: InspectedNode, name: str, value: object) -> str:
+def _config_fix(node: InspectedNode, name: str, value: object) -> str:
     """Return the fix that changes a server setting. This queries the server, so call it only when needed."""
     if node.may_configure:
         return f"redis-cli CONFIG SET {name} {value}"
@@ -238,28 +238,33 @@ def maxmemory(node: InspectedNode) -> Finding:
     needed_bytes = node.visit.needed_bytes
     limit_bytes, used_bytes = int(info["maxmemory"]), int(info["used_memory"])
     system_bytes = int(info.get("total_system_memory", 0))
-    if node.own_bytes is None and node.visit.is_secured:
+    if node.run_bytes is None and node.visit.is_secured:
         # This user may not scan the keys, so assume that all belong to the run.
-        node.own_bytes = used_bytes
-    if node.own_bytes is None and 0 < limit_bytes < needed_bytes + used_bytes:
+        node.run_bytes = used_bytes
+    if node.run_bytes is None and 0 < limit_bytes < needed_bytes + used_bytes:
         # Scanning the keys is slow, so it is done only when the result matters.
         with contextlib.suppress(NotReportedError):
             left_over(node)
-    others_bytes = max(0, used_bytes - (node.own_bytes or 0))
-    wanted_bytes = int(MARGIN * needed_bytes) + max(others_bytes, EMPTY_BYTES)
-    need = f"this run needs {mib(needed_bytes)}, others hold {mib(others_bytes)}"
-    raised = partial(_set, node, "maxmemory", f"{-(-wanted_bytes // 2**20)}mb")
+    others_bytes = max(0, used_bytes - (node.run_bytes or 0))
+    wanted_bytes = int(ALLOCATOR_OVERHEAD * needed_bytes) + max(others_bytes, EMPTY_SERVER_BYTES)
+    need = f"this run needs {format_bytes(needed_bytes)}, others hold {format_bytes(others_bytes)}"
+    raise_limit_fix = partial(_config_fix, node, "maxmemory", f"{-(-wanted_bytes // 2**20)}mb")
     if system_bytes and wanted_bytes > system_bytes:
         fix = f"use fewer workers per node, a smaller {term('replay_bytes')}, or more memory"
-        return Finding("maxmemory", FAIL, f"the host has {mib(system_bytes)}; {need}", fix)
+        return Finding("maxmemory", FAIL, f"the host has {format_bytes(system_bytes)}; {need}", fix)
     if not limit_bytes:
-        fix = f"{raised()} keeps Redis from filling the host's memory"
+        fix = f"{raise_limit_fix()} keeps Redis from filling the host's memory"
         return Finding("maxmemory", WARN, f"no limit; {need}", fix)
     if limit_bytes < needed_bytes + others_bytes:
-        return Finding("maxmemory", FAIL, f"{mib(limit_bytes)}; {need}", f"{raised()}, or lower {term('replay_bytes')}")
+        return Finding(
+            "maxmemory",
+            FAIL,
+            f"{format_bytes(limit_bytes)}; {need}",
+            f"{raise_limit_fix()}, or lower {term('replay_bytes')}",
+        )
     if limit_bytes < wanted_bytes:
-        return Finding("maxmemory", WARN, f"{mib(limit_bytes)}, which is tight; {need}", raised())
-    return Finding("maxmemory", OK, f"{mib(limit_bytes)}; {need}")
+        return Finding("maxmemory", WARN, f"{format_bytes(limit_bytes)}, which is tight; {need}", raise_limit_fix())
+    return Finding("maxmemory", OK, f"{format_bytes(limit_bytes)}; {need}")
 
 
 def policy(node: InspectedNode) -> Finding:
@@ -269,7 +274,7 @@ def policy(node: InspectedNode) -> Finding:
     has_limit = int(info["maxmemory"]) > 0
     if name == "noeviction":
         return Finding("policy", OK, "noeviction")
-    fix = ("set it to noeviction: " if node.may_configure else "") + _set(node, "maxmemory-policy", "noeviction")
+    fix = ("set it to noeviction: " if node.may_configure else "") + _config_fix(node, "maxmemory-policy", "noeviction")
     return Finding("policy", FAIL if has_limit else WARN, printable(f"maxmemory-policy is {name}"), fix)
 
 
@@ -278,21 +283,28 @@ def output_buffer(node: InspectedNode) -> Finding:
     setting = node.config("client-output-buffer-limit")
     # The largest reply: one entry from each worker on the node, or a chunk of a state.
     largest_bytes = max(REPLY_BYTES, len(node.visit.workers) * CHUNK_BYTES) + CHUNK_BYTES
-    fix = partial(_set, node, "client-output-buffer-limit", "'normal 64mb 32mb 5'")
-    words = setting.split()
+    fix = partial(_config_fix, node, "client-output-buffer-limit", "'normal 64mb 32mb 5'")
+    tokens = setting.split()
     try:
-        at = words.index("normal")
-        hard, soft, seconds = map(int, words[at + 1 : at + 4])
+        at = tokens.index("normal")
+        hard, soft, seconds = map(int, tokens[at + 1 : at + 4])
     except ValueError:
         return Finding("output buffer", WARN, printable(f"cannot be read: {setting!r}"), fix())
     if not hard and not soft:
         return Finding("output buffer", WARN, "no limit: a reader that hangs fills the server's memory", fix())
     if 0 < hard < largest_bytes:
-        seen = f"{mib(hard)}, but a reply in this run has up to {mib(largest_bytes)}: every reader is cut off"
+        seen = (
+            f"{format_bytes(hard)}, but a reply in this run has up to {format_bytes(largest_bytes)}: "
+            "every reader is cut off"
+        )
         return Finding("output buffer", FAIL, seen, fix())
     if 0 < hard < MIN_BUFFER_BYTES:
-        return Finding("output buffer", WARN, f"{mib(hard)}: readers that are a little behind are cut off", fix())
-    return Finding("output buffer", OK, f"normal clients: {mib(hard)}, or {mib(soft)} for {seconds} s")
+        return Finding(
+            "output buffer", WARN, f"{format_bytes(hard)}: readers that are a little behind are cut off", fix()
+        )
+    return Finding(
+        "output buffer", OK, f"normal clients: {format_bytes(hard)}, or {format_bytes(soft)} for {seconds} s"
+    )
 
 
 def persistence(node: InspectedNode) -> Finding:
@@ -315,7 +327,7 @@ def persistence(node: InspectedNode) -> Finding:
     if config.get("save") == "":
         return Finding("persistence", OK, f"none: a crash loses all that it holds; {after}")
     stops = config.get("stop-writes-on-bgsave-error") == "yes"
-    fix = _set(node, "stop-writes-on-bgsave-error", "no")
+    fix = _config_fix(node, "stop-writes-on-bgsave-error", "no")
     if stops and info.get("rdb_last_bgsave_status", "ok") != "ok":
         seen = "its last snapshot failed, and so it refuses writes"
         return Finding("persistence", FAIL, seen, f"free disk space, or {fix}")
@@ -331,7 +343,7 @@ def persistence(node: InspectedNode) -> Finding:
 def clock(node: InspectedNode) -> Finding:
     """Measure the offset of the node's clock from this host's."""
     samples = []
-    for _ in range(TIMES):
+    for _ in range(CLOCK_SAMPLES):
         before = time.time()
         seconds, microseconds = node.ask("TIME")
         after = time.time()
@@ -354,7 +366,7 @@ def round_trip(node: InspectedNode) -> Finding:
         times_s.append(time.perf_counter() - began)
     median_s = statistics.median(times_s)
     seen = f"{1000 * median_s:.2f} ms (median of {len(times_s)}, worst {1000 * max(times_s):.2f} ms)"
-    if median_s > FAR_S:
+    if median_s > HIGH_LATENCY_S:
         return Finding(
             "round trip",
             WARN,

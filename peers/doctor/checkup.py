@@ -59,11 +59,11 @@ CHECKS: tuple[Check, ...] = (
     goodput,
 )
 # The checks that a starting worker runs on its own node, and on the nodes that it only reads.
-OF_OUR_NODE: tuple[Check, ...] = (mode, packets, version, clients, writing, maxmemory, policy, output_buffer)
-OF_A_PEER: tuple[Check, ...] = (mode, packets, clients, reading)
+OWN_NODE_CHECKS: tuple[Check, ...] = (mode, packets, version, clients, writing, maxmemory, policy, output_buffer)
+PEER_NODE_CHECKS: tuple[Check, ...] = (mode, packets, clients, reading)
 
 
-def admit(client: redis.Redis, visit: NodeRequirements) -> None:
+def admit(client: redis.Redis, requirements: NodeRequirements) -> None:
     """Check that a node can serve the run, before a worker starts. A check that cannot be run does not fail.
 
     Args:
@@ -72,31 +72,31 @@ def admit(client: redis.Redis, visit: NodeRequirements) -> None:
     Raises:
         UnreachableError: the first check that failed, with its fix.
     """
-    node = InspectedNode(client, visit)
-    for check in OF_OUR_NODE if visit.is_own else OF_A_PEER:
+    node = InspectedNode(client, requirements)
+    for check in OWN_NODE_CHECKS if requirements.is_own else PEER_NODE_CHECKS:
         # A worker's ACL user may not query this setting; the generated redis.conf sets it.
-        if check is output_buffer and visit.is_secured:
+        if check is output_buffer and requirements.is_secured:
             continue
-        for finding in _findings_of(check, node):
+        for finding in _run_check(check, node):
             if finding.state == FAIL:
                 fix = fix_for(finding.check, "") or finding.fix
-                raise UnreachableError(str(RedisUrl.of(visit.url)), finding.seen, fix, code=finding.check)
+                raise UnreachableError(str(RedisUrl.of(requirements.url)), finding.seen, fix, code=finding.check)
 
 
-def look(visit: NodeRequirements) -> list[Finding]:
+def look(requirements: NodeRequirements) -> list[Finding]:
     """Run all checks of a node, in report order. Server errors become findings."""
-    url = RedisUrl.of(visit.url)
+    url = RedisUrl.of(requirements.url)
     try:
-        client = connect(url.far, 0.0, access=visit.access)
+        client = connect(url.far, 0.0, access=requirements.access)
     except SetupError as error:
-        return [unreachable("reachable", error, str(url))]
+        return [unreachable_finding("reachable", error, str(url))]
     findings = [Finding("reachable", OK, f"{url} answers")]
     try:
-        if visit.is_own and url.near != url.far:
-            findings.append(_check_socket(url.near, visit.access))
-        node = InspectedNode(client, visit)
+        if requirements.is_own and url.near != url.far:
+            findings.append(_check_socket(url.near, requirements.access))
+        node = InspectedNode(client, requirements)
         for check in CHECKS:
-            findings += _findings_of(check, node)
+            findings += _run_check(check, node)
         return findings
     finally:
         disconnect(client)
@@ -108,11 +108,11 @@ def _check_socket(url: str, access: Access) -> Finding:
     try:
         disconnect(connect(url, 0.0, access=access))
     except SetupError as error:
-        return unreachable("socket", error, address)
+        return unreachable_finding("socket", error, address)
     return Finding("socket", OK, f"{address} answers")
 
 
-def unreachable(check: str, error: SetupError, address: str) -> Finding:
+def unreachable_finding(check: str, error: SetupError, address: str) -> Finding:
     """Build the finding for a failed connection. `address` is the node's address without its password."""
     if isinstance(error, UnreachableError):
         return Finding(check, FAIL, printable(f"{address}: {error.seen}"), printable(error.fix))
@@ -121,7 +121,7 @@ def unreachable(check: str, error: SetupError, address: str) -> Finding:
     )
 
 
-def _findings_of(check: Check, node: InspectedNode) -> list[Finding]:
+def _run_check(check: Check, node: InspectedNode) -> list[Finding]:
     name = check.__name__.replace("_", " ")
     try:
         answer = check(node)

@@ -23,6 +23,6 @@ class Finding(NamedTuple):
     fix: str = ""
 
 
-def mib(count: float) -> str:
+def format_bytes(count: float) -> str:
     """Format a byte count in MiB or GiB."""
     return f"{count / 2**30:,.1f} GiB" if count >= 2**30 else f"{count / 2**20:,.1f} MiB"

@@ -11,20 +11,20 @@ import numpy as np
 
 from peers.bus.redis.diagnosis import printable
 from peers.codecs.base import CHUNK_BYTES
-from peers.codecs.packed import pack, unpack
+from peers.codecs.packed import compress, decompress
 from peers.codecs.quantised import Int8
 from peers.doctor.findings import OK, WARN, Finding
-from peers.doctor.node import PROBE_S, InspectedNode
+from peers.doctor.node import PROBE_TTL_S, InspectedNode
 from peers.errors import NotReportedError
 from peers.wording import term
 
 # The limits per direction: enough bytes to measure a fast link, and a time limit for a slow one.
-TRANSFER_BYTES, TRANSFER_S = 4 * 2**20, 1.0
-# The batch size doubles, up to MAX_ENTRIES, while a batch takes less than QUICK_S.
-QUICK_S, MAX_ENTRIES = 0.2, 8
+MAX_TRANSFER_BYTES, MAX_TRANSFER_S = 4 * 2**20, 1.0
+# The batch size doubles, up to MAX_ENTRIES, while a batch takes less than FAST_BATCH_S.
+FAST_BATCH_S, MAX_ENTRIES = 0.2, 8
 
 # Warn if transferring one step's data takes longer than this.
-SLOW_S = 0.25
+MAX_STEP_TRANSFER_S = 0.25
 
 
 def goodput(node: InspectedNode) -> Finding:
@@ -32,7 +32,7 @@ def goodput(node: InspectedNode) -> Finding:
     stream = node.probes["stream"]
     step_bytes = node.visit.step_bytes
     refusals = [node.refused[name] for name in ("XADD", "EXPIRE", "XRANGE") if name in node.refused]
-    why_not = refusals[0] if refusals else _no_room(node)
+    why_not = refusals[0] if refusals else _low_memory_reason(node)
     write_bytes_s = None
     if why_not:
         # If writing is impossible, measure by reading the streams of running workers.
@@ -47,7 +47,7 @@ def goodput(node: InspectedNode) -> Finding:
                 node.may("DEL", key)
     rates = {"writing": write_bytes_s, "reading": read_bytes_s}
     measured = {name: rate for name, rate in rates.items() if rate}
-    seen = [f"{name} {_speed(rate)}" for name, rate in measured.items()]
+    seen = [f"{name} {_format_speed(rate)}" for name, rate in measured.items()]
     if why_not:
         seen.append(("" if read_bytes_s else "nothing to read, and ") + f"nothing written ({why_not})")
     if not measured:
@@ -57,26 +57,26 @@ def goodput(node: InspectedNode) -> Finding:
         return Finding("goodput", OK, printable("; ".join(seen)))
     wire_s = step_bytes / slowest
     seen.append(f"a step's {step_bytes / 1e3:,.1f} kB take {wire_s:.3g} s on the wire")
-    packing_bytes_s = packing_pays_below()
-    if slowest < packing_bytes_s:
-        seen.append(f"below {8 * packing_bytes_s / 1e6:,.0f} Mbit/s the codec int8_zstd takes less time than int8")
-    if wire_s <= SLOW_S:
+    break_even_bytes_s = packing_pays_below()
+    if slowest < break_even_bytes_s:
+        seen.append(f"below {8 * break_even_bytes_s / 1e6:,.0f} Mbit/s the codec int8_zstd takes less time than int8")
+    if wire_s <= MAX_STEP_TRANSFER_S:
         return Finding("goodput", OK, printable("; ".join(seen)))
     fix = f"if that exceeds the compute time of a step, send less with another {term('codec')}"
     return Finding("goodput", WARN, printable("; ".join(seen)), fix)
 
 
-def _speed(bytes_s: float) -> str:
+def _format_speed(bytes_s: float) -> str:
     return f"{bytes_s / 1e6:.3g} MB/s" if bytes_s < 1e9 else f"{bytes_s / 1e9:.3g} GB/s"
 
 
-def _no_room(node: InspectedNode) -> str:
+def _low_memory_reason(node: InspectedNode) -> str:
     """Return why the test must not write (it could fill a node that is in use), or "" if there is room."""
     try:
         limit_bytes, used_bytes = int(node.info()["maxmemory"]), int(node.info()["used_memory"])
     except (NotReportedError, KeyError, ValueError):
         return ""
-    return "it is almost full" if limit_bytes and limit_bytes - used_bytes < 4 * TRANSFER_BYTES else ""
+    return "it is almost full" if limit_bytes and limit_bytes - used_bytes < 4 * MAX_TRANSFER_BYTES else ""
 
 
 def write_rate(node: InspectedNode, key: str) -> float | None:
@@ -86,40 +86,40 @@ def write_rate(node: InspectedNode, key: str) -> float | None:
     def begin(client: Any) -> None:
         # One transaction, so that the stream never exists without an expiry.
         pipeline = client.pipeline().xadd(key, {"d": b"1"}, id="1-0")
-        pipeline.expire(key, PROBE_S).execute()
+        pipeline.expire(key, PROBE_TTL_S).execute()
 
     def append(count: int) -> int:
         def add(client: Any) -> None:
             pipeline = client.pipeline(transaction=False)
             for _ in range(count):
-                pipeline.xadd(key, {"d": payload}, maxlen=TRANSFER_BYTES // CHUNK_BYTES, approximate=False)
+                pipeline.xadd(key, {"d": payload}, maxlen=MAX_TRANSFER_BYTES // CHUNK_BYTES, approximate=False)
             pipeline.execute()
 
         node.use(add)
         return count * len(payload)
 
     node.use(begin)
-    return _rate(append)
+    return _measure_rate(append)
 
 
 def read_rate(node: InspectedNode, keys: list[str]) -> float | None:
     """Measure the read rate of these streams in bytes per second; None if they are empty."""
-    wanted = [1]
+    batch_size = [1]
 
     def sizes() -> Iterator[int]:
         for key in keys:
             after = "-"
-            while entries := node.ask("XRANGE", key, after, "+", "COUNT", str(wanted[0])):
+            while entries := node.ask("XRANGE", key, after, "+", "COUNT", str(batch_size[0])):
                 after = "(" + entries[-1][0].decode()
                 yield sum(len(value) for _, fields in entries for value in fields.values())
 
     source = sizes()
 
     def read(count: int) -> int:
-        wanted[0] = count
+        batch_size[0] = count
         return next(source, 0)
 
-    return _rate(read)
+    return _measure_rate(read)
 
 
 def packing_pays_below(values: int = 255 * 1024) -> float:
@@ -128,25 +128,25 @@ def packing_pays_below(values: int = 255 * 1024) -> float:
     The sample compresses to four fifths, like the weight differences of a GAN (benchmarks/entropy.py). Compression and
     decompression cost CPU time, and the saved bytes save transfer time.
     """
-    plain = Int8().encode(np.random.default_rng(0).laplace(size=values).astype(np.float32))
+    uncompressed = Int8().encode(np.random.default_rng(0).laplace(size=values).astype(np.float32))
     began = time.perf_counter()
-    packed = pack(plain)
-    unpack(packed, len(plain))
-    return (len(plain) - len(packed)) / (time.perf_counter() - began)
+    packed = compress(uncompressed)
+    decompress(packed, len(uncompressed))
+    return (len(uncompressed) - len(packed)) / (time.perf_counter() - began)
 
 
-def _rate(move: Callable[[int], int]) -> float | None:
-    """Call `move(entries)` until a limit is reached, and return bytes per second; None if it moves nothing."""
+def _measure_rate(transfer: Callable[[int], int]) -> float | None:
+    """Call `transfer(entries)` until a limit is reached, and return bytes per second; None if it moves nothing."""
     total = 0
     count = 1
     began = time.perf_counter()
     while True:
         before = time.perf_counter()
-        moved = move(count)
+        moved = transfer(count)
         now = time.perf_counter()
         if moved:
             total, ended = total + moved, now
-        if not moved or total >= TRANSFER_BYTES or now - began >= TRANSFER_S:
+        if not moved or total >= MAX_TRANSFER_BYTES or now - began >= MAX_TRANSFER_S:
             return total / (ended - began) if total else None
-        if now - before < QUICK_S:
+        if now - before < FAST_BATCH_S:
             count = min(MAX_ENTRIES, 2 * count)

@@ -18,7 +18,7 @@ from peers.bus.redis.tls import Access
 from peers.errors import NotReportedError
 from peers.types import Lease
 
-PROBE_S = 60
+PROBE_TTL_S = 60
 
 Answer = TypeVar("Answer")
 
@@ -85,7 +85,7 @@ class InspectedNode:
         probes: the keys that test write permission, by Redis type.
         refused: the error for each refused command; set by the checks `reading` and `writing`.
         leases: the leases of the node's own workers; set by the check `run`.
-        own_bytes: the total size of the run's keys, as far as the server reports it; set by the check `left_over`, None
+        run_bytes: the total size of the run's keys, as far as the server reports it; set by the check `left_over`, None
             until then.
     """
 
@@ -93,24 +93,24 @@ class InspectedNode:
         self._client = client
         self.visit = visit
         self.gone = ""
-        self._answers: dict[tuple[str, ...], Any] = {}
+        self._cache: dict[tuple[str, ...], Any] = {}
         self.keys = Keys(visit.run)
         token = os.urandom(6).hex()
         self.probes = {kind: self.keys.probe(visit.writer, token, kind) for kind in ("string", "stream", "hash")}
         self.refused: dict[str, str] = {}
         self.leases: list[Lease] = []
-        self.own_bytes: int | None = None
+        self.run_bytes: int | None = None
 
     def check(self) -> None:
         """Raise NotReportedError if the server has stopped answering."""
         if self.gone:
             raise NotReportedError(self.gone)
 
-    def use(self, question: Callable[[redis.Redis], Answer]) -> Answer:
-        """Call `question` with the client, and convert its errors to NotReportedError."""
+    def use(self, query: Callable[[redis.Redis], Answer]) -> Answer:
+        """Call `query` with the client, and convert its errors to NotReportedError."""
         self.check()
         try:
-            return question(self._client)
+            return query(self._client)
         except (OSError, redis.ConnectionError, redis.TimeoutError) as error:
             self.gone = f"it stopped answering: {quote(error)}"
             raise NotReportedError(self.gone) from None
@@ -140,7 +140,7 @@ class InspectedNode:
             refused: dict[str, str] = {}
             link = open_link(client, 64 * 1024)
             try:
-                link.send_small(b"".join(command(*(word.encode() for word in words)) for words in commands))
+                link.send_small(b"".join(command(*(word.encode() for word in args)) for args in commands))
                 for name, *_ in commands:
                     answer = link.read()
                     if isinstance(answer, ReplyError):
@@ -153,25 +153,25 @@ class InspectedNode:
 
     # --- cached queries that several checks share -----------------------------------------------------
 
-    def _ask_once(self, *words: str) -> Any:
+    def _ask_cached(self, *args: str) -> Any:
         self.check()
-        if words not in self._answers:
-            self._answers[words] = self.ask(*words)
-        return self._answers[words]
+        if args not in self._cache:
+            self._cache[args] = self.ask(*args)
+        return self._cache[args]
 
     def info(self) -> dict[str, Any]:
         """Return the result of INFO. Raises NotReportedError."""
-        figures: dict[str, Any] = self._ask_once("INFO")
-        return figures
+        info_fields: dict[str, Any] = self._ask_cached("INFO")
+        return info_fields
 
     def hello(self) -> dict[str, str]:
         """Return the result of HELLO, which every user may run. Raises NotReportedError."""
-        words = self._ask_once("HELLO")[:12]
-        return {text(name): text(value) for name, value in zip(words[::2], words[1::2], strict=True)}
+        reply = self._ask_cached("HELLO")[:12]
+        return {text(name): text(value) for name, value in zip(reply[::2], reply[1::2], strict=True)}
 
     def config(self, name: str) -> str:
         """Return one setting of the server. Raises NotReportedError."""
-        return text(self._ask_once("CONFIG GET", name)[name])
+        return text(self._ask_cached("CONFIG GET", name)[name])
 
     @functools.cached_property
     def may_configure(self) -> bool:

@@ -7,61 +7,61 @@ from collections.abc import Iterator
 
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.diagnosis import printable
-from peers.bus.redis.misplaced import MORE_WORKERS
-from peers.doctor.findings import FAIL, OK, WARN, Finding, mib
+from peers.bus.redis.misplaced import EXTRA_WORKER_NUMBERS
+from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
 from peers.doctor.node import InspectedNode, text
 from peers.errors import NotReportedError
 from peers.types import Lease
 from peers.wording import term
 
-SCAN_S = 2.0
+SCAN_TIMEOUT_S = 2.0
 
 
 def run(node: InspectedNode) -> list[Finding]:
     """Report whether a run of this name is active, with one finding for each live or dead worker's lease."""
-    visit = node.visit
+    requirements = node.visit
     # Also search higher worker numbers, which belong to a run with more workers.
-    numbers = range(max(visit.workers) + 1 + MORE_WORKERS)
+    numbers = range(max(requirements.workers) + 1 + EXTRA_WORKER_NUMBERS)
     values = node.ask("MGET", *map(node.keys.lease, numbers))
-    authenticator = Authenticator(visit.run_key, node.keys, lambda line: None)
+    authenticator = Authenticator(requirements.run_key, node.keys, lambda line: None)
     misplaced, expected = [], []
     for worker, value in zip(numbers, values, strict=True):
         lease = authenticator.open_lease(worker, value)
         if lease is None:
             continue
-        if worker in visit.workers:
-            expected.append(_holder(node, lease))
+        if worker in requirements.workers:
+            expected.append(_lease_finding(node, lease))
             node.leases.append(lease)
-        elif not visit.is_dead(lease):
-            seen = f"{_who(lease)} holds its lease here, but {term('urls')} names another node for it"
+        elif not requirements.is_dead(lease):
+            seen = f"{_describe_worker(lease)} holds its lease here, but {term('urls')} names another node for it"
             misplaced.append(Finding("run", FAIL, printable(seen), f"give all hosts the same {term('urls')}"))
-    strangers = [
+    key_mismatches = [
         Finding("run", FAIL, f"worker {worker}: {why}")
         for worker, why in sorted(authenticator.strangers.items())
-        if worker in visit.workers
+        if worker in requirements.workers
     ]
-    if strangers:
-        return strangers
+    if key_mismatches:
+        return key_mismatches
     if not expected:
         nobody = "nobody holds a lease: no run of this name is active here"
         expected.append(Finding("run", OK, "nobody else holds a lease" if misplaced else nobody))
     return misplaced + expected
 
 
-def _holder(node: InspectedNode, lease: Lease) -> Finding:
+def _lease_finding(node: InspectedNode, lease: Lease) -> Finding:
     """Build the finding for one lease on this node."""
-    visit = node.visit
+    requirements = node.visit
     left_s = node.ask("PTTL", node.keys.lease(lease.worker)) / 1000
-    silent_s = max(0.0, visit.lease_s - left_s)
-    if visit.is_dead(lease) or silent_s > 2 * visit.beat_s + 1:
-        seen = f"a dead worker's lease: {_who(lease)}, at step {lease.step}, silent for {silent_s:.0f} s"
+    silent_s = max(0.0, requirements.lease_s - left_s)
+    if requirements.is_dead(lease) or silent_s > 2 * requirements.beat_s + 1:
+        seen = f"a dead worker's lease: {_describe_worker(lease)}, at step {lease.step}, silent for {silent_s:.0f} s"
         fix = f"nothing to do: it expires in {max(0.0, left_s):.0f} s"
         return Finding("run", WARN, printable(seen), fix)
-    seen = f"{lease.phase}: {_who(lease)}, since step {lease.since}, now at step {lease.step}"
+    seen = f"{lease.phase}: {_describe_worker(lease)}, since step {lease.since}, now at step {lease.step}"
     return Finding("run", OK, printable(seen))
 
 
-def _who(lease: Lease) -> str:
+def _describe_worker(lease: Lease) -> str:
     return f"worker {lease.worker} on {lease.host.split('/', 1)[0]}, process {lease.pid}"
 
 
@@ -70,9 +70,9 @@ def left_over(node: InspectedNode) -> Finding:
     live = [f"degan:{node.visit.run}:{lease.worker}:{lease.incarnation}:" for lease in node.leases]
     leases = [node.keys.lease(lease.worker) for lease in node.leases]
     own_bytes, old_bytes, old_keys = 0, 0, 0
-    forever: list[str] = []
+    keys_without_ttl: list[str] = []
     shows_sizes = True
-    for key in _keys(node):
+    for key in _scan_keys(node):
         size_bytes = 0
         if shows_sizes:
             try:
@@ -85,21 +85,21 @@ def left_over(node: InspectedNode) -> Finding:
         old_keys += 1
         old_bytes += size_bytes
         if node.ask("TTL", key) == -1:
-            forever.append(key)
-    node.own_bytes = own_bytes
+            keys_without_ttl.append(key)
+    node.run_bytes = own_bytes
     if not old_keys:
         return Finding("left over", OK, "no keys of older runs of this name")
-    seen = f"{old_keys} keys of older runs of this name" + (f", {mib(old_bytes)}" if shows_sizes else "")
-    if not forever:
+    seen = f"{old_keys} keys of older runs of this name" + (f", {format_bytes(old_bytes)}" if shows_sizes else "")
+    if not keys_without_ttl:
         return Finding("left over", OK, f"{seen}; they expire by themselves")
-    fix = printable(f"redis-cli DEL {min(forever)}")
-    return Finding("left over", WARN, f"{seen}; {len(forever)} of them never expire", fix)
+    fix = printable(f"redis-cli DEL {min(keys_without_ttl)}")
+    return Finding("left over", WARN, f"{seen}; {len(keys_without_ttl)} of them never expire", fix)
 
 
-def _keys(node: InspectedNode) -> Iterator[str]:
+def _scan_keys(node: InspectedNode) -> Iterator[str]:
     """Yield the run's keys without duplicates, for at most two seconds. Raises NotReportedError."""
     cursor = 0
-    deadline = time.monotonic() + SCAN_S
+    deadline = time.monotonic() + SCAN_TIMEOUT_S
     seen: set[str] = set()
     while time.monotonic() < deadline:
         cursor, keys = node.ask("SCAN", str(cursor), "MATCH", node.keys.everything(), "COUNT", "1000")

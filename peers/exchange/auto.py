@@ -24,18 +24,18 @@ from typing import Any
 
 from peers.vectors.partition import Schedule
 
-CHOICES = (1, 2, 4, 8, 16, 32, 64)
+PART_COUNTS = (1, 2, 4, 8, 16, 32, 64)
 # With fewer parts a slow link blocks the first steps for minutes; with more, the first measurements are unreliable.
-FIRST = 8
-EARLY_STEPS, EVERY_STEPS = 16, 50
+INITIAL_PARTS = 8
+FIRST_DECISION_STEPS, DECISION_INTERVAL_STEPS = 16, 50
 # The fraction of a step for which the link may be busy, and the headroom required before halving the parts.
-SHARE, ROOM = 0.8, 1.5
+SHARE, HALVING_HEADROOM = 0.8, 1.5
 # The tolerated slowdown after a halving, because more bytes cost more than transfer time.
-SLOWER = 1.05
+MAX_SLOWDOWN = 1.05
 # The CPUs count as saturated once the training thread spends this fraction of its compute time in the run queue.
-CROWDED = 0.1
+MAX_QUEUED_FRACTION = 0.1
 # The initial backoff, in steps, for a number of parts that proved too small.
-REST_STEPS = 500
+INITIAL_BACKOFF_STEPS = 500
 
 
 class AutoParts:
@@ -50,19 +50,19 @@ class AutoParts:
         self._lock = threading.Lock()
         # Round -> worker -> proposal.
         self._proposals: dict[int, dict[int, int]] = {}
-        self._proposal = FIRST
+        self._proposal = INITIAL_PARTS
         # The arguments of the last `measure` call: the compute, run-queue, read and publish times, and the clock.
-        self._before = (0.0, 0.0, 0.0, 0.0, 0.0)
+        self._previous_totals = (0.0, 0.0, 0.0, 0.0, 0.0)
         # Since the last decision. Per step: the compute time and the wall time. In total: the link's busy time, and the
         # part of the compute time spent in the run queue.
         self._computed_s: list[float] = []
-        self._took_s: list[float] = []
+        self._step_times_s: list[float] = []
         self._busy_s = self._queued_s = 0.0
         # The step time before the last halving, until that halving has been evaluated.
-        self._took_before_s: float | None = None
+        self._step_before_halving_s: float | None = None
         self._steps = 0
         # For each number of parts that proved too small: the step at which its backoff ends, and the backoff's length.
-        self._resting: dict[int, tuple[int, int]] = {}
+        self._backoffs: dict[int, tuple[int, int]] = {}
 
     def measure(
         self, schedule: Schedule, computed_s: float, queued_s: float, read_s: float, publish_s: float, now_s: float
@@ -75,38 +75,41 @@ class AutoParts:
             read_s, publish_s: cumulative busy time of the link in each direction.
             now_s: the monotonic time.
         """
-        now = (computed_s, queued_s, read_s, publish_s, now_s)
+        totals = (computed_s, queued_s, read_s, publish_s, now_s)
         computed_s, queued_s, *busy_s, took_s = (
-            after - before for after, before in zip(now, self._before, strict=True)
+            after - before for after, before in zip(totals, self._previous_totals, strict=True)
         )
-        self._before = now
+        self._previous_totals = totals
         self._steps += 1
         self._computed_s.append(computed_s)
-        self._took_s.append(took_s)
+        self._step_times_s.append(took_s)
         # The link is full duplex, so the busier direction counts.
         self._busy_s += max(busy_s)
         # Queueing before the first step is not part of the compute time.
         self._queued_s += queued_s if self._steps > 1 else 0.0
         # The median ignores the occasional evaluation between two steps.
-        link_load = self._busy_s / len(self._took_s) / max(SHARE * statistics.median(self._computed_s), 1e-9)
+        link_load = self._busy_s / len(self._step_times_s) / max(SHARE * statistics.median(self._computed_s), 1e-9)
         fewer = max(1, schedule.parts // 2)
-        is_crowded = self._queued_s > CROWDED * sum(self._computed_s)
+        is_cpu_saturated = self._queued_s > MAX_QUEUED_FRACTION * sum(self._computed_s)
         if link_load > 1:
             self._proposal = _round_up_parts(schedule.parts * link_load)
         elif self._is_slower():
             self._proposal = _round_up_parts(2 * schedule.parts)
-        elif is_crowded:
+        elif is_cpu_saturated:
             self._proposal = schedule.parts
-        elif link_load * ROOM * schedule.parts <= fewer and self._resting.get(fewer, (0, 0))[0] <= self._steps:
+        elif (
+            link_load * HALVING_HEADROOM * schedule.parts <= fewer
+            and self._backoffs.get(fewer, (0, 0))[0] <= self._steps
+        ):
             self._proposal = fewer
         else:
             self._proposal = schedule.parts
 
     def _is_slower(self) -> bool:
         """Whether steps are slower than before the last halving, regardless of the link's load."""
-        if self._took_before_s is None or len(self._took_s) < EARLY_STEPS:
+        if self._step_before_halving_s is None or len(self._step_times_s) < FIRST_DECISION_STEPS:
             return False
-        return statistics.median(self._took_s) > SLOWER * self._took_before_s
+        return statistics.median(self._step_times_s) > MAX_SLOWDOWN * self._step_before_halving_s
 
     @property
     def proposal(self) -> int:
@@ -114,7 +117,7 @@ class AutoParts:
         return self._proposal
 
     def note(self, worker: int, round: int, proposal: float) -> None:
-        """Record a worker's proposal from a round's header, rounded up to one of `CHOICES`."""
+        """Record a worker's proposal from a round's header, rounded up to one of `PART_COUNTS`."""
         with self._lock:
             self._proposals.setdefault(round, {})[worker] = _round_up_parts(proposal)
 
@@ -131,16 +134,20 @@ class AutoParts:
                 }
                 self._proposals = {0: newest}
             else:
-                at = step - self._slack
-                newest = self._proposals.get(at, {})
-                self._proposals = {round: by_worker for round, by_worker in self._proposals.items() if round > at}
+                decision_round = step - self._slack
+                newest = self._proposals.get(decision_round, {})
+                self._proposals = {
+                    round: by_worker for round, by_worker in self._proposals.items() if round > decision_round
+                }
         parts = max(newest.values(), default=schedule.parts)
         if parts > schedule.parts:
-            rest = 2 * self._resting.get(schedule.parts, (0, REST_STEPS // 2))[1]
-            self._resting[schedule.parts] = (self._steps + rest, rest)
-        self._took_before_s = statistics.median(self._took_s) if parts < schedule.parts and self._took_s else None
+            backoff_steps = 2 * self._backoffs.get(schedule.parts, (0, INITIAL_BACKOFF_STEPS // 2))[1]
+            self._backoffs[schedule.parts] = (self._steps + backoff_steps, backoff_steps)
+        self._step_before_halving_s = (
+            statistics.median(self._step_times_s) if parts < schedule.parts and self._step_times_s else None
+        )
         self._computed_s = []
-        self._took_s = []
+        self._step_times_s = []
         self._busy_s = 0.0
         self._queued_s = 0.0
         return schedule if parts == schedule.parts else schedule.changed(parts, step)
@@ -148,8 +155,8 @@ class AutoParts:
     def _is_due(self, schedule: Schedule, steps: int) -> bool:
         # Decide only at the end of a cycle, and only from proposals that were made under this schedule.
         early, every = (
-            -(-max(least, (self._slack or 0) + 1) // schedule.parts) * schedule.parts
-            for least in (EARLY_STEPS, EVERY_STEPS)
+            -(-max(min_steps, (self._slack or 0) + 1) // schedule.parts) * schedule.parts
+            for min_steps in (FIRST_DECISION_STEPS, DECISION_INTERVAL_STEPS)
         )
         return steps % every == 0 or not schedule.since and steps == early
 
@@ -171,13 +178,13 @@ class AutoParts:
         """
         for round, worker, proposal in plain["proposals"]:
             self.note(int(worker), int(round), float(proposal))
-        if plain["parts"] not in CHOICES:
-            raise ValueError(f"the number of parts must be one of {CHOICES}, but is {plain['parts']}")
+        if plain["parts"] not in PART_COUNTS:
+            raise ValueError(f"the number of parts must be one of {PART_COUNTS}, but is {plain['parts']}")
         return schedule.changed(plain["parts"], int(plain["since"]))
 
 
 def _round_up_parts(needed: float) -> int:
-    return next((choice for choice in CHOICES if choice >= needed), CHOICES[-1])
+    return next((choice for choice in PART_COUNTS if choice >= needed), PART_COUNTS[-1])
 
 
 def queued_s() -> float:

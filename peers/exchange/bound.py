@@ -37,7 +37,7 @@ class Bound:
     def __init__(self, roster: Roster, slack: int | None, lead: int | None = None, min_peers: int = 0):
         self._roster = roster
         self.slack = slack
-        self._lead = lead
+        self._max_lead = lead
         self._min_peers = min_peers
         self.is_replaying = False
         # Whether this incarnation has caught up far enough that the others wait for it.
@@ -52,7 +52,7 @@ class Bound:
             peers = self._roster.peers.items()
             return [number for number, peer in peers if peer.takes_part and peer.clock < round - slack]
 
-    def sharers(self, round: int) -> tuple[int, ...]:
+    def contributors(self, round: int) -> tuple[int, ...]:
         """Return the peers that count in the mean of `round`, including those that left or were lost after it."""
         with self._roster.lock:
             return tuple(
@@ -81,28 +81,28 @@ class Bound:
         roster = self._roster
 
         def describe() -> str:
-            if roster.lacking(round):
+            if roster.missing_peer_count(round):
                 return roster.lacks(round)
             return "; ".join(
                 f"worker {peer} (its clock is {roster.peers[peer].clock}, this is round {round})"
                 for peer in self.awaited(round, slack)
             )
 
-        roster.until(lambda: not self.awaited(round, slack) and not roster.lacking(round), describe)
+        roster.until(lambda: not self.awaited(round, slack) and not roster.missing_peer_count(round), describe)
         with roster.lock:
             self._check_lead(round)
-            return self.sharers(round)
+            return self.contributors(round)
 
     def _check_lead(self, round: int) -> None:
         """Raise LeaseExpiredError if most peers have continued without this worker."""
-        if self._lead is None:
+        if self._max_lead is None:
             return
         peers = self._roster.peers.items()
         clocks = {number: peer.clock for number, peer in peers if peer.takes_part or peer.last is not None}
-        ahead = [number for number, clock in clocks.items() if clock > round + self._lead]
+        ahead = [number for number, clock in clocks.items() if clock > round + self._max_lead]
         # A single peer ahead may be the isolated one.
-        are_most = len(ahead) > max(len(clocks) / 2, self._min_peers)
-        if are_most and self._is_caught_up:
+        is_majority_ahead = len(ahead) > max(len(clocks) / 2, self._min_peers)
+        if is_majority_ahead and self._is_caught_up:
             raise LeaseExpiredError(
                 f"worker {ahead[0]} is at round {clocks[ahead[0]]}, this one at {round}: the others "
                 "continued without it"

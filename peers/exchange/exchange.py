@@ -31,7 +31,7 @@ from peers.exchange.auto import AutoParts, queued_s
 from peers.exchange.bound import Bound
 from peers.exchange.gradients import GradientRule
 from peers.exchange.inbox import Inbox
-from peers.exchange.joining import HelperProgress, with_rule, without_rule
+from peers.exchange.joining import HelperProgress, merge_rule_vectors, split_rule_vectors
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
@@ -40,12 +40,12 @@ from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
 from peers.session.rendezvous import Start
 from peers.session.roster import Roster
 from peers.session.session import Session
-from peers.session.states import JoinStates, Vectors, await_state, layout_of
+from peers.session.states import JoinStates, Vectors, await_state, state_layout
 from peers.types import Cursor, PeerMessage
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
-from peers.vectors.turns import TURNS
+from peers.vectors.turns import VECTOR_LOCK
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.header import MAX_ROUND
 
@@ -78,29 +78,29 @@ class Exchange:
         self._log = log
         peers = [peer for group in bus.servers for peer in group]
         self.roster = Roster(peers, options, log)
-        self.bound = Bound(self.roster, options.slack, furthest_lead(options, layout), options.min_peers)
+        self.bound = Bound(self.roster, options.slack, max_lead_rounds(options, layout), options.min_peers)
         self._schedule = layout.schedule
         self._auto = AutoParts(options.slack) if layout.parts else None
         self._buffers = BufferPool(2 * len(peers) + 4)
         self._rule = make_rule(options, bus.worker, layout, initial, self._buffers, log)
-        self._inbox = Inbox(bus.worker, self.roster, self.bound, self._auto, self._rule.screen.note_refused)
+        self._inbox = Inbox(bus.worker, self.roster, self.bound, self._auto, self._rule.screen.note_invalid)
         self._session = Session(bus, layout, self._inbox, options, log, self._buffers)
-        self._shelf = JoinStates(bus, self._session.submit, options.lease_s)
+        self._join_states = JoinStates(bus, self._session.submit, options.lease_s)
         self._round = 0
         # How far each peer's messages have been applied.
-        self._taken: dict[int, Cursor] = {}
+        self._cursors: dict[int, Cursor] = {}
         # The round of the last `complete` call, and the peers' and this worker's in-flight parts from a checkpoint.
         self._completed: int | None = None
         self._restored: list[PeerMessage] = []
         self._own_in_flight: tuple[Vectors, dict[str, Any]] | None = None
         # The round that is being published directly from the caller's array; 0 for none.
-        self._lent = 0
+        self._borrowed_round = 0
         # The outbox's sequence number before each recent round, from which a joining worker may have to read.
         self._sequences: dict[int, int] = {}
         # Without a staleness bound: each peer's latest model buffers, such as BatchNorm statistics.
         self._newest_states: dict[int, np.ndarray] = {}
         self.exchange_s = self._computed_s = 0.0
-        self._left_at = time.monotonic()
+        self._returned_at = time.monotonic()
         self._staleness: list[int] = []
         outbox = layout.outbox(options)
         bus.configure(outbox.entries, layout.largest_payload_bytes(), outbox.least_entries)
@@ -132,12 +132,12 @@ class Exchange:
         self._session.hello(round, is_joining, start.kind == "replay")
         if is_joining:
             self._join(start, sizes or {}, load)
-        elif start.kind == "together" or not self._taken:
-            self._taken = {peer: Cursor(incarnation, round, 0) for peer, incarnation in start.incarnations.items()}
-        for peer, cursor in self._taken.items():
+        elif start.kind == "together" or not self._cursors:
+            self._cursors = {peer: Cursor(incarnation, round, 0) for peer, incarnation in start.incarnations.items()}
+        for peer, cursor in self._cursors.items():
             self._bus.follow(peer, cursor.incarnation, cursor.sequence)
             self.roster.admit(peer, cursor.round, cursor.incarnation)
-        known = {peer: cursor.incarnation for peer, cursor in self._taken.items()}
+        known = {peer: cursor.incarnation for peer, cursor in self._cursors.items()}
         if start.kind == "replay":
             self._inbox.replay({peer: self._bus.newest(peer, incarnation) for peer, incarnation in known.items()})
         self._session.read(known)
@@ -151,20 +151,20 @@ class Exchange:
         helper = start.helper
         incarnation = start.incarnations[start.helper]
         self._log(f"the others are training; asking worker {helper} for its state")
-        layout = layout_of(self._layout.fingerprint, with_rule(sizes, self._rule.shared_sizes()))
+        layout = state_layout(self._layout.fingerprint, merge_rule_vectors(sizes, self._rule.shared_sizes()))
         self._session.send(helper, "want", 0, {})
         vectors, metadata = await_state(
             self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check, self._options.step_s
         )
         try:
             progress = HelperProgress.from_plain(metadata, helper, incarnation, self._bus.worker)
-            self._round, self._taken = progress.round, progress.cursors
+            self._round, self._cursors = progress.round, progress.cursors
             if progress.stop_at is not None:
                 self.roster.stop(progress.stop_at)
             self._load_parts(progress.parts)
-            own, shared = without_rule(vectors)
-            self._rule.load_shared(shared, progress.rule, helper, progress.round, progress.applied)
-            load(own, progress.values)
+            caller_vectors, rule_vectors = split_rule_vectors(vectors)
+            self._rule.load_shared(rule_vectors, progress.rule, helper, progress.round, progress.applied)
+            load(caller_vectors, progress.values)
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
             raise MessageError("malformed", f"the state of worker {helper} is invalid: {error}") from None
         self._log(f"took the state of worker {helper} at round {self._round}")
@@ -176,27 +176,27 @@ class Exchange:
             make_state: returns float32 vectors by name, whose ownership passes to this object, and a small dict of
                 values.
         """
-        self._shelf.tidy()
+        self._join_states.delete_expired()
         for peer, incarnation in self._inbox.take_requests().items():
-            own, values = make_state()
-            shared, small = self._rule.shared()
+            caller_vectors, values = make_state()
+            rule_vectors, rule_values = self._rule.shared()
             members = self.roster.members()
-            cursors = {p: cursor for p, cursor in self._taken.items() if p in members and p != peer}
+            cursors = {p: cursor for p, cursor in self._cursors.items() if p in members and p != peer}
             applied = self._rule.applied(self._round)
-            vectors = with_rule(own, shared)
+            vectors = merge_rule_vectors(caller_vectors, rule_vectors)
             progress = HelperProgress(
-                self._round, applied, values, small, self.roster.stop_at, cursors, self._parts_plain()
+                self._round, applied, values, rule_values, self.roster.stop_at, cursors, self._parts_state()
             )
             # All workers wait for the peer from the next round on, because they read `admit` before that round.
             self._session.publish("admit", self._round, {"worker": peer, "incarnation": incarnation})
             self.roster.admit(peer, self._round, incarnation, is_late=True)
-            self._session.submit(partial(self._give, incarnation, vectors, progress))
+            self._session.submit(partial(self._post_join_state, incarnation, vectors, progress))
 
-    def _give(self, joiner: str, vectors: Vectors, standing: HelperProgress) -> None:
+    def _post_join_state(self, joiner: str, vectors: Vectors, progress: HelperProgress) -> None:
         """Post the state, with this outbox's cursor at the first unapplied round. Runs on the sender thread."""
-        layout = layout_of(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
-        sequence = self._sequences.get(standing.applied + 1, self._bus.sequence)
-        self._shelf.put(layout, joiner, vectors, standing.to_plain() | {"sequence": sequence})
+        layout = state_layout(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
+        sequence = self._sequences.get(progress.applied + 1, self._bus.sequence)
+        self._join_states.put(layout, joiner, vectors, progress.to_plain() | {"sequence": sequence})
 
     # --- one round ----------------------------------------------------------------------------
 
@@ -212,64 +212,64 @@ class Exchange:
         """
         began = time.monotonic()
         waited_s = self.roster.wait_s
-        self._computed_s += began - self._left_at
+        self._computed_s += began - self._returned_at
         self._round += 1
         round = self._round
         self._offer(round, values)
-        values = self._collect(*self._await(round, is_sync_point), values)
+        values = self._collect(*self._wait_for_bound(round, is_sync_point), values)
         if self._auto is not None:
             self._decide_parts(self._auto, round)
-        self._left_at = time.monotonic()
-        self.exchange_s += self._left_at - began - (self.roster.wait_s - waited_s)
+        self._returned_at = time.monotonic()
+        self.exchange_s += self._returned_at - began - (self.roster.wait_s - waited_s)
         return values
 
     def _offer(self, round: int, values: np.ndarray | Remote) -> None:
-        leaving = self._rule.offer(round, self._schedule.slice(round), values)
+        outgoing = self._rule.offer(round, self._schedule.slice(round), values)
         extras: dict[str, float] = {}
         if self._auto is not None:
             extras = {"p": float(self._schedule.parts), "w": float(self._auto.proposal)}
             self._auto.note(self._bus.worker, round, self._auto.proposal)
-        self._lent = leaving.round if leaving.owner is Owner.CALLER else 0
-        self._session.submit(lambda: self._publish(leaving, extras))
+        self._borrowed_round = outgoing.round if outgoing.owner is Owner.CALLER else 0
+        self._session.submit(lambda: self._publish(outgoing, extras))
 
-    def _publish(self, leaving: OutgoingPart, extras: dict[str, float]) -> None:
+    def _publish(self, outgoing: OutgoingPart, extras: dict[str, float]) -> None:
         """Encode and publish a round, and return its array to its owner. Runs on the sender thread."""
-        entries = self._rule.encode(leaving, extras)
+        entries = self._rule.encode(outgoing, extras)
         self.roster.touch()
-        self._sequences[leaving.round] = self._bus.sequence
-        self._sequences.pop(leaving.round - self._options.keep_rounds, None)
+        self._sequences[outgoing.round] = self._bus.sequence
+        self._sequences.pop(outgoing.round - self._options.keep_rounds, None)
         self._bus.publish(entries)
-        if leaving.owner is Owner.CALLER:
-            self._lent = 0
-        elif leaving.owner is Owner.POOL:
-            self._buffers.give(leaving.values)
+        if outgoing.owner is Owner.CALLER:
+            self._borrowed_round = 0
+        elif outgoing.owner is Owner.POOL:
+            self._buffers.give(outgoing.values)
         self.roster.touch()
 
-    def _await(self, round: int, is_sync_point: Callable[[], bool]) -> tuple[int, int]:
+    def _wait_for_bound(self, round: int, is_sync_point: Callable[[], bool]) -> tuple[int, int]:
         """Wait for the bound. Returns the last round to apply, and the number of peers in the mean."""
-        sharers = self.bound.wait(round)
+        contributors = self.bound.wait(round)
         is_synchronous = self._options.slack is not None and is_sync_point()
         if is_synchronous:
-            sharers = self.bound.wait(round, slack=0)
+            contributors = self.bound.wait(round, slack=0)
         through = self._rule.through(round, is_synchronous)
         self.roster.until(
-            lambda: not self._lent and self._rule.is_ready(through),
+            lambda: not self._borrowed_round and self._rule.is_ready(through),
             lambda: f"this worker's own round {self._round} to be published",
         )
-        return through, len(sharers)
+        return through, len(contributors)
 
-    def _collect(self, through: int, sharers: int, values: Vector) -> Vector:
+    def _collect(self, through: int, peer_count: int, values: Vector) -> Vector:
         self.roster.check()
         items = self._inbox.take("part", through)
         for item in items:
             self._staleness.append(max(0, self._round - item.round))
-            self._taken[item.sender] = Cursor(item.incarnation, item.round, item.last_sequence)
+            self._cursors[item.sender] = Cursor(item.incarnation, item.round, item.last_sequence)
         if self._restored:
             items += [item for item in self._restored if item.round <= through]
             items.sort(key=lambda item: (item.sender, item.round))
             self._restored = [item for item in self._restored if item.round > through]
-        with TURNS:
-            values = self._rule.collect(through, values, items, sharers)
+        with VECTOR_LOCK:
+            values = self._rule.collect(through, values, items, peer_count)
         for item in items:
             self._buffers.give(item.values)
         return values
@@ -286,7 +286,7 @@ class Exchange:
         self._schedule = schedule
         self._rule.reschedule(schedule)
 
-    def _parts_plain(self) -> dict[str, Any]:
+    def _parts_state(self) -> dict[str, Any]:
         return {} if self._auto is None else self._auto.to_plain(self._schedule)
 
     def _load_parts(self, plain: dict[str, Any]) -> None:
@@ -351,9 +351,9 @@ class Exchange:
         missing = self._session.finish(last, lambda: self.bound.unfinished(last))
         if missing:
             self._inbox.count("unfinished", missing)
-        has_any = bool(self._inbox.all_of("part") or self._restored)
-        values = self._collect(self._rule.through(last, True), len(self.bound.sharers(last)), values)
-        return values if self._rule.has_rest() or has_any else None
+        has_any = bool(self._inbox.messages_by_sender("part") or self._restored)
+        values = self._collect(self._rule.through(last, True), len(self.bound.contributors(last)), values)
+        return values if self._rule.has_flush_result() or has_any else None
 
     def leave(self, is_resumable: bool = False) -> None:
         """Leave in the middle of the run.
@@ -382,21 +382,26 @@ class Exchange:
         """Return the checkpoint state: unsent values, cursors and, after `complete`, the in-flight parts."""
         self._session.drain()
         arrays, rule = self._rule.state()
-        cursors = dict(self._taken)
-        values: dict[str, Any] = {"rule": rule, "parts": self._parts_plain()}
+        cursors = dict(self._cursors)
+        values: dict[str, Any] = {"rule": rule, "parts": self._parts_state()}
         if self._completed == self._round:
-            kept = [one for some in self._inbox.all_of("part").values() for one in some if one.round <= self._round]
-            cursors |= {one.sender: Cursor(one.incarnation, one.round, one.last_sequence) for one in kept}
-            of_peers, values["in_flight"] = in_flight.to_state("in_flight", [*self._restored, *kept])
-            of_rule, values["own_in_flight"] = self._rule.in_flight()
-            arrays |= of_peers | of_rule
+            unapplied = [
+                one
+                for some in self._inbox.messages_by_sender("part").values()
+                for one in some
+                if one.round <= self._round
+            ]
+            cursors |= {one.sender: Cursor(one.incarnation, one.round, one.last_sequence) for one in unapplied}
+            peer_arrays, values["in_flight"] = in_flight.to_state("in_flight", [*self._restored, *unapplied])
+            rule_arrays, values["own_in_flight"] = self._rule.in_flight()
+            arrays |= peer_arrays | rule_arrays
         return arrays, values | {"followed": {str(peer): cursor.to_plain() for peer, cursor in cursors.items()}}
 
     def load_state(self, arrays: Vectors, values: dict[str, Any]) -> None:
         """The inverse of `state`. Call it before `start`."""
         self._load_parts(values["parts"])
         self._rule.load_state(arrays, values["rule"])
-        self._taken = {int(peer): Cursor.from_plain(plain) for peer, plain in values["followed"].items()}
+        self._cursors = {int(peer): Cursor.from_plain(plain) for peer, plain in values["followed"].items()}
         if "in_flight" in values:
             self._restored = in_flight.from_state("in_flight", arrays, values["in_flight"])
             self._own_in_flight = arrays, values["own_in_flight"]
@@ -428,8 +433,8 @@ def make_rule(
     log: Callable[[str], None] = lambda line: None,
 ) -> ExchangeRule:
     """Build one worker's exchange rule. See `Exchange` for the arguments."""
-    is_alike = options.slack is not None if options.exchange == "parameters" else options.own == "delayed"
-    screen = UpdateFilter(worker, options.norm_gate, options.offences, is_alike, log)
+    filters_identically = options.slack is not None if options.exchange == "parameters" else options.own == "delayed"
+    update_filter = UpdateFilter(worker, options.norm_gate, options.offences, filters_identically, log)
     if options.exchange == "parameters":
         return ParameterRule(
             worker,
@@ -440,7 +445,7 @@ def make_rule(
             buffers,
             reduce=robust.build(options.reduce, options.byzantine),
             measures_norms=options.reduce == "clipped_mean",
-            screen=screen,
+            screen=update_filter,
         )
     return GradientRule(
         worker,
@@ -451,11 +456,11 @@ def make_rule(
         is_published=options.own == "delayed",
         buffers=buffers,
         reduce=robust.build(options.reduce, options.byzantine) if options.reduce in robust.RULES else None,
-        screen=screen,
+        screen=update_filter,
     )
 
 
-def furthest_lead(options: Options, layout: ExchangeLayout) -> int | None:
+def max_lead_rounds(options: Options, layout: ExchangeLayout) -> int | None:
     """Return how far ahead a peer that waits for this worker can be: the bound plus its final flush rounds."""
-    most_parts = max(layout.parts, default=layout.schedule.parts)
-    return None if options.slack is None else options.slack + 2 + most_parts
+    max_parts = max(layout.parts, default=layout.schedule.parts)
+    return None if options.slack is None else options.slack + 2 + max_parts

@@ -35,9 +35,9 @@ from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
 from peers.vectors.pool import POOL
-from peers.vectors.reduce import Reduce, add_to, norm, plain_sum
+from peers.vectors.reduce import Reduce, add_to, norm, ordered_sum
 from peers.vectors.update_filter import UpdateFilter
-from peers.wire.encode import encode_vector, read_back
+from peers.wire.encode import decode_own_entries, encode_vector
 from peers.wire.header import MAX_ROUND
 
 BLOCK_VALUES = 64 * 1024
@@ -78,10 +78,10 @@ class GradientRule:
         self._layout = layout
         self._lag = lag
         self._is_mean = is_mean
-        self._is_published = is_published
+        self._is_delayed = is_published
         # This worker's own parts. With `own: immediate` only their norms are needed.
         self._outgoing = PublishedRounds()
-        self._lossy = ErrorFeedback(layout.codec, size)
+        self._error_feedback = ErrorFeedback(layout.codec, size)
         self._has_applied = False
         self._buffers = buffers or BufferPool()
         # Accumulates sums for a `Remote`. Only the memory pages of the due parts are touched.
@@ -96,13 +96,13 @@ class GradientRule:
 
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         self._newest = round
-        owner = Owner.RULE if self._is_published and self._layout.codec.is_exact else Owner.POOL
+        owner = Owner.RULE if self._is_delayed and self._layout.codec.is_exact else Owner.POOL
         if not isinstance(values, np.ndarray) or self._window.is_remote:
-            fetch = self._window.pass_through_remote(part, values)
-            leaving = self._buffers.take(part.size)
-            return OutgoingPart(round, part, leaving, {}, owner=owner, complete=lambda: np.copyto(leaving, fetch()))
-        is_lent = self._lag == 0 and part.size == values.size and not self._window.is_dirty
-        if is_lent:
+            fetch = self._window.accumulate_and_take_remote(part, values)
+            buffer = self._buffers.take(part.size)
+            return OutgoingPart(round, part, buffer, {}, owner=owner, complete=lambda: np.copyto(buffer, fetch()))
+        is_borrowed = self._lag == 0 and part.size == values.size and not self._window.is_dirty
+        if is_borrowed:
             # The whole vector is published before any received part is added, so no copy is needed.
             return OutgoingPart(round, part, values, {}, owner=Owner.CALLER)
         return OutgoingPart(round, part, self._window.pass_through(part, values), {}, owner=owner)
@@ -111,59 +111,59 @@ class GradientRule:
         """Encode a part, including the residual from earlier rounds."""
         leaving.complete()
         codec, extras = self._layout.codec, leaving.extras | extras
-        write = None if codec.is_exact else self._lossy.encode
+        write = None if codec.is_exact else self._error_feedback.encode
         entries: Iterable[tuple[bytes, Buffer]] = encode_vector(
             self._layout, "part", leaving.round, leaving.part, leaving.values, write=write, extras=extras
         )
-        if self._is_published:
-            read = leaving.values
+        if self._is_delayed:
+            decoded = leaving.values
             if codec.is_exact and leaving.owner is not Owner.RULE:
                 # The array goes back to its owner after it has been published.
-                read = read.copy()
+                decoded = decoded.copy()
             elif not codec.is_exact:
-                entries = made = list(entries)
-                read = read_back(made, codec, leaving.part.size)
-            self._keep(leaving, read, norm(read))
-        return self._measured(leaving, entries) if self._measures_own else entries
+                entries = encoded = list(entries)
+                decoded = decode_own_entries(encoded, codec, leaving.part.size)
+            self._keep(leaving, decoded, norm(decoded))
+        return self._yield_then_record_norm(leaving, entries) if self._measures_own else entries
 
-    def _measured(
-        self, leaving: OutgoingPart, entries: Iterable[tuple[bytes, Buffer]]
+    def _yield_then_record_norm(
+        self, outgoing: OutgoingPart, entries: Iterable[tuple[bytes, Buffer]]
     ) -> Iterator[tuple[bytes, Buffer]]:
         """Yield the entries, and then record the part's norm."""
         yield from entries
-        self._keep(leaving, leaving.values[:0], norm(leaving.values))
+        self._keep(outgoing, outgoing.values[:0], norm(outgoing.values))
 
-    def _keep(self, leaving: OutgoingPart, read: np.ndarray, its_norm: float) -> None:
-        own = PeerMessage("part", self._worker, "", leaving.round, leaving.part, read, norm=its_norm)
+    def _keep(self, outgoing: OutgoingPart, decoded: np.ndarray, part_norm: float) -> None:
+        own = PeerMessage("part", self._worker, "", outgoing.round, outgoing.part, decoded, norm=part_norm)
         self._outgoing.add(own)
 
     def through(self, round: int, is_synchronous: bool) -> int:
         # Without a bound, any received round is applied, even a later one from a faster peer.
         if self._lag is None:
             return MAX_ROUND
-        return round - self._lag if self._is_published and not is_synchronous else round
+        return round - self._lag if self._is_delayed and not is_synchronous else round
 
     def is_ready(self, through: int) -> bool:
-        if self._is_published:
+        if self._is_delayed:
             return self._outgoing.newest >= min(through, self._newest)
         return not self._measures_own or self._lag is None or self._outgoing.newest >= self._newest - self._lag
 
     def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
-        if self._is_published:
-            self._collect_alike(through, values, items)
+        if self._is_delayed:
+            self._collect_delayed(through, values, items)
         else:
-            self._collect_at_once(values, items, sharers)
+            self._collect_immediate(values, items, sharers)
         return values
 
-    def _collect_at_once(self, values: np.ndarray | Remote, items: list[PeerMessage], sharers: int) -> None:
-        self._note_own()
-        everyone = {item.sender for item in items}
-        items = self._usable(items)
+    def _collect_immediate(self, values: np.ndarray | Remote, items: list[PeerMessage], peer_count: int) -> None:
+        self._record_own_norms()
+        senders = {item.sender for item in items}
+        items = self._filter_contributions(items)
         # Average over the accepted senders only.
-        sharers = max(0, sharers - len(everyone - {item.sender for item in items}))
+        peer_count = max(0, peer_count - len(senders - {item.sender for item in items}))
         whole = self._schedule.whole
         are_whole = all(item.slice == whole for item in items) and len({item.sender for item in items}) == len(items)
-        divisor = 1 + sharers if self._is_mean else 1
+        divisor = 1 + peer_count if self._is_mean else 1
         if not isinstance(values, np.ndarray):
             _sum_remote(values, items, self._worker if are_whole else 0, divisor)
             return
@@ -171,20 +171,20 @@ class GradientRule:
             sum_in_order(self._worker, values, items, divisor)
             return
 
-        def work(here: slice) -> None:
-            _add_within(here, values, items)
-            if self._is_mean and sharers:
-                values[here] /= np.float32(1 + sharers)
+        def work(span: slice) -> None:
+            _add_overlap(span, values, items)
+            if self._is_mean and peer_count:
+                values[span] /= np.float32(1 + peer_count)
 
         POOL.map_slices(work, values.size)
 
-    def _note_own(self) -> None:
+    def _record_own_norms(self) -> None:
         # The norm is known once the part is encoded, but is recorded as late as the bound allows, so that the timing of
         # the sender thread cannot affect any decision.
         for own in self._outgoing.take(self._newest - (self._lag or 0)).values():
             self.screen.note_own(own.slice, own.norm)
 
-    def _collect_alike(self, through: int, values: np.ndarray | Remote, items: list[PeerMessage]) -> None:
+    def _collect_delayed(self, through: int, values: np.ndarray | Remote, items: list[PeerMessage]) -> None:
         """Apply the parts of all workers, including this worker, in round and worker order."""
         mine = self._outgoing.take(through)
         if isinstance(values, np.ndarray):
@@ -206,21 +206,21 @@ class GradientRule:
             terms = [item for item in items if item.round == round]
             if round in mine:
                 terms.append(mine[round])
-            terms = self._usable(sorted(terms, key=lambda term: term.sender))
+            terms = self._filter_contributions(sorted(terms, key=lambda term: term.sender))
             if self._reduce is not None:
                 for part in dict.fromkeys(term.slice for term in terms):
-                    alike = self._reduce([term.values for term in terms if term.slice == part])
-                    add_to(values[part.start : part.stop], alike)
+                    aggregate = self._reduce([term.values for term in terms if term.slice == part])
+                    add_to(values[part.start : part.stop], aggregate)
                 continue
-            share = np.float32(1 / max(1, len(terms)) if self._is_mean else 1)
-            POOL.map_slices(partial(_add_within, values=values, items=terms, share=share), values.size)
+            scale = np.float32(1 / max(1, len(terms)) if self._is_mean else 1)
+            POOL.map_slices(partial(_add_overlap, values=values, items=terms, share=scale), values.size)
 
-    def _usable(self, items: list[PeerMessage]) -> list[PeerMessage]:
+    def _filter_contributions(self, items: list[PeerMessage]) -> list[PeerMessage]:
         """Return the items that the update filter accepts, in the same order."""
         accepted: dict[tuple[int, Slice], set[int]] = {}
         for key in dict.fromkeys((item.round, item.slice) for item in items):
-            alike = [item for item in items if (item.round, item.slice) == key]
-            accepted[key] = self.screen.usable(key[1], alike)
+            group = [item for item in items if (item.round, item.slice) == key]
+            accepted[key] = self.screen.usable(key[1], group)
         return [item for item in items if item.sender in accepted[item.round, item.slice]]
 
     def reschedule(self, schedule: Schedule) -> None:
@@ -232,19 +232,19 @@ class GradientRule:
         parts = self._schedule.parts
         return parts - (self._newest - self._schedule.since >= parts)
 
-    def has_rest(self) -> bool:
+    def has_flush_result(self) -> bool:
         return self._has_applied
 
     # --- state --------------------------------------------------------------------------------
 
     def state(self) -> tuple[State, dict[str, Any]]:
-        arrays = {"window": self._window.state(), "kept": self._lossy.state()}
-        screened, offences = self.screen.state(self._schedule, self._layout.parts)
-        return arrays | screened, {"offences": offences}
+        arrays = {"window": self._window.state(), "kept": self._error_feedback.state()}
+        filter_arrays, offences = self.screen.state(self._schedule, self._layout.parts)
+        return arrays | filter_arrays, {"offences": offences}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
         self._window.load_state(arrays["window"])
-        self._lossy.load_state(arrays["kept"])
+        self._error_feedback.load_state(arrays["kept"])
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
 
     def in_flight(self) -> tuple[State, dict[str, Any]]:
@@ -259,7 +259,7 @@ class GradientRule:
         return self.screen.sizes(self._schedule, self._layout.parts)
 
     def applied(self, round: int) -> int:
-        if self._is_published and self._lag is not None:
+        if self._is_delayed and self._lag is not None:
             return max(self._applied, round - self._lag)
         return round
 
@@ -273,10 +273,10 @@ class GradientRule:
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
 
 
-def _add_within(here: slice, values: np.ndarray, items: list[PeerMessage], share: np.float32 | None = None) -> None:
-    """Add the items' overlap with the slice `here` to `values`, in order, each multiplied by `share`."""
+def _add_overlap(span: slice, values: np.ndarray, items: list[PeerMessage], share: np.float32 | None = None) -> None:
+    """Add the items' overlap with the slice `span` to `values`, in order, each multiplied by `share`."""
     for item in items:
-        start, stop = max(here.start, item.slice.start), min(here.stop, item.slice.stop)
+        start, stop = max(span.start, item.slice.start), min(span.stop, item.slice.stop)
         if start < stop:
             term = item.values[start - item.slice.start : stop - item.slice.start]
             values[start:stop] += term if share is None else term * share
@@ -285,7 +285,7 @@ def _add_within(here: slice, values: np.ndarray, items: list[PeerMessage], share
 def _sum_remote(own: Remote, items: list[PeerMessage], worker: int, divisor: int) -> None:
     """Set own = (own + others) / divisor. The vectors of lower-numbered workers are summed first."""
     if before := [item for item in items if item.sender < worker]:
-        own.add(before[0].slice, plain_sum([item.values for item in before]))
+        own.add(before[0].slice, ordered_sum([item.values for item in before]))
     for item in items:
         if item.sender >= worker:
             own.add(item.slice, item.values)
@@ -301,12 +301,12 @@ def sum_in_order(worker: int, own: np.ndarray, items: list[PeerMessage], divisor
     by_worker = [(item.sender, item.values) for item in items] + [(worker, own)]
     vectors = [vector for _, vector in sorted(by_worker, key=lambda pair: pair[0])]
     # Multiplication is faster, and is exact if the divisor is a power of two.
-    share = np.float32(1 / divisor) if divisor & (divisor - 1) == 0 else None
+    scale = np.float32(1 / divisor) if divisor & (divisor - 1) == 0 else None
 
-    def work(here: slice) -> None:
-        scratch = np.empty(min(BLOCK_VALUES, here.stop - here.start), np.float32)
-        for start in range(here.start, here.stop, BLOCK_VALUES):
-            block = slice(start, min(start + BLOCK_VALUES, here.stop))
+    def work(span: slice) -> None:
+        scratch = np.empty(min(BLOCK_VALUES, span.stop - span.start), np.float32)
+        for start in range(span.start, span.stop, BLOCK_VALUES):
+            block = slice(start, min(start + BLOCK_VALUES, span.stop))
             mine = own[block]
             total = None
             for vector in vectors:
@@ -315,9 +315,9 @@ def sum_in_order(worker: int, own: np.ndarray, items: list[PeerMessage], divisor
                     total = term
                     continue
                 total = np.add(total, term, out=mine if term is mine or total is mine else scratch[: mine.size])
-            if share is None:
+            if scale is None:
                 mine /= np.float32(divisor)
             elif divisor > 1:
-                mine *= share
+                mine *= scale
 
     POOL.map_slices(work, own.size)

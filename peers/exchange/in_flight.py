@@ -40,14 +40,14 @@ def from_state(name: str, arrays: Mapping[str, np.ndarray], fields: list[dict[st
     return [
         PeerMessage(
             kind="part",
-            sender=one["sender"],
-            incarnation=one["incarnation"],
-            round=one["round"],
-            slice=Slice(*one["slice"]),
+            sender=record["sender"],
+            incarnation=record["incarnation"],
+            round=record["round"],
+            slice=Slice(*record["slice"]),
             values=arrays[f"{name}.{number}"].copy(),
-            extras=one["extras"],
-            is_whole=one["is_whole"],
-            norm=float(one["norm"]),
+            extras=record["extras"],
+            is_whole=record["is_whole"],
+            norm=float(record["norm"]),
         )
-        for number, one in enumerate(fields)
+        for number, record in enumerate(fields)
     ]

@@ -39,13 +39,13 @@ class Inbox(Mailbox):
         # By peer: the incarnation that has requested this worker's state.
         self._requests: dict[int, str] = {}
         # By peer: its latest sequence number at the time of this worker's restart.
-        self._unread: dict[int, int] = {}
+        self._replay_until: dict[int, int] = {}
 
     def replay(self, newest: dict[int, int]) -> None:
         """Mark the bound as replaying until the peers' outboxes have been read up to these entries."""
         with self.roster.lock:
-            self._unread = {peer: number for peer, number in newest.items() if number}
-            self._bound.is_replaying = bool(self._unread)
+            self._replay_until = {peer: number for peer, number in newest.items() if number}
+            self._bound.is_replaying = bool(self._replay_until)
 
     def take_requests(self) -> dict[int, str]:
         """Return the peers that have requested this worker's state since the last call, with their incarnations."""
@@ -57,7 +57,7 @@ class Inbox(Mailbox):
         peer = received.sender
         match received.kind:
             case "part":
-                self._take_part(received)
+                self._accept_part(received)
             case "want":
                 self._requests[peer] = received.incarnation
                 return
@@ -72,25 +72,25 @@ class Inbox(Mailbox):
                 pass
             case _:
                 super().accept(received)
-        if self._unread and received.last_sequence >= self._unread.get(peer, received.last_sequence + 1):
-            del self._unread[peer]
-            self._bound.is_replaying = bool(self._unread)
+        if self._replay_until and received.last_sequence >= self._replay_until.get(peer, received.last_sequence + 1):
+            del self._replay_until[peer]
+            self._bound.is_replaying = bool(self._replay_until)
 
-    def _is_admitted(self, received: PeerMessage) -> bool:
-        peer = self.roster.peers[received.sender]
-        return peer.takes_part and peer.incarnation == received.incarnation
+    def _is_admitted(self, message: PeerMessage) -> bool:
+        peer = self.roster.peers[message.sender]
+        return peer.takes_part and peer.incarnation == message.incarnation
 
-    def _take_part(self, received: PeerMessage) -> None:
-        peer = self.roster.peers[received.sender]
+    def _accept_part(self, message: PeerMessage) -> None:
+        peer = self.roster.peers[message.sender]
         # The start of a stream, including the hello, may have been trimmed before this worker followed it.
         is_first = not peer.incarnation and not peer.clock
-        newest = received.round - 1 if is_first else peer.clock
-        if received.round <= newest:
+        newest = message.round - 1 if is_first else peer.clock
+        if message.round <= newest:
             self.count("replayed")
             return
-        if received.round > newest + 1:
-            self.count("overrun", received.round - newest - 1)
-        self.keep(received)
-        if self._proposals is not None and "w" in received.extras:
-            self._proposals.note(received.sender, received.round, received.extras["w"])
-        self.roster.note(received.sender, received.round)
+        if message.round > newest + 1:
+            self.count("overrun", message.round - newest - 1)
+        self.keep(message)
+        if self._proposals is not None and "w" in message.extras:
+            self._proposals.note(message.sender, message.round, message.extras["w"])
+        self.roster.note(message.sender, message.round)

@@ -68,12 +68,12 @@ class HelperProgress:
         return cls(round, applied, plain["values"], plain["rule"], stop_at, cursors, plain["parts"])
 
 
-def with_rule(own: dict[str, Any], rule: dict[str, Any]) -> dict[str, Any]:
+def merge_rule_vectors(own: dict[str, Any], rule: dict[str, Any]) -> dict[str, Any]:
     """Merge the caller's vectors (or their sizes) and the rule's into one dict."""
     return own | {RULE_PREFIX + name: vector for name, vector in rule.items()}
 
 
-def without_rule(both: Vectors) -> tuple[Vectors, Vectors]:
-    """The inverse of `with_rule`."""
-    rule = {name[len(RULE_PREFIX) :]: vector for name, vector in both.items() if name.startswith(RULE_PREFIX)}
-    return {name: vector for name, vector in both.items() if not name.startswith(RULE_PREFIX)}, rule
+def split_rule_vectors(merged: Vectors) -> tuple[Vectors, Vectors]:
+    """The inverse of `merge_rule_vectors`."""
+    rule = {name[len(RULE_PREFIX) :]: vector for name, vector in merged.items() if name.startswith(RULE_PREFIX)}
+    return {name: vector for name, vector in merged.items() if not name.startswith(RULE_PREFIX)}, rule

@@ -24,7 +24,7 @@ from peers.session.mailbox import SESSION_MAPS
 from peers.types import Slice
 from peers.vectors.partition import Schedule, balanced
 from peers.wire.kinds import Kinds
-from peers.wire.layout import MIN_PAYLOAD_BYTES, payloads_of
+from peers.wire.layout import MIN_PAYLOAD_BYTES, payload_sizes
 
 EXCHANGE_MAPS = SESSION_MAPS | {"want", "admit", "stop"}
 
@@ -64,7 +64,7 @@ class ExchangeLayout:
     may_be_whole: bool = False
 
     @cached_property
-    def carried(self) -> Kinds:
+    def message_kinds(self) -> Kinds:
         raw = CODECS["raw"]
         part = (self.codec, raw) if self.may_be_whole and self.codec.name != "raw" else (self.codec,)
         return Kinds({"part": part, "state": (raw,)}, EXCHANGE_MAPS, frozenset({"part"}))
@@ -90,20 +90,20 @@ class ExchangeLayout:
 
     def entries_per_round(self) -> int:
         """The maximum number of entries that one `part` message takes."""
-        return max(len(payloads_of(self.largest.size, codec)) for codec in self.carried.vectors["part"])
+        return max(len(payload_sizes(self.largest.size, codec)) for codec in self.message_kinds.vectors["part"])
 
     def entries_per_state(self) -> int:
         """The number of entries in one `state` message; 0 if there are no buffers."""
-        return len(payloads_of(self.state_size, CODECS["raw"])) if self.state_size else 0
+        return len(payload_sizes(self.state_size, CODECS["raw"])) if self.state_size else 0
 
     def largest_payload_bytes(self) -> int:
         """The largest payload of any entry, for sizing reads."""
-        parts = payloads_of(self.largest.size, self.codec)
-        return max(MIN_PAYLOAD_BYTES, *parts, *payloads_of(self.state_size, CODECS["raw"]))
+        parts = payload_sizes(self.largest.size, self.codec)
+        return max(MIN_PAYLOAD_BYTES, *parts, *payload_sizes(self.state_size, CODECS["raw"]))
 
     def outbox(self, options: Options) -> OutboxSize:
         """Compute the size of an outbox for these options."""
-        least = options.keep_rounds if options.least_rounds is None else options.least_rounds
+        min_rounds = options.keep_rounds if options.least_rounds is None else options.least_rounds
 
         def states(rounds: int) -> int:
             return sum(rounds // period + 2 for period in options.sync_periods) * self.entries_per_state()
@@ -112,4 +112,4 @@ class ExchangeLayout:
             # With `parts: auto`, the final flush may add one small entry for each part.
             return rounds * self.entries_per_round() + max(self.parts, default=0) + states(rounds) + 16
 
-        return OutboxSize(entries(options.keep_rounds), states(options.keep_rounds), entries(least))
+        return OutboxSize(entries(options.keep_rounds), states(options.keep_rounds), entries(min_rounds))

@@ -53,12 +53,12 @@ from peers.exchange.rule import OutgoingPart, Owner, PublishedRounds, State
 from peers.types import Buffer, PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
-from peers.vectors.reduce import Reduce, add_to, distance, is_finite, mean, minus, norm
+from peers.vectors.reduce import Reduce, add_to, distance, is_finite, mean, norm, subtract
 from peers.vectors.update_filter import UpdateFilter
-from peers.wire.encode import encode_vector, read_back
+from peers.wire.encode import decode_own_entries, encode_vector
 
 # If the vectors' norms sum to less than this, adding the vectors cannot overflow float32.
-HUGE = 1e37
+MAX_SAFE_NORM = 1e37
 
 
 class ParameterRule:
@@ -100,8 +100,8 @@ class ParameterRule:
         self._lag = lag
         self._schedule = layout.schedule
         # The last agreed weights. An exact codec does not encode against them, but norms are measured from them.
-        is_wanted = lag is not None and (not layout.codec.is_exact or self.screen.is_gating or measures_norms)
-        self._agreed = initial.astype(np.float32, copy=True) if is_wanted else None
+        needs_agreed = lag is not None and (not layout.codec.is_exact or self.screen.is_gating or measures_norms)
+        self._agreed = initial.astype(np.float32, copy=True) if needs_agreed else None
         self._reference = None if layout.codec.is_exact else self._agreed
         self._outgoing = PublishedRounds(backlog if lag is None else None)
         self._newest = self._applied = 0
@@ -109,14 +109,14 @@ class ParameterRule:
         # reference.
         self._shifts: dict[int, tuple[np.ndarray, np.ndarray]] = {}
         # The slice of each in-flight round.
-        self._away: dict[int, Slice] = {}
+        self._in_flight_slices: dict[int, Slice] = {}
         # The slices whose references differ between workers, and the round in which each was last realigned.
-        self._broken: set[Slice] = set()
-        self._made_whole: dict[Slice, int] = {}
+        self._diverged: set[Slice] = set()
+        self._realigned_in_round: dict[Slice, int] = {}
         self._is_flushing = False
         # The helper whose state this worker adopted, and the round of that state. Up to that round, the helper's parts
         # count as this worker's own.
-        self._origin: tuple[int, int] | None = None
+        self._joined_from: tuple[int, int] | None = None
 
     def begin(self, round: int) -> None:
         self._newest = self._applied = round
@@ -125,25 +125,31 @@ class ParameterRule:
     def offer(self, round: int, part: Slice, values: np.ndarray | Remote) -> OutgoingPart:
         self._newest = round
         if self._lag is not None:
-            self._away[round] = part
+            self._in_flight_slices[round] = part
         is_whole = self._is_flushing
         reference = None
         if self._reference is not None:
-            is_whole |= any(_overlap(part, broken) for broken in self._broken)
-            self._broken = {broken for broken in self._broken if not _overlap(part, broken)}
+            is_whole |= any(_overlap(part, diverged) for diverged in self._diverged)
+            self._diverged = {diverged for diverged in self._diverged if not _overlap(part, diverged)}
             reference = None if is_whole else self._reference[part.start : part.stop]
-        leaving = self._buffers.take(part.size)
+        buffer = self._buffers.take(part.size)
         extras = dict[str, float]()
         if isinstance(values, np.ndarray):
-            _fill(leaving, extras, values[part.start : part.stop], reference)
-            return OutgoingPart(round, part, leaving, extras, is_whole, self._owner)
+            _fill_outgoing(buffer, extras, values[part.start : part.stop], reference)
+            return OutgoingPart(round, part, buffer, extras, is_whole, self._owner)
 
         fetch = values.read(part)
         if reference is not None:
             # Copy the reference now: it belongs to the main thread, so the sender thread must not read it.
-            leaving[:], reference = reference, leaving
+            buffer[:], reference = reference, buffer
         return OutgoingPart(
-            round, part, leaving, extras, is_whole, self._owner, lambda: _fill(leaving, extras, fetch(), reference)
+            round,
+            part,
+            buffer,
+            extras,
+            is_whole,
+            self._owner,
+            lambda: _fill_outgoing(buffer, extras, fetch(), reference),
         )
 
     def encode(self, leaving: OutgoingPart, extras: dict[str, float]) -> Iterable[tuple[bytes, Buffer]]:
@@ -159,17 +165,17 @@ class ParameterRule:
             codec=codec,
             extras=leaving.extras | extras,
         )
-        read = leaving.values
+        decoded = leaving.values
         if codec.is_exact and leaving.owner is not Owner.RULE:
             # The array goes back to its owner after it has been published.
-            read = read.copy()
+            decoded = decoded.copy()
         elif not codec.is_exact:
-            entries = made = list(entries)
-            read = read_back(made, codec, leaving.part.size)
-        own = PeerMessage("part", self._worker, "", leaving.round, leaving.part, read, extras=leaving.extras)
-        own.is_whole = leaving.is_whole
-        own.norm = norm(read)
-        self._outgoing.add(own)
+            entries = encoded = list(entries)
+            decoded = decode_own_entries(encoded, codec, leaving.part.size)
+        own_message = PeerMessage("part", self._worker, "", leaving.round, leaving.part, decoded, extras=leaving.extras)
+        own_message.is_whole = leaving.is_whole
+        own_message.norm = norm(decoded)
+        self._outgoing.add(own_message)
         return entries
 
     def through(self, round: int, is_synchronous: bool) -> int:
@@ -183,7 +189,7 @@ class ParameterRule:
 
     def collect(self, through: int, values: Vector, items: list[PeerMessage], sharers: int) -> Vector:
         if self._lag is None and not self._is_flushing:
-            self._apply_singly(values, items, sharers)
+            self._apply_on_arrival(values, items, sharers)
             return values
         published = self._outgoing.take(through)
         for round in sorted(published.keys() | {item.round for item in items}):
@@ -194,45 +200,45 @@ class ParameterRule:
     def _apply(
         self, round: int, values: np.ndarray | Remote, mine: PeerMessage | None, items: list[PeerMessage]
     ) -> None:
-        self._away.pop(round, None)
+        self._in_flight_slices.pop(round, None)
         by_worker = {item.sender: item for item in items}
         if mine is not None:
             by_worker[self._worker] = mine
-        elif self._origin is not None and round <= self._origin[1]:
+        elif self._joined_from is not None and round <= self._joined_from[1]:
             # This worker's weights were the helper's in that round, so use the helper's published part.
-            mine = next((item for item in items if item.sender == self._origin[0]), None)
+            mine = next((item for item in items if item.sender == self._joined_from[0]), None)
         if mine is None:
             self.counts["late"] += len(items)
             return
         part = mine.slice
         aligned = {}
-        for worker, one in sorted(by_worker.items()):
-            if one.slice != part:
+        for worker, message in sorted(by_worker.items()):
+            if message.slice != part:
                 self.counts["misaligned"] += 1
                 continue
-            has_other_reference = not one.is_whole and one.extras.get("b") != mine.extras.get("b")
+            has_other_reference = not message.is_whole and message.extras.get("b") != mine.extras.get("b")
             if (
                 self._reference is not None
                 and has_other_reference
                 and not mine.is_whole
-                and round > self._made_whole.get(part, 0)
+                and round > self._realigned_in_round.get(part, 0)
             ):
                 self.counts["diverged"] += 1
-                self._broken.add(part)
-            aligned[worker] = one
-        usable, longest = self._usable(part, aligned)
-        terms = [(one.values, one.is_whole) for one in usable]
+                self._diverged.add(part)
+            aligned[worker] = message
+        usable, max_norm = self._filter_contributions(part, aligned)
+        terms = [(message.values, message.is_whole) for message in usable]
         # If this worker's weights are no longer finite, adopt the average of the others.
-        is_lost = not any(one is mine for one in usable) and not is_finite(mine.values)
+        is_non_finite = not any(message is mine for message in usable) and not is_finite(mine.values)
         reference = None if self._reference is None else self._reference[part.start : part.stop]
         are_weights = reference is None or all(is_whole for _, is_whole in terms)
         if are_weights:
             average = self._average([term for term, _ in terms], part)
         else:
             assert reference is not None, "differences need a reference"
-            changes = [minus(term, reference) if is_whole else term for term, is_whole in terms]
+            changes = [subtract(term, reference) if is_whole else term for term, is_whole in terms]
             average = self._reduce(changes) if changes else None
-        if average is None or longest * len(terms) > HUGE and not is_finite(average):
+        if average is None or max_norm * len(terms) > MAX_SAFE_NORM and not is_finite(average):
             # All workers reach this decision together, and keep their own weights.
             self._shifts.pop(round, None)
             return
@@ -240,30 +246,30 @@ class ParameterRule:
             if self._agreed is not None:
                 self._agreed[part.start : part.stop] = average
             if reference is not None:
-                self._made_whole[part] = self._newest
-            if is_lost or round == self._newest or self._is_flushing and mine.is_whole:
+                self._realigned_in_round[part] = self._newest
+            if is_non_finite or round == self._newest or self._is_flushing and mine.is_whole:
                 # Overwrite instead of correcting, so that all workers agree bitwise.
                 remote.write(values, part, average)
                 self._shifts.pop(round, None)
             else:
-                self._correct(round, part, values, minus(average, mine.values), None)
+                self._correct(round, part, values, subtract(average, mine.values), None)
             return
-        own = mine.values - reference if mine.is_whole else mine.values
-        if is_lost:
+        own_change = mine.values - reference if mine.is_whole else mine.values
+        if is_non_finite:
             assert reference is not None, "differences need a reference"
             remote.write(values, part, reference)
-            own = np.float32(0)
-        self._correct(round, part, values, average - own, average)
+            own_change = np.float32(0)
+        self._correct(round, part, values, average - own_change, average)
 
-    def _usable(self, part: Slice, found: dict[int, PeerMessage]) -> tuple[list[PeerMessage], float]:
+    def _filter_contributions(self, part: Slice, by_worker: dict[int, PeerMessage]) -> tuple[list[PeerMessage], float]:
         """Return a round's contributions that the update filter accepts, in worker order, and their largest norm."""
-        terms = list(found.values())
-        for one in terms:
-            if self._agreed is not None and (self._reference is None or one.is_whole):
-                one.norm = distance(one.values, self._agreed[part.start : part.stop])
+        terms = list(by_worker.values())
+        for message in terms:
+            if self._agreed is not None and (self._reference is None or message.is_whole):
+                message.norm = distance(message.values, self._agreed[part.start : part.stop])
         accepted = self.screen.usable(part, terms, is_gated=self._agreed is not None)
-        usable = [one for one in terms if one.sender in accepted]
-        return usable, max((one.norm for one in usable), default=0.0)
+        usable = [message for message in terms if message.sender in accepted]
+        return usable, max((message.norm for message in usable), default=0.0)
 
     def _average(self, terms: list[np.ndarray], part: Slice) -> np.ndarray | None:
         """Aggregate the workers' weights of a part; None if there are no terms."""
@@ -272,7 +278,7 @@ class ParameterRule:
         if not self._measures_norms or self._agreed is None:
             return self._reduce(terms)
         last = self._agreed[part.start : part.stop]
-        return last + self._reduce([minus(term, last) for term in terms])
+        return last + self._reduce([subtract(term, last) for term in terms])
 
     def _correct(
         self, round: int, part: Slice, values: np.ndarray | Remote, change: np.ndarray, move: np.ndarray | None
@@ -293,7 +299,7 @@ class ParameterRule:
         if move is not None and self._reference is not None:
             add_to(self._reference[part.start : part.stop], move)
         for later in range(round + 1, self._newest + 1):
-            other = self._away.get(later)
+            other = self._in_flight_slices.get(later)
             if other is None or not _overlap(other, part):
                 continue
             if later not in self._shifts:
@@ -308,7 +314,7 @@ class ParameterRule:
             if move is not None:
                 self._shifts[later][1][in_other] += move[in_part]
 
-    def _apply_singly(self, values: np.ndarray | Remote, items: list[PeerMessage], sharers: int) -> None:
+    def _apply_on_arrival(self, values: np.ndarray | Remote, items: list[PeerMessage], peer_count: int) -> None:
         for item in items:
             mine = self._outgoing.get(item.round)
             if mine is None or mine.slice != item.slice:
@@ -317,7 +323,7 @@ class ParameterRule:
             item.norm = distance(item.values, mine.values)
             if not self.screen.usable(item.slice, [item]):
                 continue
-            change = minus(item.values, mine.values) / np.float32(1 + max(1, sharers))
+            change = subtract(item.values, mine.values) / np.float32(1 + max(1, peer_count))
             remote.add(values, item.slice, change)
             for later in range(item.round + 1, self._newest + 1):
                 # The parts published later lack this correction, as with a bound.
@@ -334,7 +340,7 @@ class ParameterRule:
         self._is_flushing = True
         return self._schedule.parts
 
-    def has_rest(self) -> bool:
+    def has_flush_result(self) -> bool:
         return True
 
     # --- state --------------------------------------------------------------------------------
@@ -344,35 +350,35 @@ class ParameterRule:
         arrays, offences = self.screen.state(self._schedule, self._layout.parts)
         if self._agreed is not None:
             arrays["reference"] = self._agreed.copy()
-        return arrays, {"broken": [list(part) for part in self._broken], "offences": offences}
+        return arrays, {"broken": [list(part) for part in self._diverged], "offences": offences}
 
     def load_state(self, arrays: State, values: dict[str, Any]) -> None:
         # A checkpoint made without the filter has no reference; all workers then measure from the initial weights.
         if self._agreed is not None and ("reference" in arrays or self._reference is not None):
             self._agreed[:] = arrays["reference"]
         self.screen.load_state(self._schedule, arrays, values.get("offences", []))
-        self._broken = {Slice(*part) for part in values.get("broken", ())}
+        self._diverged = {Slice(*part) for part in values.get("broken", ())}
 
     def in_flight(self) -> tuple[State, dict[str, Any]]:
         arrays, values = self._outgoing.state()
         arrays |= {f"shift.{round}": np.stack(shift) for round, shift in self._shifts.items()}
         return arrays, values | {
             "applied": self._applied,
-            "away": [[round, *part] for round, part in self._away.items()],
+            "away": [[round, *part] for round, part in self._in_flight_slices.items()],
             "shifted": list(self._shifts),
-            "made_whole": [[round, *part] for part, round in self._made_whole.items()],
-            "origin": self._origin,
+            "made_whole": [[round, *part] for part, round in self._realigned_in_round.items()],
+            "origin": self._joined_from,
         }
 
     def load_in_flight(self, arrays: State, values: dict[str, Any]) -> None:
         self._outgoing.load_state(arrays, values)
         self._applied = values["applied"]
-        self._origin = tuple(values["origin"] or ()) or None
-        self._away = {round: Slice(start, stop) for round, start, stop in values["away"]}
-        self._made_whole = {Slice(start, stop): round for round, start, stop in values["made_whole"]}
+        self._joined_from = tuple(values["origin"] or ()) or None
+        self._in_flight_slices = {round: Slice(start, stop) for round, start, stop in values["away"]}
+        self._realigned_in_round = {Slice(start, stop): round for round, start, stop in values["made_whole"]}
         for round in values["shifted"]:
-            of_weights, of_reference = arrays[f"shift.{round}"].copy()
-            self._shifts[round] = of_weights, of_reference
+            weight_shift, reference_shift = arrays[f"shift.{round}"].copy()
+            self._shifts[round] = weight_shift, reference_shift
 
     def shared_sizes(self) -> dict[str, int]:
         sizes = self.screen.sizes(self._schedule, self._layout.parts)
@@ -388,16 +394,18 @@ class ParameterRule:
         self.load_state(arrays, values)
         self.begin(round)
         self._applied = applied
-        self._origin = (helper, round)
+        self._joined_from = (helper, round)
 
 
-def _fill(leaving: np.ndarray, extras: dict[str, float], weights: np.ndarray, reference: np.ndarray | None) -> None:
-    """Fill `leaving` with the weights, or with their difference from the reference plus its checksum in `extras`."""
+def _fill_outgoing(
+    buffer: np.ndarray, extras: dict[str, float], weights: np.ndarray, reference: np.ndarray | None
+) -> None:
+    """Fill `buffer` with the weights, or with their difference from the reference plus its checksum in `extras`."""
     if reference is None:
-        leaving[:] = weights
+        buffer[:] = weights
         return
     extras["b"] = float(checksum(as_bytes(reference)))
-    np.subtract(weights, reference, out=leaving)
+    np.subtract(weights, reference, out=buffer)
 
 
 def _overlap(one: Slice, other: Slice) -> bool:

@@ -155,7 +155,7 @@ class ExchangeRule(Protocol):
     def begin_flush(self) -> int:
         """Start the flush after the last step, and return how many more rounds it must publish."""
 
-    def has_rest(self) -> bool:
+    def has_flush_result(self) -> bool:
         """Whether the caller must use the values that `collect` returned for the flush."""
 
     def state(self) -> tuple[State, dict[str, Any]]:

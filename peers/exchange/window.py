@@ -35,10 +35,10 @@ class GradientWindow:
 
     @property
     def is_remote(self) -> bool:
-        """Whether gradients must be added with `pass_through_remote`."""
+        """Whether gradients must be added with `accumulate_and_take_remote`."""
         return self._remote is not None
 
-    def pass_through_remote(self, part: Slice, gradient: np.ndarray | Remote) -> Callable[[], np.ndarray]:
+    def accumulate_and_take_remote(self, part: Slice, gradient: np.ndarray | Remote) -> Callable[[], np.ndarray]:
         """Like `pass_through`, with the window on the gradient's device. Returns a function that waits for the part."""
         if isinstance(gradient, np.ndarray):
             assert self._remote is not None, "the window must already be remote"
@@ -62,14 +62,14 @@ class GradientWindow:
         Returns:
             float32 (part.size,), owned by the caller. That slice of the window is zero afterwards.
         """
-        leaving = gradient[part.start : part.stop]
+        gradient_part = gradient[part.start : part.stop]
         view = self._values[part.start : part.stop]
         taken = self._buffers.take(part.size)
         if self.is_dirty:
-            np.add(view, leaving, out=taken)
+            np.add(view, gradient_part, out=taken)
             view[:] = 0
         else:
-            taken[:] = leaving
+            taken[:] = gradient_part
         if part.size < gradient.size:
             self.is_dirty = True
             self._values[: part.start] += gradient[: part.start]

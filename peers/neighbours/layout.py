@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar
 
-from peers.wire.layout import WholeVectors, payloads_of
+from peers.wire.layout import WholeVectors, payload_sizes
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class StateLayout(WholeVectors):
 
     def state_entries(self) -> int:
         """The maximum number of entries that one state takes on a board."""
-        return self._largest(lambda kind: len(payloads_of(*self.kinds[kind])))
+        return self._largest(lambda kind: len(payload_sizes(*self.kinds[kind])))
 
     def state_bytes(self) -> int:
         """The largest payload of one state."""

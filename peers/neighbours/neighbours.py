@@ -31,13 +31,13 @@ from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options
 from peers.neighbours.reachability import Reachability
 from peers.neighbours.reader import NeighbourReader
-from peers.neighbours.states import NeighbourState, States
-from peers.neighbours.weighing import AcceptedStates, Weighing
+from peers.neighbours.states import NeighbourMailbox, NeighbourState
+from peers.neighbours.weighing import AcceptedStates, StateMixer
 from peers.session.lease import LeaseKeeper, heartbeat_s
 from peers.session.rendezvous import Start
 from peers.session.roster import Roster
 from peers.session.session import Session, names
-from peers.session.states import JoinStates, Vectors, await_state, layout_of
+from peers.session.states import JoinStates, Vectors, await_state, state_layout
 from peers.vectors.buffers import BufferPool
 from peers.vectors.graph import Graph
 from peers.vectors.update_filter import UpdateFilter
@@ -46,7 +46,7 @@ from peers.wire.encode import encode_fields, encode_state
 Load = Callable[[Vectors, dict[str, Any]], None]
 
 # The approximate interval at which a neighbour's lease is polled.
-LOOK_S = 1.0
+LEASE_POLL_S = 1.0
 
 
 @dataclass
@@ -77,7 +77,7 @@ class Neighbours:
     Attributes:
         roster: the neighbours; the main thread waits on it.
         states: the neighbours' latest states.
-        mix: computes the weighted average of what `take` returns; see `Weighing.mix`.
+        mix: computes the weighted average of what `take` returns; see `StateMixer.mix`.
     """
 
     def __init__(
@@ -96,20 +96,22 @@ class Neighbours:
         self._lease = lease
         self._log = log
         self._me = bus.worker
-        self._screen = UpdateFilter(bus.worker, options.norm_gate, options.offences, is_alike=False, log=log)
-        lead = (1 + (options.slack or 0)) * max(1, graph.diameter) if options.lead is None else options.lead
+        self._update_filter = UpdateFilter(bus.worker, options.norm_gate, options.offences, is_alike=False, log=log)
+        max_rounds_ahead = (1 + (options.slack or 0)) * max(1, graph.diameter) if options.lead is None else options.lead
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
-        self.states = States(bus.worker, self.roster, options, lead, self._screen.note_refused)
+        self.states = NeighbourMailbox(
+            bus.worker, self.roster, options, max_rounds_ahead, self._update_filter.note_invalid
+        )
         self._buffers = BufferPool(16)
         self._session = Session(bus, layout, self.states, options, log, self._buffers)
-        self._shelf = JoinStates(bus, self._session.submit, options.lease_s)
+        self._join_states = JoinStates(bus, self._session.submit, options.lease_s)
         self._round = 0
         self._staleness: list[int] = []
         self._absent_weight = 0.0
         self._absences = 0
-        self._given: dict[int, NeighbourTotals] = {}
+        self._totals: dict[int, NeighbourTotals] = {}
         self._distance: float | None = None
-        self._weighing = Weighing(bus.worker, graph, self._screen, options.rounds_per_step, self._buffers)
+        self._weighing = StateMixer(bus.worker, graph, self._update_filter, options.rounds_per_step, self._buffers)
         self.mix = self._weighing.mix
         entries = layout.state_entries()
         bus.configure(entries, layout.largest_payload_bytes(), round_entries=entries)
@@ -144,36 +146,36 @@ class Neighbours:
         if start.kind == "join":
             furthest = start.furthest * self._options.rounds_per_step
             if not round or furthest - round > (self._options.slack or 0):
-                self._round = self._take_over(start, sizes or {}, load)
+                self._round = self._load_helper_state(start, sizes or {}, load)
             self.states.is_behind = True
             self._lease.joined(self._round // self._options.rounds_per_step)
         else:
             for peer, incarnation in start.incarnations.items():
                 self.roster.admit(peer, round, incarnation, clock=-1)
-        acquaintances = self._graph.acquaintances(self._me)
-        hop_s = heartbeat_s(self._options.lease_s) + LOOK_S
-        sides = Reachability(self._me, self._options.lease_s + self._graph.diameter * hop_s)
-        self._seek(self._round + 1)
-        reader = partial(NeighbourReader, self.states, self._lease, sides, acquaintances)
+        acquaintances = self._graph.rendezvous_peers(self._me)
+        hop_s = heartbeat_s(self._options.lease_s) + LEASE_POLL_S
+        reachability = Reachability(self._me, self._options.lease_s + self._graph.diameter * hop_s)
+        self._start_reading(self._round + 1)
+        reader = partial(NeighbourReader, self.states, self._lease, reachability, acquaintances)
         self._session.read(start.incarnations, reader)
         return self._round
 
-    def _take_over(self, start: Start, sizes: Mapping[str, int], load: Load | None) -> int:
+    def _load_helper_state(self, start: Start, sizes: Mapping[str, int], load: Load | None) -> int:
         """Load the helper's state, and return its round."""
         assert start.helper is not None and load is not None, "a join needs a helper and a load function"
         helper = start.helper
         self._log(f"the others are training; asking worker {helper} for its state")
         # The helper reads the request from this worker's lease.
         self._lease.show(phase="joining", helper=helper)
-        layout = layout_of(self._layout.fingerprint, sizes)
+        layout = state_layout(self._layout.fingerprint, sizes)
         incarnation = start.incarnations[helper]
-        vectors, facts = await_state(
+        vectors, metadata = await_state(
             self._bus, layout, helper, incarnation, self._options.lease_s, self.roster.check, self._options.step_s
         )
         try:
-            round = int(facts["round"])
-            stop_at = facts["stop_at"]
-            load(vectors, dict(facts["values"]))
+            round = int(metadata["round"])
+            stop_at = metadata["stop_at"]
+            load(vectors, dict(metadata["values"]))
             if stop_at is not None:
                 self.roster.stop(int(stop_at))
         except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
@@ -188,13 +190,13 @@ class Neighbours:
             make_state: returns float32 vectors by name, whose ownership passes to this object, and a small dict of
                 values.
         """
-        self._shelf.tidy()
+        self._join_states.delete_expired()
         for peer, incarnation in self.states.requests().items():
             vectors, values = make_state()
-            facts = {"round": self._round, "stop_at": self.roster.stop_at, "values": values}
-            layout = layout_of(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
+            metadata = {"round": self._round, "stop_at": self.roster.stop_at, "values": values}
+            layout = state_layout(self._layout.fingerprint, {name: vector.size for name, vector in vectors.items()})
             self._log(f"sending this worker's state to worker {peer}")
-            self._session.submit(partial(self._shelf.put, layout, incarnation, vectors, facts))
+            self._session.submit(partial(self._join_states.put, layout, incarnation, vectors, metadata))
 
     # --- one round ----------------------------------------------------------------------------
 
@@ -248,12 +250,14 @@ class Neighbours:
         for vector in self.states.replaced():
             self._buffers.give(vector)
         if round != self._round + 1:
-            self._seek(round)
+            self._start_reading(round)
         self._round = round
-        self.roster.until(lambda: not self.states.missing() and not self.roster.lacking(round), self._describe)
+        self.roster.until(
+            lambda: not self.states.missing() and not self.roster.missing_peer_count(round), self._describe_wait
+        )
         states = {peer: state for peer, state in self.states.take_states().items() if peer not in absent}
         # Prefetch the next round's states while the caller averages and trains.
-        self._seek(round + 1)
+        self._start_reading(round + 1)
         return states
 
     def take(
@@ -270,20 +274,20 @@ class Neighbours:
             read: extracts the float32 (size,) vector from a neighbour's state. It raises ValueError or KeyError if
                 the state lacks that vector.
         """
-        taken, distances = self._weighing.weigh(round, self.collect(round, absent), own, read)
-        used, weights = taken.states, taken.weights
+        accepted, distances = self._weighing.weigh(round, self.collect(round, absent), own, read)
+        used, weights = accepted.states, accepted.weights
         expected = self._graph.neighbours(self._me, round)
         if len(used) < len(expected):
             self._absences += len(expected) - len(used)
             self._absent_weight += weights[self._me] - self._graph.weights(self._me, round)[self._me]
         if round % self._options.rounds_per_step == 1 % self._options.rounds_per_step:
             # Absent neighbours and stale states would make the distance too small.
-            is_whole = len(used) == len(expected) and all(state.round == round for state in used.values())
+            is_complete = len(used) == len(expected) and all(state.round == round for state in used.values())
             squares = (weights[peer] * distances[peer] ** 2 for peer in used)
-            self._distance = math.sqrt(sum(squares)) if is_whole else None
+            self._distance = math.sqrt(sum(squares)) if is_complete else None
         for peer, state in used.items():
             self.note_used(peer, state)
-        return taken
+        return accepted
 
     def note_used(self, peer: int, state: NeighbourState, more_bytes: int = 0) -> None:
         """Count a state as used in the current round.
@@ -293,17 +297,17 @@ class Neighbours:
         """
         staleness = max(0, self._round - state.round)
         self._staleness.append(staleness)
-        totals = self._given.setdefault(peer, NeighbourTotals())
+        totals = self._totals.setdefault(peer, NeighbourTotals())
         totals.states += 1
         totals.received_bytes += sum(map(self._layout.payload_bytes, state.vectors)) + more_bytes
         totals.staleness += staleness
 
-    def _seek(self, round: int) -> None:
+    def _start_reading(self, round: int) -> None:
         now, later = (self._graph.neighbours(self._me, number) for number in (round, round + 1))
         self.states.seek(round, now, later)
 
-    def _describe(self) -> str:
-        if self.roster.lacking(self._round):
+    def _describe_wait(self) -> str:
+        if self.roster.missing_peer_count(self._round):
             return self.roster.lacks(self._round)
         return f"the state of round {self._round} of worker {names(self.states.missing())}"
 
@@ -317,7 +321,7 @@ class Neighbours:
 
     def finish(self, round: int) -> None:
         """Say goodbye after the last round. The last states stay readable for neighbours that still need them."""
-        boards = [str(peer) for peer in self._graph.ever(self._me)] if self._options.is_direct else [""]
+        boards = [str(peer) for peer in self._graph.all_neighbours(self._me)] if self._options.is_direct else [""]
         # Without a bound, a neighbour may have missed every state that carried the stop step.
         fields = {} if self.roster.stop_at is None else {"stop": self.roster.stop_at}
         entries = encode_fields(self._layout, "goodbye", round + 1, fields)
@@ -336,7 +340,7 @@ class Neighbours:
         the first round of the latest step. It is None unless every neighbour contributed a state of that round.
         """
         staleness, self._staleness = self._staleness, []
-        session_stats = self._session.stats(self._screen)
+        session_stats = self._session.stats(self._update_filter)
         return session_stats | {
             "staleness_mean": sum(staleness) / len(staleness) if staleness else 0.0,
             "staleness_max": max(staleness, default=0),
@@ -344,7 +348,7 @@ class Neighbours:
             "absent_weight": self._absent_weight,
             "heard_of": sum(map(bool, self._lease.heard)),
             "distance": self._distance,
-            "neighbours": {str(peer): asdict(totals) for peer, totals in sorted(self._given.items())},
+            "neighbours": {str(peer): asdict(totals) for peer, totals in sorted(self._totals.items())},
         }
 
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec
 from peers.errors import BusError, MessageError
-from peers.session.states import Vectors, fetch_state, layout_of, post_state
+from peers.session.states import Vectors, fetch_state, post_state, state_layout
 from peers.types import RoundQuery
 
 MAX_THREADS = 8
@@ -60,12 +60,14 @@ class Parcels:
     ):
         self._bus = bus
         self._submit = submit
-        self._touch = touch
-        self._layouts = {name: layout_of(fingerprint, of_one, codecs[name]) for name, of_one in sizes.items()}
+        self._on_fetched = touch
+        self._layouts = {
+            name: state_layout(fingerprint, vector_sizes, codecs[name]) for name, vector_sizes in sizes.items()
+        }
         self._written = {name: deque[int](maxlen=kept) for name in sizes}
         self._lock = threading.Lock()
-        self._ordered: set[ParcelVersion] = set()
-        self._found: dict[ParcelVersion, Vectors | None] = {}
+        self._pending: set[ParcelVersion] = set()
+        self._fetched: dict[ParcelVersion, Vectors | None] = {}
         self._threads: ThreadPoolExecutor | None = None
         self.counts: Counter[str] = Counter()
 
@@ -80,45 +82,45 @@ class Parcels:
         kept = version - written[0] + 1
         self._submit(partial(post_state, self._bus, self._layouts[name], name, version, vectors, {}, kept))
 
-    def order(self, orders: Collection[ParcelVersion]) -> None:
+    def order(self, versions: Collection[ParcelVersion]) -> None:
         """Start fetching these versions, unless they are already being fetched."""
         with self._lock:
-            new = [order for order in dict.fromkeys(orders) if order not in self._ordered]
-            self._ordered |= set(new)
+            new = [parcel for parcel in dict.fromkeys(versions) if parcel not in self._pending]
+            self._pending |= set(new)
         if new and self._threads is None:
             self._threads = ThreadPoolExecutor(MAX_THREADS, "degan-parcels")
-        for order in new:
+        for parcel in new:
             assert self._threads is not None
-            self._threads.submit(self._read, order)
+            self._threads.submit(self._read, parcel)
 
-    def _read(self, order: ParcelVersion) -> None:
+    def _read(self, parcel: ParcelVersion) -> None:
         vectors: Vectors | None = None
         reason = ""
         try:
-            sought = RoundQuery(order.incarnation, order.version, order.version, order.name)
+            query = RoundQuery(parcel.incarnation, parcel.version, parcel.version, parcel.name)
             # The version was written before the state that names it. If it is gone, a newer one will be named soon.
-            found = fetch_state(self._bus, self._layouts[order.name], order.peer, sought)
-            vectors = None if found is None else found[0]
+            state = fetch_state(self._bus, self._layouts[parcel.name], parcel.peer, query)
+            vectors = None if state is None else state[0]
         except MessageError as error:
             reason = error.reason
         except BusError:
             reason = "unread"
         with self._lock:
-            self._ordered.discard(order)
-            self._found[order] = vectors
+            self._pending.discard(parcel)
+            self._fetched[parcel] = vectors
             if reason:
                 self.counts[reason] += 1
-        self._touch()
+        self._on_fetched()
 
-    def is_waiting(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether any fetch is still pending."""
-        return bool(self._ordered)
+        return bool(self._pending)
 
     def found(self) -> dict[ParcelVersion, Vectors | None]:
         """Return the parcels fetched since the last call; None for a missing or invalid one."""
         with self._lock:
-            found, self._found = self._found, {}
-            return found
+            fetched, self._fetched = self._fetched, {}
+            return fetched
 
     def close(self) -> None:
         """Cancel the pending fetches."""

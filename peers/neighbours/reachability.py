@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from peers.session.lease import ENDED
+from peers.session.lease import EXIT_HEARTBEAT
 
 
 class Reachability:
@@ -23,8 +23,8 @@ class Reachability:
     def __init__(self, worker: int, limit_s: float):
         self._worker = worker
         self._limit_s = limit_s
-        self._heard: dict[int, tuple[int, float]] = {}
-        self._silent: frozenset[int] = frozenset()
+        self._heartbeats: dict[int, tuple[int, float]] = {}
+        self._unreachable: frozenset[int] = frozenset()
 
     def note(self, heard: Sequence[int], now_s: float) -> str | None:
         """Record the latest heartbeats, and return a log line if the set of unreachable workers has changed.
@@ -34,23 +34,23 @@ class Reachability:
             now_s: the monotonic time.
         """
         for worker, time_s in enumerate(heard):
-            if time_s and self._heard.get(worker, (0,))[0] != time_s:
-                self._heard[worker] = time_s, now_s
-        silent = frozenset(
+            if time_s and self._heartbeats.get(worker, (0,))[0] != time_s:
+                self._heartbeats[worker] = time_s, now_s
+        unreachable = frozenset(
             worker
-            for worker, (time_s, since_s) in self._heard.items()
-            if worker != self._worker and time_s < ENDED and now_s - since_s > self._limit_s
+            for worker, (time_s, since_s) in self._heartbeats.items()
+            if worker != self._worker and time_s < EXIT_HEARTBEAT and now_s - since_s > self._limit_s
         )
-        before, self._silent = self._silent, silent
-        if silent == before:
+        before, self._unreachable = self._unreachable, unreachable
+        if unreachable == before:
             return None
-        if silent - before:
-            here = sorted(self._heard.keys() - silent)
+        if unreachable - before:
+            reachable = sorted(self._heartbeats.keys() - unreachable)
             return (
-                f"worker {_names(silent)} has been unreachable for {self._limit_s:.0f} s; reachable workers: "
-                f"{_names(here)}"
+                f"worker {_names(unreachable)} has been unreachable for {self._limit_s:.0f} s; reachable workers: "
+                f"{_names(reachable)}"
             )
-        return f"worker {_names(before - silent)} is reachable again"
+        return f"worker {_names(before - unreachable)} is reachable again"
 
 
 def _names(workers: Sequence[int] | frozenset[int]) -> str:

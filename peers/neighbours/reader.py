@@ -11,7 +11,7 @@ import msgspec
 
 from peers.errors import MessageError
 from peers.neighbours.reachability import Reachability
-from peers.neighbours.states import States
+from peers.neighbours.states import NeighbourMailbox
 from peers.session.lease import LeaseKeeper
 from peers.session.reader import ServerReader
 from peers.types import Lease, PostedRound, RoundQuery
@@ -19,11 +19,11 @@ from peers.vectors.pool import POOL
 from peers.wire.header import decode_header, is_chunk
 
 # The connections to a server that has no current neighbour are closed after this time.
-IDLE_S = 30.0
+IDLE_TIMEOUT_S = 30.0
 # The read timeout when other boards or leases may need attention in the meantime.
-SHORT_S = 0.02
+SHORT_READ_TIMEOUT_S = 0.02
 # The read timeout otherwise.
-LONG_S = 1.0
+LONG_READ_TIMEOUT_S = 1.0
 
 
 class NeighbourReader(ServerReader):
@@ -32,21 +32,26 @@ class NeighbourReader(ServerReader):
     Args:
         states: the mailbox, which receives the states and says which rounds to read.
         lease: this worker's lease, which relays the heartbeats from the neighbours' leases.
-        sides: detects unreachable workers.
+        reachability: detects unreachable workers.
         acquaintances: the peers whose leases are always polled. Other peers' leases are polled only in rounds in which
             they are neighbours.
         arguments: as in `ServerReader`.
     """
 
     def __init__(
-        self, states: States, lease: LeaseKeeper, sides: Reachability, acquaintances: Collection[int], *arguments: Any
+        self,
+        states: NeighbourMailbox,
+        lease: LeaseKeeper,
+        reachability: Reachability,
+        acquaintances: Collection[int],
+        *arguments: Any,
     ):
         super().__init__(*arguments)
         self._states = states
         self._lease = lease
-        self._sides = sides
-        self._here = self._bus.servers[self._server]
-        self._acquaintances = [peer for peer in self._here if peer in acquaintances]
+        self._reachability = reachability
+        self._server_peers = self._bus.servers[self._server]
+        self._acquaintances = [peer for peer in self._server_peers if peer in acquaintances]
         self._idle_since: float | None = None
         # By neighbour: the round that was reread because it was corrupted in transit.
         self._reread_rounds: dict[int, int] = {}
@@ -55,15 +60,15 @@ class NeighbourReader(ServerReader):
         super().stop()
         self._states.wake()
 
-    def _leases(self) -> Mapping[int, Lease | None]:
-        peers = sorted({*self._acquaintances, *self._states.followed(self._here)})
+    def _read_leases(self) -> Mapping[int, Lease | None]:
+        peers = sorted({*self._acquaintances, *self._states.followed(self._server_peers)})
         if peers:
             self._idle_since = None
             return self._bus.leases(self._server, peers)
         now_s = time.monotonic()
         if self._idle_since is None:
             self._idle_since = now_s
-        elif self._idle_since < now_s - IDLE_S:
+        elif self._idle_since < now_s - IDLE_TIMEOUT_S:
             self._bus.rest(self._server)
             self._idle_since = math.inf
         return {}
@@ -74,51 +79,51 @@ class NeighbourReader(ServerReader):
     def _watch(self, leases: Mapping[int, Lease | None]) -> None:
         super()._watch(leases)
         self._states.note_leases(leases)
-        self._lease.hear(lease for lease in leases.values() if lease is not None)
-        self._note_sides()
+        self._lease.merge_heartbeats(lease for lease in leases.values() if lease is not None)
+        self._update_reachability()
 
-    def _drop_silent(self) -> None:
-        super()._drop_silent()
-        self._states.note_silent(self._here)
-        self._note_sides()
+    def _drop_unreachable(self) -> None:
+        super()._drop_unreachable()
+        self._states.note_unreachable(self._server_peers)
+        self._update_reachability()
 
-    def _note_sides(self) -> None:
-        line = self._sides.note(self._lease.heard, time.monotonic())
+    def _update_reachability(self) -> None:
+        line = self._reachability.note(self._lease.heard, time.monotonic())
         if line is not None:
             self._log(line)
 
     def _drain(self) -> None:
         """Read the last states of a departed peer, before serving the other peers."""
-        while self._look(SHORT_S):
+        while self._read_boards(SHORT_READ_TIMEOUT_S):
             pass
 
     def _read(self, timeout_s: float) -> bool:
-        if self._states.has_unmet(self._here):
-            self._watch(self._leases())
-            if self._states.has_unmet(self._here):
-                timeout_s = min(timeout_s, SHORT_S)
-        return self._look(timeout_s)
+        if self._states.has_unread_leases(self._server_peers):
+            self._watch(self._read_leases())
+            if self._states.has_unread_leases(self._server_peers):
+                timeout_s = min(timeout_s, SHORT_READ_TIMEOUT_S)
+        return self._read_boards(timeout_s)
 
-    def _look(self, timeout_s: float) -> bool:
-        sought = self._states.sought(self._here, timeout_s)
-        if not sought:
+    def _read_boards(self, timeout_s: float) -> bool:
+        queries = self._states.sought(self._server_peers, timeout_s)
+        if not queries:
             return False
-        is_short = len(self._here) > 1 and any(one.high != one.low for one in sought.values())
-        found = self._bus.look(sought, min(timeout_s, SHORT_S if is_short else LONG_S))
+        is_short = len(self._server_peers) > 1 and any(one.high != one.low for one in queries.values())
+        rounds = self._bus.look(queries, min(timeout_s, SHORT_READ_TIMEOUT_S if is_short else LONG_READ_TIMEOUT_S))
         large = []
-        for peer, posted in found.items():
+        for peer, posted in rounds.items():
             if posted.entries is None:
                 self._states.note_ahead(peer, posted.round)
             elif POOL.size > 1 and any(map(is_chunk, posted.entries)):
                 large.append(peer)
             else:
-                self._take_round(peer, posted)
-        POOL.map(lambda peer: self._take_round(peer, found[peer]), large)
-        return bool(found)
+                self._decode_round(peer, posted)
+        POOL.map(lambda peer: self._decode_round(peer, rounds[peer]), large)
+        return bool(rounds)
 
-    def _take_round(self, peer: int, posted: PostedRound) -> None:
+    def _decode_round(self, peer: int, posted: PostedRound) -> None:
         try:
-            found = [received for entry in posted.entries or () if (received := self._decoder.feed(entry))]
+            messages = [received for entry in posted.entries or () if (received := self._decoder.feed(entry))]
         except MessageError as error:
             if error.is_damage and self._reread_rounds.get(peer) != posted.round:
                 # An entry was corrupted in transit, so read the round once more.
@@ -128,7 +133,7 @@ class NeighbourReader(ServerReader):
             self._states.refuse(peer, self._roster.peers[peer].incarnation, error)
             self._states.put(peer, posted.round, None)
             return
-        self._states.put(peer, posted.round, found)
+        self._states.put(peer, posted.round, messages)
 
     def _drop(self, peer: int, reason: str) -> None:
         """Drop a peer whose lease is gone, after checking its board for a goodbye if the server responds."""
@@ -138,7 +143,7 @@ class NeighbourReader(ServerReader):
                 {peer: RoundQuery(record.incarnation, record.clock + 1, None, self._states.board)}, 0.0
             )
             if peer in posted and _is_goodbye(posted[peer]):
-                self._take_round(peer, posted[peer])
+                self._decode_round(peer, posted[peer])
         super()._drop(peer, reason)
 
 

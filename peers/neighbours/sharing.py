@@ -29,16 +29,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from peers.codecs.base import Codec, round_off
+from peers.codecs.base import Codec, round_trip
 from peers.codecs.sparse import Sparse as Chosen
 from peers.neighbours.states import NeighbourState
 
 MODEL = "model"
 # The wavelet transform of JWINS.
-WAVELET, LEVELS, BORDER = "sym2", 4, "periodization"
+WAVELET, LEVELS, PADDING_MODE = "sym2", 4, "periodization"
 # CHOCO: the checkpoint key for the neighbours' copy of this worker's weights, and the number of rounds between
 # requesting and receiving the full weights.
-OWN, ANSWER_ROUNDS = "own", 2
+OWN_COPY_KEY, RESYNC_ROUNDS = "own", 2
 
 
 class SharingOffer(NamedTuple):
@@ -102,7 +102,7 @@ class FullSharing:
         """
         if not self._codec.is_exact:
             # Keep the encoding error locally, because the neighbours did not receive it.
-            mixed += np.float32(1 - own) * (values - round_off(self._codec, values.copy()))
+            mixed += np.float32(1 - own) * (values - round_trip(self._codec, values.copy()))
         return mixed
 
 
@@ -115,40 +115,40 @@ class TopKSharing(FullSharing):
 
     def __init__(self, size: int, codec: Codec, fraction: float):
         super().__init__(size, codec)
-        self._chosen = Chosen(fraction, codec)
-        self.kinds = {MODEL: (size, self._chosen)}
+        self._sparse_codec = Chosen(fraction, codec)
+        self.kinds = {MODEL: (size, self._sparse_codec)}
         # Each value as it was last sent.
-        self._travelled = np.zeros(0, np.float32)
+        self._last_sent = np.zeros(0, np.float32)
 
     def begin(self, values: np.ndarray, round: int, saved: Mapping[str, np.ndarray]) -> None:
-        self._travelled = saved["travelled"].copy() if saved else np.zeros_like(self._transformed(values))
+        self._last_sent = saved["travelled"].copy() if saved else np.zeros_like(self._transform(values))
 
     def state(self) -> dict[str, np.ndarray]:
-        return {"travelled": self._travelled}
+        return {"travelled": self._last_sent}
 
-    def _transformed(self, values: np.ndarray) -> np.ndarray:
+    def _transform(self, values: np.ndarray) -> np.ndarray:
         return values
 
-    def _restored(self, values: np.ndarray) -> np.ndarray:
+    def _inverse_transform(self, values: np.ndarray) -> np.ndarray:
         return values
 
     def offer(self, round: int, values: np.ndarray) -> SharingOffer:
-        kind, chosen = self._kind(round)
-        self._public = self._transformed(values)
-        positions = chosen.choose(self._public - self._travelled)
+        kind, sparse_codec = self._kind(round)
+        self._public = self._transform(values)
+        positions = sparse_codec.choose(self._public - self._last_sent)
         sent = np.full_like(self._public, np.nan)
-        sent[positions] = self._travelled[positions] = self._public[positions]
+        sent[positions] = self._last_sent[positions] = self._public[positions]
         return SharingOffer({kind: sent}, {}, self._public)
 
     def _kind(self, round: int) -> tuple[str, Chosen]:
-        return MODEL, self._chosen
+        return MODEL, self._sparse_codec
 
     def read(self, peer: int, state: NeighbourState) -> np.ndarray:
         (sent,) = (vector for kind, vector in state.vectors.items() if kind in self.kinds)
         return np.where(np.isnan(sent), self._public, sent)
 
     def move(self, values: np.ndarray, public: np.ndarray, mixed: np.ndarray, own: float) -> np.ndarray:
-        moved: np.ndarray = values + self._restored(mixed - public)
+        moved: np.ndarray = values + self._inverse_transform(mixed - public)
         return moved
 
 
@@ -166,28 +166,28 @@ class WaveletSharing(TopKSharing):
         import pywt
 
         self._pywt = pywt
-        self._draw = (seed, worker)
+        self._seed_key = (seed, worker)
         _, self._places = pywt.coeffs_to_array(self._coefficients(np.zeros(size, np.float32)))
         self._fractions = [(f"{MODEL}{k}", Chosen(fraction, codec)) for k, fraction in enumerate(fractions)]
-        coefficients = self._transformed(np.zeros(size, np.float32)).size
-        self.kinds = {kind: (coefficients, chosen) for kind, chosen in self._fractions}
+        coefficients = self._transform(np.zeros(size, np.float32)).size
+        self.kinds = {kind: (coefficients, sparse_codec) for kind, sparse_codec in self._fractions}
 
     def _coefficients(self, values: np.ndarray) -> list[np.ndarray]:
         levels = min(LEVELS, self._pywt.dwt_max_level(values.size, WAVELET))
-        found: list[np.ndarray] = self._pywt.wavedec(values, WAVELET, BORDER, levels)
-        return found
+        result: list[np.ndarray] = self._pywt.wavedec(values, WAVELET, PADDING_MODE, levels)
+        return result
 
-    def _transformed(self, values: np.ndarray) -> np.ndarray:
-        found: np.ndarray = self._pywt.coeffs_to_array(self._coefficients(values))[0]
-        return found.astype(np.float32, copy=False)
+    def _transform(self, values: np.ndarray) -> np.ndarray:
+        result: np.ndarray = self._pywt.coeffs_to_array(self._coefficients(values))[0]
+        return result.astype(np.float32, copy=False)
 
-    def _restored(self, values: np.ndarray) -> np.ndarray:
+    def _inverse_transform(self, values: np.ndarray) -> np.ndarray:
         coefficients = self._pywt.array_to_coeffs(values, self._places, output_format="wavedec")
-        found: np.ndarray = self._pywt.waverec(coefficients, WAVELET, BORDER)
-        return found[: self._size].astype(np.float32, copy=False)
+        result: np.ndarray = self._pywt.waverec(coefficients, WAVELET, PADDING_MODE)
+        return result[: self._size].astype(np.float32, copy=False)
 
     def _kind(self, round: int) -> tuple[str, Chosen]:
-        return self._fractions[np.random.default_rng((*self._draw, round)).integers(len(self._fractions))]
+        return self._fractions[np.random.default_rng((*self._seed_key, round)).integers(len(self._fractions))]
 
 
 class RandomSharing(FullSharing):
@@ -207,8 +207,8 @@ class RandomSharing(FullSharing):
         self.kinds = {MODEL: (self._count, codec)}
 
     def _places(self, worker: int, round: int) -> np.ndarray:
-        draw = np.random.default_rng((self._seed, worker, round))
-        return draw.choice(self._size, self._count, replace=False, shuffle=False)
+        rng = np.random.default_rng((self._seed, worker, round))
+        return rng.choice(self._size, self._count, replace=False, shuffle=False)
 
     def offer(self, round: int, values: np.ndarray) -> SharingOffer:
         self._public = values
@@ -255,43 +255,45 @@ class ChocoSharing(FullSharing):
 
     def __init__(self, size: int, codec: Codec, fraction: float, step_size: float, worker: int):
         super().__init__(size, codec)
-        self._chosen = Chosen(fraction, codec)
+        self._sparse_codec = Chosen(fraction, codec)
         self._step_size = step_size
         self._me = f"ask{worker}"
-        self.kinds = {MODEL: (size, self._chosen), "whole": (size, codec)}
+        self.kinds = {MODEL: (size, self._sparse_codec), "whole": (size, codec)}
         self._round = 0
         # The neighbours' copy of this worker's weights; empty before the first round.
         self._own = np.zeros(0, np.float32)
         self._copies: dict[int, NeighbourCopy] = {}
         # By neighbour: the round in which a missed state was noticed.
-        self._asked: dict[int, int] = {}
-        self._is_asked = False
+        self._resync_requested_in: dict[int, int] = {}
+        self._must_send_all = False
 
     def begin(self, values: np.ndarray, round: int, saved: Mapping[str, np.ndarray]) -> None:
         copies = {name: known.copy() for name, known in saved.items()}
-        self._own = copies.pop(OWN, self._own)
+        self._own = copies.pop(OWN_COPY_KEY, self._own)
         self._copies = {int(name): NeighbourCopy(known, round) for name, known in copies.items()}
         self._round = round
 
     def state(self) -> dict[str, np.ndarray]:
         # Omit outdated copies, which would be mistaken for current ones after loading.
         known = {str(peer): copy.values for peer, copy in self._copies.items() if copy.round == self._round}
-        return known | ({OWN: self._own} if self._own.size else {})
+        return known | ({OWN_COPY_KEY: self._own} if self._own.size else {})
 
     def offer(self, round: int, values: np.ndarray) -> SharingOffer:
-        if self._is_asked or not self._own.size:
-            self._own = round_off(self._codec, values.copy())
+        if self._must_send_all or not self._own.size:
+            self._own = round_trip(self._codec, values.copy())
             vectors = {"whole": values}
         else:
             difference = values - self._own
             sent = np.full_like(values, np.nan)
-            positions = self._chosen.choose(difference)
+            positions = self._sparse_codec.choose(difference)
             sent[positions] = difference[positions]
-            self._add(self._own, round_off(self._chosen, sent.copy()))
+            self._add(self._own, round_trip(self._sparse_codec, sent.copy()))
             vectors = {MODEL: sent}
-        extras = {f"ask{peer}": 1.0 for peer, since in sorted(self._asked.items()) if since == self._round}
+        extras = {
+            f"ask{peer}": 1.0 for peer, since in sorted(self._resync_requested_in.items()) if since == self._round
+        }
         self._round = round
-        self._is_asked = False
+        self._must_send_all = False
         return SharingOffer(vectors, extras, self._own)
 
     @staticmethod
@@ -302,7 +304,7 @@ class ChocoSharing(FullSharing):
         copy = self._copies.get(peer)
         if copy is not None and copy.fits(state, 0) and copy.incarnation:
             return copy.values
-        self._is_asked = self._is_asked or self._me in state.extras
+        self._must_send_all = self._must_send_all or self._me in state.extras
         if "whole" in state.vectors:
             values = state.vectors["whole"].copy()
         elif copy is not None and copy.fits(state, 1):
@@ -310,8 +312,8 @@ class ChocoSharing(FullSharing):
             self._add(values, state.vectors[MODEL])
         else:
             # Do not repeat a request before its reply is due, two rounds later.
-            if self._round > self._asked.get(peer, -ANSWER_ROUNDS) + ANSWER_ROUNDS:
-                self._asked[peer] = self._round
+            if self._round > self._resync_requested_in.get(peer, -RESYNC_ROUNDS) + RESYNC_ROUNDS:
+                self._resync_requested_in[peer] = self._round
             return self._own
         self._copies[peer] = NeighbourCopy(values, state.round, state.incarnation)
         return values

@@ -45,7 +45,7 @@ class NeighbourState(NamedTuple):
     extras: dict[str, float]
 
 
-class States(Mailbox):
+class NeighbourMailbox(Mailbox):
     """The states of one worker's neighbours.
 
     Args:
@@ -64,12 +64,12 @@ class States(Mailbox):
         super().__init__(roster, refused)
         self._worker = worker
         self._slack = options.slack
-        self._lead = lead
+        self._max_rounds_ahead = lead
         self.board = str(worker) if options.is_direct else ""
         self._rounds_per_step = options.rounds_per_step
         self.is_behind = False
         # Wakes the idle reader threads.
-        self._sought_more = threading.Condition(roster.lock)
+        self._queries_changed = threading.Condition(roster.lock)
         self._round = 0
         self._peers = frozenset[int]()
         # By neighbour: the first round on its board, if that is ahead of the usable range.
@@ -78,13 +78,13 @@ class States(Mailbox):
         self._unread: set[int] = set()
         # The workers that are also neighbours in the next round, and their prefetched incarnation and messages.
         self._next: frozenset[int] = frozenset()
-        self._early: dict[int, tuple[str, list[PeerMessage] | None]] = {}
+        self._prefetched: dict[int, tuple[str, list[PeerMessage] | None]] = {}
         # Neighbours of this round whose leases have not been read yet.
-        self._unmet: set[int] = set()
+        self._lease_unread: set[int] = set()
         # The peers whose Redis is not responding; their leases are not waited for.
-        self._silent: set[int] = set()
+        self._unreachable: set[int] = set()
         self._states: dict[int, NeighbourState] = {}
-        self._replaced: list[NeighbourState] = []
+        self._superseded: list[NeighbourState] = []
         # By peer: the incarnation that requested this worker's state, and the one to which the state was sent.
         self._requests: dict[int, str] = {}
         self._granted: dict[int, str] = {}
@@ -94,13 +94,13 @@ class States(Mailbox):
     def sought(self, peers: Collection[int], timeout_s: float) -> dict[int, RoundQuery]:
         """Return the rounds to read from these peers' boards; wait up to `timeout_s` if there are none."""
         with self.roster.lock:
-            queries = self._sought(peers)
+            queries = self._build_queries(peers)
             if not queries and timeout_s:
-                self._sought_more.wait(timeout_s)
-                queries = self._sought(peers)
+                self._queries_changed.wait(timeout_s)
+                queries = self._build_queries(peers)
             return queries
 
-    def _sought(self, peers: Collection[int]) -> dict[int, RoundQuery]:
+    def _build_queries(self, peers: Collection[int]) -> dict[int, RoundQuery]:
         queries = {}
         for number in peers:
             if number not in self._unread and not self._may_prefetch(number):
@@ -121,7 +121,7 @@ class States(Mailbox):
         low = max(peer.clock + 1, 0 if self._slack is None else round - self._slack)
         high = peer.last
         if not self.is_behind:
-            latest = round if self._slack == 0 else round + self._lead
+            latest = round if self._slack == 0 else round + self._max_rounds_ahead
             high = latest if high is None else min(high, latest)
         return None if high is not None and high < low else (low, high)
 
@@ -141,16 +141,16 @@ class States(Mailbox):
     def _may_prefetch(self, number: int) -> bool:
         """Whether the neighbour's state of the next round may be prefetched."""
         is_read = self.roster.peers[number].clock == self._round
-        return is_read and number in self._next and number not in self._early and not self.is_behind
+        return is_read and number in self._next and number not in self._prefetched and not self.is_behind
 
     def followed(self, peers: Collection[int]) -> list[int]:
         """Return the subset of `peers` that are neighbours in this round."""
         with self.roster.lock:
             return [peer for peer in peers if peer in self._peers]
 
-    def has_unmet(self, peers: Collection[int]) -> bool:
+    def has_unread_leases(self, peers: Collection[int]) -> bool:
         """Whether any of these peers' leases must be read before its board."""
-        return not self._unmet.isdisjoint(peers)
+        return not self._lease_unread.isdisjoint(peers)
 
     def put(self, peer: int, round: int, found: list[PeerMessage] | None) -> None:
         """Deliver the messages of one round from a peer's board; None for a rejected round."""
@@ -159,22 +159,22 @@ class States(Mailbox):
                 self._note_stop(found[0].fields.get("stop"))
                 self.roster.leave(peer, round - 1)
             elif round == self._round + 1 and self._may_prefetch(peer):
-                self._early[peer] = self.roster.peers[peer].incarnation, found
+                self._prefetched[peer] = self.roster.peers[peer].incarnation, found
             else:
                 self._keep_state(peer, round, found)
             self.roster.touch()
 
-    def _keep_state(self, peer: int, round: int, found: list[PeerMessage] | None) -> None:
+    def _keep_state(self, peer: int, round: int, messages: list[PeerMessage] | None) -> None:
         incarnation = self.roster.peers[peer].incarnation
-        if found is not None and (not found or any(received.round != round for received in found)):
+        if messages is not None and (not messages or any(received.round != round for received in messages)):
             self.refused(peer, incarnation)
             self.count("malformed")
-            found = None
+            messages = None
         if peer in self._states:
-            self._replaced.append(self._states.pop(peer))
-        if found:
-            vectors = {received.kind: received.values for received in found}
-            extras = {name: value for received in found for name, value in received.extras.items()}
+            self._superseded.append(self._states.pop(peer))
+        if messages:
+            vectors = {received.kind: received.values for received in messages}
+            extras = {name: value for received in messages for name, value in received.extras.items()}
             self._states[peer] = NeighbourState(round, incarnation, vectors, extras)
             self._note_stop(extras.get("stop"))
         # An invalid state counts as read, so that its sender cannot block this worker.
@@ -193,10 +193,10 @@ class States(Mailbox):
                 self._next -= {peer}
                 return
             self._ahead[peer] = first
-            here = [number for number in self._peers if self.roster.peers[number].takes_part]
-            if 2 * sum(self._ahead.get(number, -1) > self._round for number in here) > len(here):
+            members = [number for number in self._peers if self.roster.peers[number].takes_part]
+            if 2 * sum(self._ahead.get(number, -1) > self._round for number in members) > len(members):
                 self.is_behind = True
-                self._sought_more.notify_all()
+                self._queries_changed.notify_all()
             else:
                 self.count("overrun")
             self.roster.touch()
@@ -210,11 +210,11 @@ class States(Mailbox):
     def note_leases(self, leases: Mapping[int, Lease | None]) -> None:
         """Read from the peers' leases their first rounds, and their requests for this worker's state."""
         with self.roster.lock:
-            self._silent.difference_update(leases)
+            self._unreachable.difference_update(leases)
             for number, lease in leases.items():
                 # A worker that is still in the rendezvous will start together with this one.
                 if lease is None or lease.phase not in ("waiting", "ready"):
-                    self._unmet.discard(number)
+                    self._lease_unread.discard(number)
                 if lease is None:
                     continue
                 peer = self.roster.peers[number]
@@ -227,20 +227,20 @@ class States(Mailbox):
                     self.roster.join(number, lease.incarnation)
                     if lease.helper == self._worker:
                         self._requests[number] = lease.incarnation
-            self._sought_more.notify_all()
+            self._queries_changed.notify_all()
             self.roster.touch()
 
-    def note_silent(self, peers: Collection[int]) -> None:
+    def note_unreachable(self, peers: Collection[int]) -> None:
         """Record that these peers' Redis is not responding."""
         with self.roster.lock:
-            self._silent.update(peers)
-            self._unmet.difference_update(peers)
+            self._unreachable.update(peers)
+            self._lease_unread.difference_update(peers)
             self.roster.touch()
 
     def wake(self) -> None:
         """Wake the idle reader threads."""
         with self.roster.lock:
-            self._sought_more.notify_all()
+            self._queries_changed.notify_all()
 
     # --- called by the main thread ------------------------------------------------------------
 
@@ -251,16 +251,18 @@ class States(Mailbox):
             later: the neighbours of the following round.
         """
         with self.roster.lock:
-            early, self._early = self._early if round == self._round + 1 else {}, {}
+            prefetched, self._prefetched = self._prefetched if round == self._round + 1 else {}, {}
             self._round = round
             self._peers = frozenset(peers)
             self._next = self._peers.intersection(later) if self._slack == 0 else frozenset()
             self._unread = set(peers)
-            for peer, (incarnation, found) in early.items():
+            for peer, (incarnation, messages) in prefetched.items():
                 if peer in self._unread and self.roster.peers[peer].incarnation == incarnation:
-                    self._keep_state(peer, round, found)
-            self._unmet = {peer for peer in self._peers - self._silent if not self.roster.peers[peer].incarnation}
-            self._sought_more.notify_all()
+                    self._keep_state(peer, round, messages)
+            self._lease_unread = {
+                peer for peer in self._peers - self._unreachable if not self.roster.peers[peer].incarnation
+            }
+            self._queries_changed.notify_all()
 
     def missing(self) -> list[int]:
         """Return the neighbours that block this round: they have not posted a usable state, but still can."""
@@ -274,8 +276,8 @@ class States(Mailbox):
         if not self._unread.issuperset(blocking):
             # A state that was read earlier is now too old.
             self._unread.update(blocking)
-            self._sought_more.notify_all()
-        return sorted(blocking | self._unmet)
+            self._queries_changed.notify_all()
+        return sorted(blocking | self._lease_unread)
 
     def take_states(self) -> dict[int, NeighbourState]:
         """Return the usable states of this round, in worker order. Clears `is_behind` if no neighbour is ahead."""
@@ -293,7 +295,7 @@ class States(Mailbox):
     def replaced(self) -> list[np.ndarray]:
         """Return the vectors of the states that were superseded since the last call, so that they can be reused."""
         with self.roster.lock:
-            replaced, self._replaced = self._replaced, []
+            replaced, self._superseded = self._superseded, []
             return [vector for state in replaced for vector in state.vectors.values()]
 
     def requests(self) -> dict[int, str]:

@@ -30,7 +30,7 @@ class AcceptedStates(NamedTuple):
     weights: dict[int, float]
 
 
-class Weighing:
+class StateMixer:
     """Filters and averages the states for one worker.
 
     Args:
@@ -43,11 +43,11 @@ class Weighing:
     def __init__(self, worker: int, graph: Graph, screen: UpdateFilter, rounds_per_step: int, buffers: BufferPool):
         self._me = worker
         self._graph = graph
-        self._screen = screen
+        self._update_filter = screen
         self._rounds_per_step = rounds_per_step
         self._buffers = buffers
         # By neighbour: the rounds for which it was absent, minus the rounds since its return.
-        self._away: Counter[int] = Counter()
+        self._absent_rounds: Counter[int] = Counter()
 
     def weigh(
         self,
@@ -57,13 +57,15 @@ class Weighing:
         read: Callable[[int, NeighbourState], np.ndarray],
     ) -> tuple[AcceptedStates, dict[int, float]]:
         """Return the accepted states, and their distances from `own`. See `Neighbours.take` for the arguments."""
-        vectors, distances = self._screened(round, states, own, read)
+        vectors, distances = self._filter_states(round, states, own, read)
         used = {peer: states[peer] for peer in vectors}
         for peer in self._graph.neighbours(self._me, round):
-            self._away[peer] = max(0, self._away[peer] - 1) if peer in states else self._away[peer] + 1
+            self._absent_rounds[peer] = (
+                max(0, self._absent_rounds[peer] - 1) if peer in states else self._absent_rounds[peer] + 1
+            )
         return AcceptedStates(used, vectors, self._graph.weights(self._me, round, used)), distances
 
-    def _screened(
+    def _filter_states(
         self,
         round: int,
         states: dict[int, NeighbourState],
@@ -76,8 +78,8 @@ class Weighing:
         the usual limit, so that the two sides of a network partition can merge again.
         """
         # Each round of a step brings the states closer, so distances are compared only at the same position in a step.
-        place = round % self._rounds_per_step
-        part = Slice(place, place + 1)
+        round_in_step = round % self._rounds_per_step
+        part = Slice(round_in_step, round_in_step + 1)
         vectors: dict[int, np.ndarray] = {}
         distances: dict[int, float] = {}
         terms: dict[bool, list[PeerMessage]] = {True: [], False: []}
@@ -85,15 +87,15 @@ class Weighing:
             try:
                 vectors[peer] = read(peer, state)
             except (KeyError, ValueError):
-                self._screen.counts["malformed"] += 1
-                self._screen.note_refused(peer, state.incarnation)
+                self._update_filter.counts["malformed"] += 1
+                self._update_filter.note_invalid(peer, state.incarnation)
                 continue
             norm = distances[peer] = distance(vectors[peer], own)
-            steps_away = self._away[peer] / self._rounds_per_step
+            steps_away = self._absent_rounds[peer] / self._rounds_per_step
             # The negation keeps the gate on if the product or the norm is NaN.
-            is_gated = not (steps_away and norm <= steps_away * self._screen.limit(part, peer))
+            is_gated = not (steps_away and norm <= steps_away * self._update_filter.limit(part, peer))
             terms[is_gated].append(PeerMessage("", peer, state.incarnation, state.round, norm=norm))
-        usable = {peer for is_gated in terms for peer in self._screen.usable(part, terms[is_gated], is_gated)}
+        usable = {peer for is_gated in terms for peer in self._update_filter.usable(part, terms[is_gated], is_gated)}
         return {peer: vector for peer, vector in vectors.items() if peer in usable}, distances
 
     def mix(self, taken: AcceptedStates, own: np.ndarray, name: str | None = None) -> np.ndarray:

@@ -13,8 +13,8 @@ import statistics
 from collections import deque
 from collections.abc import Iterable
 
-ENOUGH = 4
-KEPT = 64
+MIN_SAMPLES = 4
+MAX_SAMPLES = 64
 
 
 class AdaptiveDeadline:
@@ -28,30 +28,30 @@ class AdaptiveDeadline:
     def __init__(self, floor_s: float, ceiling_s: float, took_s: Iterable[float] = ()):
         self._floor_s = floor_s
         self._ceiling_s = ceiling_s
-        self._took_s: deque[float] = deque(took_s, maxlen=KEPT)
-        self._said_s = ceiling_s
+        self._answer_times_s: deque[float] = deque(took_s, maxlen=MAX_SAMPLES)
+        self._fallback_s = ceiling_s
 
     def note(self, took_s: float) -> None:
         """Record the time that an answer took, whether it was in time or late."""
-        self._took_s.append(max(0.0, took_s))
+        self._answer_times_s.append(max(0.0, took_s))
 
-    def suggest(self, seconds: float) -> None:
+    def set_fallback(self, seconds: float) -> None:
         """Use another leader's deadline until there are enough samples."""
-        self._said_s = min(self._ceiling_s, max(self._floor_s, seconds))
+        self._fallback_s = min(self._ceiling_s, max(self._floor_s, seconds))
 
     @property
     def seconds(self) -> float:
         """How long to wait for the next round's answers."""
-        if len(self._took_s) < ENOUGH:
-            return self._said_s
-        median = statistics.median(self._took_s)
-        spread = statistics.median([abs(took - median) for took in self._took_s])
+        if len(self._answer_times_s) < MIN_SAMPLES:
+            return self._fallback_s
+        median = statistics.median(self._answer_times_s)
+        spread = statistics.median([abs(took - median) for took in self._answer_times_s])
         return min(self._ceiling_s, max(self._floor_s, median + 3 * spread))
 
     def load_plain(self, took_s: Iterable[float]) -> None:
         """Restore the answer times that `to_plain` returned."""
-        self._took_s = deque(map(float, took_s), maxlen=KEPT)
+        self._answer_times_s = deque(map(float, took_s), maxlen=MAX_SAMPLES)
 
     def to_plain(self) -> list[float]:
         """Return the recorded answer times, for a checkpoint."""
-        return list(self._took_s)
+        return list(self._answer_times_s)

@@ -35,9 +35,9 @@ class RoundLayout(WholeVectors):
     common_maps = SESSION_MAPS | set(ANNOUNCEMENTS)
 
     @cached_property
-    def on_boards(self) -> WholeVectors:
+    def board_layout(self) -> WholeVectors:
         """The layout of the states, which are sent only on boards."""
         return WholeVectors(self.fingerprint, self.states)
 
     def largest_payload_bytes(self) -> int:
-        return max(super().largest_payload_bytes(), self.on_boards.largest_payload_bytes())
+        return max(super().largest_payload_bytes(), self.board_layout.largest_payload_bytes())

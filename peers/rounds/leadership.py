@@ -41,13 +41,13 @@ class Leadership:
 
     def note(self, sender: int, term: int) -> bool:
         """Record an announcement by `sender` as leader, and return whether to follow it."""
-        if not self.is_in_force(sender, term):
+        if not self.has_best_claim(sender, term):
             return False
         self.term = term
         self._holder = sender
         return True
 
-    def is_in_force(self, sender: int, term: int) -> bool:
+    def has_best_claim(self, sender: int, term: int) -> bool:
         """Whether no worker has a better claim than `sender` with this term."""
         return sender in self.leaders and self._rank(sender, term) >= self._rank(self._holder, self.term)
 

@@ -14,12 +14,12 @@ from peers.session.mailbox import Mailbox
 from peers.session.roster import Roster
 from peers.types import PeerMessage
 
-KEPT = 4
+MAX_KEPT_MESSAGES = 4
 # How many rounds' start times are remembered, to time late answers.
-REMEMBERED = 16
+MAX_TIMED_ROUNDS = 16
 
 
-class Messages(Mailbox):
+class RoundMailbox(Mailbox):
     """See `peers.session.mailbox.Mailbox`.
 
     Args:
@@ -37,13 +37,13 @@ class Messages(Mailbox):
         refused: Callable[[int, str], None],
         now: Callable[[], float] = time.monotonic,
     ):
-        super().__init__(roster, refused, KEPT)
+        super().__init__(roster, refused, MAX_KEPT_MESSAGES)
         self._deadline = deadline
         self._now = now
         self.arrivals = 0
         self._closed: dict[str, int] = {}
         # When the answers were requested, by kind and round.
-        self._since: dict[tuple[str, int], float] = {}
+        self._opened_at: dict[tuple[str, int], float] = {}
 
     def restarted(self, sender: int, incarnation: str) -> None:
         """Until its hello arrives, a restarted peer can neither lead nor be in a cohort."""
@@ -60,17 +60,19 @@ class Messages(Mailbox):
 
     def since(self, at_s: float, kinds: Iterable[str]) -> list[PeerMessage]:
         """Return the kept messages of these kinds that arrived at `at_s` or later, oldest first per sender and kind."""
-        found = [received for kind in kinds for kept in self.all_of(kind).values() for received in kept]
-        return [received for received in found if received.at_s >= at_s]
+        candidates = [
+            message for kind in kinds for messages in self.messages_by_sender(kind).values() for message in messages
+        ]
+        return [message for message in candidates if message.at_s >= at_s]
 
     def open_round(self, kind: str, round: int) -> None:
         """Start accepting and timing the answers of this kind and round."""
         with self.roster.lock:
-            self._since[kind, round] = self._now()
+            self._opened_at[kind, round] = self._now()
             # A leader may repeat a round.
             self._closed[kind] = min(round - 1, self._closed.get(kind, -1))
-            for old in sorted(self._since, key=self._since.__getitem__)[:-REMEMBERED]:
-                del self._since[old]
+            for old in sorted(self._opened_at, key=self._opened_at.__getitem__)[:-MAX_TIMED_ROUNDS]:
+                del self._opened_at[old]
 
     def close_round(self, kind: str, round: int) -> None:
         """From now on, count messages of this kind as late if they belong to this round or an earlier round."""
@@ -81,11 +83,11 @@ class Messages(Mailbox):
     def note_answer(self, kind: str, round: int, at_s: float) -> None:
         """Record the arrival time of an answer."""
         with self.roster.lock:
-            if (kind, round) in self._since:
-                self._deadline.note(at_s - self._since[kind, round])
+            if (kind, round) in self._opened_at:
+                self._deadline.note(at_s - self._opened_at[kind, round])
 
     def take_newest(self, kind: str, sender: int) -> PeerMessage | None:
         """Return a sender's latest message of a kind, and discard it along with the older ones."""
         with self.roster.lock:
-            kept = self._kept[kind].pop(sender, None)
-            return kept[-1] if kept else None
+            messages = self._messages[kind].pop(sender, None)
+            return messages[-1] if messages else None

@@ -30,7 +30,7 @@ from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import ANNOUNCEMENTS, RoundLayout
 from peers.rounds.leadership import Leadership
-from peers.rounds.messages import Messages
+from peers.rounds.messages import RoundMailbox
 from peers.session.rendezvous import Start
 from peers.session.roster import Roster
 from peers.session.session import Session, names
@@ -42,9 +42,9 @@ from peers.wire.encode import encode_state
 
 # How many vectors, and how many small messages, a stream retains for a slow reader.
 KEPT_VECTORS = 3
-KEPT_FIELDS = 64
+KEPT_MAPS = 64
 # How often a read of a state stops to check that its sender is still alive.
-LOOK_S = 0.2
+READ_TIMEOUT_S = 0.2
 
 
 class AwaitedAnswers(NamedTuple):
@@ -113,13 +113,13 @@ class LeaderRounds:
         self.deadline = deadline
         self.buffers = BufferPool()
         self.roster = Roster([peer for group in bus.servers for peer in group], options, log)
-        self.messages = Messages(self.roster, deadline, self.screen.note_refused)
+        self.messages = RoundMailbox(self.roster, deadline, self.screen.note_invalid)
         self.session = Session(bus, layout, self.messages, options, log, self.buffers)
         # The latest valid announcement so far, the number of messages processed, and the latest arrival time.
         self._newest: PeerMessage | None = None
-        self._noted, self._noted_s = 0, 0.0
+        self._processed_count, self._processed_at = 0, 0.0
         self._is_caught_up = True
-        round_entries = sum(map(layout.on_boards.entries, layout.states))
+        round_entries = sum(map(layout.board_layout.entries, layout.states))
         bus.configure(kept_entries(layout), layout.largest_payload_bytes(), round_entries=round_entries)
 
     # --- start and end ------------------------------------------------------------------------
@@ -164,7 +164,7 @@ class LeaderRounds:
                 `Session.publish`.
             extras: scalars to send with them.
         """
-        layout = self._layout.on_boards
+        layout = self._layout.board_layout
         self.session.submit(
             lambda: self._bus.post(round, encode_state(layout, round, vectors, extras or {}), kept, board)
         )
@@ -173,12 +173,12 @@ class LeaderRounds:
         """Empty a board, so that a round can be posted there again."""
         self.session.submit(lambda: self._bus.clear(board))
 
-    def reuse(self, vectors: Iterable[np.ndarray]) -> None:
+    def recycle(self, vectors: Iterable[np.ndarray]) -> None:
         """Return these vectors to the buffer pool once everything submitted so far has been published."""
-        given = list(vectors)
+        to_recycle = list(vectors)
 
         def give() -> None:
-            for vector in given:
+            for vector in to_recycle:
                 self.buffers.give(vector)
 
         if self.session.is_idle():
@@ -186,21 +186,21 @@ class LeaderRounds:
         else:
             self.session.submit(give)
 
-    def expect(self, announced: PeerMessage, board: str, round: int) -> None:
+    def expect(self, announcement: PeerMessage, board: str, round: int) -> None:
         """Prefetch a state before its announcement, for a later `look_up`.
 
         A state that is posted within a second arrives immediately; a later one costs an extra round trip.
 
         Args:
-            announced: the newest announcement of the worker that will post it.
+            announcement: the newest announcement of the worker that will post it.
             board, round: as in `look_up`.
         """
         # Any failure recurs in `look_up`, which reports it.
         with contextlib.suppress(BusError):
-            self._bus.expect({announced.sender: RoundQuery(announced.incarnation, round, round, board)})
+            self._bus.expect({announcement.sender: RoundQuery(announcement.incarnation, round, round, board)})
 
     def look_up(
-        self, announced: PeerMessage, board: str, round: int, names: Collection[str]
+        self, announcement: PeerMessage, board: str, round: int, names: Collection[str]
     ) -> tuple[Vectors, dict[str, float]]:
         """Read the state that an announcement refers to: float32 vectors by name, and their scalars.
 
@@ -214,21 +214,21 @@ class LeaderRounds:
         Raises:
             StalledError, BusError, MessageError: the state is missing, unreadable or corrupted.
         """
-        sender = announced.sender
-        sought = RoundQuery(announced.incarnation, round, round, board)
+        sender = announcement.sender
+        query = RoundQuery(announcement.incarnation, round, round, board)
         timer = self.roster.start_timer(lambda: f"the state of round {round} of worker {sender}")
         has_failed = False
         # Read on the calling thread: handing over to another one would add two wake-ups to the critical path.
         with self.roster.waiting:
             while True:
                 self.roster.check()
-                is_last = round < announced.round or self.has_gone_on(announced)
+                is_last = round < announcement.round or self.is_superseded(announcement)
                 try:
                     # Short reads let the timer log a slow transfer, or time it out.
-                    found = self._bus.look({sender: sought}, 0.0 if is_last else LOOK_S, reads_on=is_last)
-                    posted = found.get(sender)
+                    rounds = self._bus.look({sender: query}, 0.0 if is_last else READ_TIMEOUT_S, reads_on=is_last)
+                    posted = rounds.get(sender)
                     if posted is not None and posted.entries is not None:
-                        return read_state(self._layout.on_boards, posted, names, self.buffers)
+                        return read_state(self._layout.board_layout, posted, names, self.buffers)
                 except (BusError, MessageError) as error:
                     # Retry once: the data may have been corrupted in transit, or the connection may be stale.
                     if has_failed or isinstance(error, MessageError) and not error.is_damage:
@@ -239,13 +239,13 @@ class LeaderRounds:
                     raise StalledError(f"worker {sender} no longer has the state of round {round}")
                 timer.tick()
 
-    def has_gone_on(self, announced: PeerMessage) -> bool:
+    def is_superseded(self, announcement: PeerMessage) -> bool:
         """Whether the sender of an announcement is gone, or has made a later announcement."""
-        peer = self.roster.peers[announced.sender]
-        if not peer.is_here or peer.incarnation != announced.incarnation:
+        peer = self.roster.peers[announcement.sender]
+        if not peer.is_here or peer.incarnation != announcement.incarnation:
             return True
-        newest = [self.messages.get(kind, announced.sender) for kind in ANNOUNCEMENTS]
-        return any(received.at_s > announced.at_s for received in newest if received is not None)
+        newest = [self.messages.get(kind, announcement.sender) for kind in ANNOUNCEMENTS]
+        return any(received.at_s > announcement.at_s for received in newest if received is not None)
 
     # --- gathering ----------------------------------------------------------------------------
 
@@ -261,25 +261,25 @@ class LeaderRounds:
         Returns:
             The answers by sender.
         """
-        kept: dict[int, PeerMessage] = {}
+        answers: dict[int, PeerMessage] = {}
         until_s = time.monotonic() + awaited.timeout_s
         try:
             while True:
-                left_s = until_s + (awaited.grace_s if len(kept) < awaited.least else 0.0) - time.monotonic()
+                left_s = until_s + (awaited.grace_s if len(answers) < awaited.least else 0.0) - time.monotonic()
                 self.roster.until(
-                    lambda: self._fresh(awaited, kept) or self._is_over(awaited, kept),
-                    lambda: f"the {awaited.kind} {awaited.round} of workers {names(self._missing(awaited, kept))}",
+                    lambda: self._new_answers(awaited, answers) or self._is_gather_done(awaited, answers),
+                    lambda: f"the {awaited.kind} {awaited.round} of workers {names(self._missing(awaited, answers))}",
                     left_s,
                 )
-                if not (fresh := self._fresh(awaited, kept)):
+                if not (fresh := self._new_answers(awaited, answers)):
                     break
                 for received in fresh:
-                    kept[received.sender] = received
+                    answers[received.sender] = received
                     add(received)
         except StalledError:
-            who = names(self._missing(awaited, kept))
+            who = names(self._missing(awaited, answers))
             self._log(f"round {awaited.round}: no {awaited.kind} from workers {who} within {awaited.timeout_s:.1f} s")
-        return kept
+        return answers
 
     def close_round(self, kind: str, round: int, answers: Iterable[PeerMessage]) -> None:
         """Treat further answers as late, and record the times of these answers for the deadline."""
@@ -287,74 +287,74 @@ class LeaderRounds:
         for received in answers:
             self.messages.note_answer(kind, round, received.at_s)
 
-    def _message(self, kind: str, sender: int, round: int, tag: Mapping[str, float]) -> PeerMessage | None:
+    def _find_answer(self, kind: str, sender: int, round: int, tag: Mapping[str, float]) -> PeerMessage | None:
         received = self.messages.get(kind, sender, round)
         term = self.leadership.term
         if received is None:
             return None
-        said = received.extras | received.fields
+        values = received.extras | received.fields
         # A restarted leader may find answers to its previous incarnation, even for the same round.
-        is_ours = said.get("term", term) == term and all(said.get(name) == value for name, value in tag.items())
+        is_ours = values.get("term", term) == term and all(values.get(name) == value for name, value in tag.items())
         return received if is_ours else None
 
-    def _fresh(self, awaited: AwaitedAnswers, kept: Collection[int]) -> list[PeerMessage]:
-        absent = [sender for sender in awaited.senders if sender not in kept]
-        found = [self._message(awaited.kind, sender, awaited.round, awaited.tag) for sender in absent]
-        return [received for received in found if received is not None]
+    def _new_answers(self, awaited: AwaitedAnswers, answers: Collection[int]) -> list[PeerMessage]:
+        absent = [sender for sender in awaited.senders if sender not in answers]
+        messages = [self._find_answer(awaited.kind, sender, awaited.round, awaited.tag) for sender in absent]
+        return [received for received in messages if received is not None]
 
-    def _missing(self, awaited: AwaitedAnswers, kept: Collection[int]) -> list[int]:
+    def _missing(self, awaited: AwaitedAnswers, answers: Collection[int]) -> list[int]:
         """Return the senders whose answer may still arrive."""
         # A peer that said goodbye after this round has answered, but the answer may still be unread on its direct
         # stream.
-        live = self.roster.reached(awaited.round)
-        now = self.roster.incarnations()
+        live = self.roster.live_or_finished(awaited.round)
+        current = self.roster.incarnations()
         return [
             sender
             for sender in awaited.senders
-            if sender not in kept
+            if sender not in answers
             and sender in live
-            and awaited.incarnations.get(sender, now.get(sender)) == now.get(sender)
-            and not (awaited.refusal and self._message(awaited.refusal, sender, awaited.round, {}))
+            and awaited.incarnations.get(sender, current.get(sender)) == current.get(sender)
+            and not (awaited.refusal and self._find_answer(awaited.refusal, sender, awaited.round, {}))
         ]
 
-    def _is_over(self, awaited: AwaitedAnswers, kept: Collection[int]) -> bool:
-        missing = self._missing(awaited, kept)
-        return not missing or len(kept) + len(missing) < awaited.least or self.leader() != self._bus.worker
+    def _is_gather_done(self, awaited: AwaitedAnswers, answers: Collection[int]) -> bool:
+        missing = self._missing(awaited, answers)
+        return not missing or len(answers) + len(missing) < awaited.least or self.leader() != self._bus.worker
 
     # --- leadership ---------------------------------------------------------------------------
 
     def leader(self) -> int | None:
         """Return the current leader, according to the announcements received."""
-        self._note_claims()
-        may_lead = self._is_caught_up and len(self.roster.reached(0)) >= self._options.min_peers
+        self._process_claims()
+        may_lead = self._is_caught_up and len(self.roster.live_or_finished(0)) >= self._options.min_peers
         return self.leadership.leader({*self.roster.members(), *([self._bus.worker] if may_lead else [])})
 
     def newest(self) -> tuple[int, PeerMessage] | None:
         """Return the sender of the latest valid announcement and the announcement itself, or None."""
-        self._note_claims()
+        self._process_claims()
         newest = self._newest
-        return (newest.sender, newest) if newest and self.is_in_force(newest.sender, newest) else None
+        return (newest.sender, newest) if newest and self.has_best_claim(newest.sender, newest) else None
 
-    def _note_claims(self) -> None:
+    def _process_claims(self) -> None:
         """Process the leadership claims that are new since the last call; a wait calls this repeatedly."""
-        if self.messages.arrivals == self._noted:
+        if self.messages.arrivals == self._processed_count:
             return
-        self._noted = self.messages.arrivals
-        for received in self.messages.since(self._noted_s, ANNOUNCEMENTS):
-            self._noted_s = max(self._noted_s, received.at_s)
+        self._processed_count = self.messages.arrivals
+        for received in self.messages.since(self._processed_at, ANNOUNCEMENTS):
+            self._processed_at = max(self._processed_at, received.at_s)
             if not self.leadership.note(received.sender, term_of(received)):
                 continue
             newest = self._newest
             if (
                 newest is None
-                or not self.is_in_force(newest.sender, newest)
+                or not self.has_best_claim(newest.sender, newest)
                 or _announcement_order(newest) < _announcement_order(received)
             ):
                 self._newest = received
 
-    def is_in_force(self, sender: int, received: PeerMessage) -> bool:
+    def has_best_claim(self, sender: int, received: PeerMessage) -> bool:
         """Whether an announcement is from the current leader, or from one with a better claim."""
-        return self.leadership.is_in_force(sender, term_of(received))
+        return self.leadership.has_best_claim(sender, term_of(received))
 
     def stats(self) -> dict[str, Any]:
         """Return the cumulative bytes, seconds and unused messages, and the current number of live peers."""
@@ -368,7 +368,7 @@ def _announcement_order(announcement: PeerMessage) -> tuple[int, bool]:
 
 def kept_entries(layout: RoundLayout) -> int:
     """How many entries a stream keeps."""
-    return KEPT_VECTORS * max((layout.entries(kind) for kind in layout.kinds), default=1) + KEPT_FIELDS
+    return KEPT_VECTORS * max((layout.entries(kind) for kind in layout.kinds), default=1) + KEPT_MAPS
 
 
 def term_of(received: PeerMessage) -> int:

@@ -14,7 +14,7 @@ from peers.errors import MessageError
 from peers.types import PeerMessage, StreamEntry
 from peers.vectors.buffers import BufferPool
 from peers.vectors.reduce import norm
-from peers.vectors.turns import TURNS
+from peers.vectors.turns import VECTOR_LOCK
 from peers.wire.assembler import Assembler
 from peers.wire.layout import Layout
 
@@ -53,7 +53,7 @@ class Decoder:
         Raises:
             MessageError: the entry is invalid. If `is_damage` is set, the same entry may be fed again.
         """
-        with TURNS:
+        with VECTOR_LOCK:
             return self._feed(entry)
 
     def _feed(self, entry: StreamEntry) -> PeerMessage | None:
@@ -73,7 +73,7 @@ class Decoder:
             raise
         if received is not None:
             stream.is_torn = stream.is_damaged = False
-            if received.kind in self._layout.carried.measured:
+            if received.kind in self._layout.message_kinds.measured:
                 # Compute the norm for the update filter here, to keep it off the main thread.
                 received.norm = norm(received.values)
         return received

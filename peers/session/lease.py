@@ -23,7 +23,7 @@ from peers.types import MAX_WORKERS, Lease
 
 CLAIM_POLL_S = 0.2
 # The value in `heard` for a worker that is exiting.
-ENDED = 1 << 61
+EXIT_HEARTBEAT = 1 << 61
 
 
 class LeaseKeeper:
@@ -59,7 +59,7 @@ class LeaseKeeper:
         self._lock = threading.Lock()
         # Held while a lease is written, so that an older one cannot overwrite it. A non-urgent change needs only
         # `_lock`.
-        self._writing = threading.Lock()
+        self._write_lock = threading.Lock()
         self._lease = Lease(
             worker=bus.worker,
             incarnation=bus.incarnation,
@@ -73,7 +73,7 @@ class LeaseKeeper:
         self._outage = Outage("own Redis", log, now)
         self._failure: PeersError | None = None
         self._closing = threading.Event()
-        self._heart = threading.Thread(target=self._beat, name="degan-heartbeat", daemon=True)
+        self._heartbeat_thread = threading.Thread(target=self._heartbeat_loop, name="degan-heartbeat", daemon=True)
 
     def claim(self, hello: bytes, common: Sequence[int] = ()) -> None:
         """Acquire the lease, and start the heartbeat.
@@ -92,7 +92,7 @@ class LeaseKeeper:
         has_logged = False
         while True:
             try:
-                self._lease = self._renewed()
+                self._lease = self._next_lease()
                 # The incarnation is a fencing token: the peers follow only the one in the lease.
                 may_replace = (lambda old: True) if self._bus.may_take_over else is_dead
                 self.replaced = self._bus.claim(self._lease, self._lease_s, may_replace)
@@ -106,7 +106,7 @@ class LeaseKeeper:
                     self._log(f"{error}; waiting up to {self._lease_s:g} s for its lease to end")
                     has_logged = True
                 time.sleep(CLAIM_POLL_S)
-        self._heart.start()
+        self._heartbeat_thread.start()
 
     def check(self) -> None:
         """Raise the failure of the heartbeat, if there is one."""
@@ -118,7 +118,7 @@ class LeaseKeeper:
         """Whether the lease has been renewed recently enough that no peer can have seen it expire."""
         return self._failure is None and self._now() - self._renewed_at < self._lease_s
 
-    def hear(self, leases: Iterable[Lease]) -> frozenset[int]:
+    def merge_heartbeats(self, leases: Iterable[Lease]) -> frozenset[int]:
         """Merge the heartbeats that these leases relay, and return the workers with a known heartbeat.
 
         The result is published with the next renewal, or immediately if it includes a new worker.
@@ -126,13 +126,13 @@ class LeaseKeeper:
         with self._lock:
             heard = list(self._lease.heard)
             for lease in leases:
-                news = lease.heard[: self._workers]
-                heard += [0] * (max(len(news), lease.worker + 1) - len(heard))
-                for worker, time_s in enumerate(news):
+                relayed = lease.heard[: self._workers]
+                heard += [0] * (max(len(relayed), lease.worker + 1) - len(heard))
+                for worker, time_s in enumerate(relayed):
                     heard[worker] = max(heard[worker], time_s)
-            is_news = sum(map(bool, heard)) > sum(map(bool, self._lease.heard))
+            has_new_worker = sum(map(bool, heard)) > sum(map(bool, self._lease.heard))
             self._lease = msgspec.structs.replace(self._lease, heard=heard)
-        if is_news:
+        if has_new_worker:
             self._renew()
         return frozenset(worker for worker, time_s in enumerate(heard) if time_s)
 
@@ -141,7 +141,7 @@ class LeaseKeeper:
         """The latest known renewal time of each worker; see `Lease`."""
         return self._lease.heard
 
-    def is_of_this_host(self, lease: Lease) -> bool:
+    def is_on_this_host(self, lease: Lease) -> bool:
         """Whether another lease was written on this host."""
         return is_same_host(lease.host, self._lease.host)
 
@@ -176,23 +176,23 @@ class LeaseKeeper:
     def close(self) -> None:
         """Stop the heartbeat and release the lease. No thread writes it afterwards."""
         self._closing.set()
-        if self._heart.is_alive():
-            self._heart.join(5.0)
-        with self._writing:
+        if self._heartbeat_thread.is_alive():
+            self._heartbeat_thread.join(5.0)
+        with self._write_lock:
             self._bus.release()
 
     # --- the heartbeat ------------------------------------------------------------------------
 
     def _renew(self) -> None:
         try:
-            with self._writing:
+            with self._write_lock:
                 if self._closing.is_set():
                     return
                 with self._lock:
-                    lease = self._lease = self._renewed()
+                    lease = self._lease = self._next_lease()
                 may_restore = self._now() - self._renewed_at <= self._lease_s
                 state = self._bus.renew(lease, self._lease_s, may_restore)
-                if state == "taken" and self._claim_again(lease):
+                if state == "taken" and self._reclaim(lease):
                     state = "held"
             if state == "restored":
                 # Redis lost its keys, but the others have not dropped this worker yet.
@@ -203,7 +203,7 @@ class LeaseKeeper:
         except (LeaseExpiredError, SetupError) as error:
             self._fail(error)
             return
-        self._outage.succeeds()
+        self._outage.record_success()
         if state in ("held", "restored"):
             self._renewed_at = self._now()
             return
@@ -213,7 +213,7 @@ class LeaseKeeper:
         else:
             self._fail(LeaseExpiredError(f"worker {worker} was away for longer than its lease of {self._lease_s:g} s"))
 
-    def _claim_again(self, lease: Lease) -> bool:
+    def _reclaim(self, lease: Lease) -> bool:
         """Reclaim the number from the replaced worker, whose last renewal may have raced with the claim."""
         replaced = self.replaced
         if replaced is None or not self._bus.may_take_over:
@@ -224,11 +224,11 @@ class LeaseKeeper:
             return False
         return True
 
-    def _renewed(self) -> Lease:
+    def _next_lease(self) -> Lease:
         """Return the lease with an incremented beat and the current time."""
         me = self._lease.worker
         heard = [*self._lease.heard, *[0] * (me + 1 - len(self._lease.heard))]
-        heard[me] = ENDED if self._lease.phase == "leaving" else int(time.time())
+        heard[me] = EXIT_HEARTBEAT if self._lease.phase == "leaving" else int(time.time())
         return msgspec.structs.replace(self._lease, beat=self._lease.beat + 1, heard=heard)
 
     def _fail(self, error: PeersError) -> None:
@@ -236,7 +236,7 @@ class LeaseKeeper:
         self._failure = error
         self._on_failure(error)
 
-    def _beat(self) -> None:
+    def _heartbeat_loop(self) -> None:
         # Retry more often during an outage: the others cannot see this worker until its lease is rewritten.
         while not self._closing.wait(min(1.0 if self._outage.is_on else 5.0, heartbeat_s(self._lease_s))):
             self._renew()

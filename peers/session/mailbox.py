@@ -34,9 +34,9 @@ class Mailbox:
     def __init__(self, roster: Roster, refused: Callable[[int, str], None], most: int | None = None):
         self.roster = roster
         self.refused = refused
-        self._most = most
+        self._max_messages = most
         # By kind and sender.
-        self._kept: defaultdict[str, dict[int, deque[PeerMessage]]] = defaultdict(dict)
+        self._messages: defaultdict[str, dict[int, deque[PeerMessage]]] = defaultdict(dict)
         self._counts: Counter[str] = Counter()
 
     # --- called by the reader threads ---------------------------------------------------------
@@ -68,7 +68,7 @@ class Mailbox:
 
     def keep(self, received: PeerMessage) -> None:
         """Keep a message until it is taken."""
-        self._kept[received.kind].setdefault(received.sender, deque(maxlen=self._most)).append(received)
+        self._messages[received.kind].setdefault(received.sender, deque(maxlen=self._max_messages)).append(received)
 
     def refuse(self, sender: int, incarnation: str, error: MessageError) -> None:
         """Record an invalid entry."""
@@ -79,10 +79,10 @@ class Mailbox:
     def restarted(self, sender: int, incarnation: str) -> None:
         """Called when a known peer has a lease with a new incarnation. Its hello will say how it continues."""
 
-    def count(self, reason: str, how_many: int = 1) -> None:
+    def count(self, reason: str, increment: int = 1) -> None:
         """Count messages that are not used, by reason."""
         with self.roster.lock:
-            self._counts[reason] += how_many
+            self._counts[reason] += increment
 
     # --- called by the main thread ------------------------------------------------------------
 
@@ -93,24 +93,24 @@ class Mailbox:
 
     def take(self, kind: str, through: int) -> list[PeerMessage]:
         """Remove and return the messages of a kind up to round `through`, in worker and round order."""
-        found: list[PeerMessage] = []
+        taken: list[PeerMessage] = []
         with self.roster.lock:
-            for kept in self._kept[kind].values():
-                due = [received for received in kept if received.round <= through]
-                found += due
-                for received in due:
-                    kept.remove(received)
-        return sorted(found, key=lambda received: (received.sender, received.round))
+            for messages in self._messages[kind].values():
+                due = [message for message in messages if message.round <= through]
+                taken += due
+                for message in due:
+                    messages.remove(message)
+        return sorted(taken, key=lambda message: (message.sender, message.round))
 
     def get(self, kind: str, sender: int, round: int | None = None) -> PeerMessage | None:
         """Return a sender's latest message of a kind, optionally restricted to one round; None if there is none."""
         with self.roster.lock:
-            for received in reversed(self._kept[kind].get(sender, ())):
-                if round is None or received.round == round:
-                    return received
+            for message in reversed(self._messages[kind].get(sender, ())):
+                if round is None or message.round == round:
+                    return message
             return None
 
-    def all_of(self, kind: str) -> dict[int, list[PeerMessage]]:
+    def messages_by_sender(self, kind: str) -> dict[int, list[PeerMessage]]:
         """Return all kept messages of a kind, by sender, oldest first."""
         with self.roster.lock:
-            return {sender: list(kept) for sender, kept in self._kept[kind].items() if kept}
+            return {sender: list(messages) for sender, messages in self._messages[kind].items() if messages}

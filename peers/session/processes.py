@@ -38,9 +38,9 @@ def pseudonym(host: str) -> str:
     return f"host-{hashlib.sha256(host.encode()).hexdigest()[:12]}"
 
 
-def is_same_host(named: str, host: str) -> bool:
+def is_same_host(lease_host: str, host: str) -> bool:
     """Whether a lease names this host, by its name or by its pseudonym."""
-    return named in (host, pseudonym(host))
+    return lease_host in (host, pseudonym(host))
 
 
 def is_dead(lease: Lease) -> bool:

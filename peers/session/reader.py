@@ -23,11 +23,11 @@ from peers.types import Lease, StreamEntry
 from peers.vectors.pool import POOL
 from peers.wire.header import is_chunk
 
-LAST_READS = 64
+MAX_DRAIN_READS = 64
 # With more servers than this, leases are polled less often, so that polling cannot saturate a small machine.
-FEW_SERVERS = 8
+MAX_FULL_RATE_SERVERS = 8
 # The pause after a failure.
-REST_S = 0.2
+RETRY_DELAY_S = 0.2
 
 
 class ServerReader:
@@ -36,7 +36,7 @@ class ServerReader:
     A peer is dropped when its lease expires, or when its server has not responded for a lease duration. A new
     incarnation is followed from its start, after the remaining entries of the old one have been read.
 
-    A subclass overrides `_read` and `_follow` to read something other than outboxes, and `_leases` to choose which
+    A subclass overrides `_read` and `_follow` to read something other than outboxes, and `_read_leases` to choose which
     leases are polled.
 
     Args:
@@ -67,11 +67,11 @@ class ServerReader:
         self._mailbox = mailbox
         self._roster = mailbox.roster
         self._lease_s = lease_s
-        self._known = dict(known)
+        self._incarnations = dict(known)
         # By stream: the latest entry that was reread.
         self._reread: dict[tuple[int, bool], tuple[str, int]] = {}
-        self.poll_s = min(max(1.0, len(bus.servers) / FEW_SERVERS), lease_s / 4)
-        self._next_poll = self._quiet_until = 0.0
+        self.poll_s = min(max(1.0, len(bus.servers) / MAX_FULL_RATE_SERVERS), lease_s / 4)
+        self._next_poll = self._grace_until = 0.0
         self._last_answer = time.monotonic()
         self._log = log
         names = ", ".join(map(str, bus.servers[server]))
@@ -85,37 +85,37 @@ class ServerReader:
             timeout_s: how long to wait for something to read.
 
         Returns:
-            False if the server does not respond; the next iteration should wait for `REST_S`.
+            False if the server does not respond; the next iteration should wait for `RETRY_DELAY_S`.
 
         Raises:
             PeersError: this worker cannot continue.
         """
         try:
             if time.monotonic() >= self._next_poll:
-                leases = self._leases()
+                leases = self._read_leases()
                 if self._outage.is_on:
                     # Redis may have lost its leases, so give the heartbeats time to rewrite them.
-                    self._quiet_until = time.monotonic() + heartbeat_s(self._lease_s) + 1.0
+                    self._grace_until = time.monotonic() + heartbeat_s(self._lease_s) + 1.0
                 self._watch(leases)
                 self._next_poll = time.monotonic() + self.poll_s
             self._read(timeout_s)
             self._last_answer = time.monotonic()
             # End the outage only after both the poll and the read have succeeded: they use separate connections, each
             # of which fails once after an outage.
-            self._outage.succeeds()
+            self._outage.record_success()
             return True
         except BusError as error:
             if not self._is_stopped:
                 self._outage.fails(f"{error}; trying again")
                 self._next_poll = 0.0
-                self._drop_silent()
+                self._drop_unreachable()
             return False
         except PeersError:
             raise
         except Exception as error:
             raise failed(error, f"reading server {self._server}") from error
 
-    def _drop_silent(self) -> None:
+    def _drop_unreachable(self) -> None:
         """Drop all of the server's peers if it has been failing for a lease duration."""
         if self._outage.is_on and time.monotonic() - self._last_answer > self._lease_s:
             for peer in self._bus.servers[self._server]:
@@ -128,7 +128,7 @@ class ServerReader:
 
     # --- reading ------------------------------------------------------------------------------
 
-    def _leases(self) -> Mapping[int, Lease | None]:
+    def _read_leases(self) -> Mapping[int, Lease | None]:
         """Return the leases of the peers on the server. Raises BusError."""
         return self._bus.leases(self._server)
 
@@ -143,24 +143,24 @@ class ServerReader:
             by_sender: dict[int, list[StreamEntry]] = {}
             for entry in entries:
                 by_sender.setdefault(entry.sender, []).append(entry)
-            POOL.map(self._take_all, list(by_sender.values()))
+            POOL.map(self._decode_entries, list(by_sender.values()))
         else:
-            self._take_all(entries)
+            self._decode_entries(entries)
         return bool(entries)
 
-    def _take_all(self, entries: Sequence[StreamEntry]) -> None:
+    def _decode_entries(self, entries: Sequence[StreamEntry]) -> None:
         """Decode entries in order. Threads may call this concurrently for different senders."""
-        again: set[tuple[int, bool]] = set()
+        rewound: set[tuple[int, bool]] = set()
         for entry in entries:
             stream = entry.sender, entry.is_direct
-            if stream not in again and not self._take(entry):
+            if stream not in rewound and not self._decode_entry(entry):
                 # Reread the stream from the corrupted entry, or its round would be missing forever.
                 self._mailbox.count("damaged")
                 self._reread[stream] = entry.incarnation, entry.sequence
                 self._bus.read_again(entry)
-                again.add(stream)
+                rewound.add(stream)
 
-    def _take(self, entry: StreamEntry) -> bool:
+    def _decode_entry(self, entry: StreamEntry) -> bool:
         """Decode an entry. Returns False if it was corrupted in transit and should be reread."""
         try:
             received = self._decoder.feed(entry)
@@ -181,22 +181,22 @@ class ServerReader:
     def _watch(self, leases: Mapping[int, Lease | None]) -> None:
         for peer, lease in leases.items():
             if lease is None:
-                if time.monotonic() >= self._quiet_until and self._roster.peers[peer].is_here:
+                if time.monotonic() >= self._grace_until and self._roster.peers[peer].is_here:
                     self._drain()
                     self._drop(peer, "its lease has expired")
-            elif self._known.get(peer) != lease.incarnation:
-                if peer in self._known:
+            elif self._incarnations.get(peer) != lease.incarnation:
+                if peer in self._incarnations:
                     self._log(f"worker {peer} was restarted on {lease.host.split('/', 1)[0]}")
                     self._drain()
                     self._mailbox.restarted(peer, lease.incarnation)
-                self._known[peer] = lease.incarnation
+                self._incarnations[peer] = lease.incarnation
                 self._follow(peer, lease.incarnation)
             else:
                 self._roster.back(peer)
 
     def _drain(self) -> None:
         """Drain the available entries, so that all workers get the same final messages from a departed peer."""
-        for _ in range(LAST_READS):
+        for _ in range(MAX_DRAIN_READS):
             if not self._read(0.01):
                 break
 
@@ -229,7 +229,7 @@ class ReaderThreads:
             while not self._closing.is_set():
                 # Shorter timeouts cost extra requests; with 64 workers on one machine, half of its CPU time.
                 if not reader.serve(reader.poll_s):
-                    self._closing.wait(REST_S)
+                    self._closing.wait(RETRY_DELAY_S)
         except Exception as error:  # Pass it to the main thread, which raises it.
             if not self._closing.is_set():
                 self._fail(failed(error, "reading"))

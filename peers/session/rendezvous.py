@@ -18,7 +18,7 @@ diameter, and needs no connections beyond the followed peers.
 With `begin_with`, some workers may be absent. The lowest-numbered worker with the latest checkpoint then decides who
 starts, and at which step. The others start with it, or join if they lack a checkpoint of that step, as do workers that
 arrive later. If not all workers follow each other, each decides for itself. A worker with a different experiment is
-left out. It exits only once its group is known to have the wrong experiment (`_check_misfits`); until then both
+left out. It exits only once its group is known to have the wrong experiment (`_check_mismatched`); until then both
 groups wait for more workers.
 
 A dead run's leases take a while to expire. A lease from this host counts as dead if its process is gone. A lease from
@@ -49,9 +49,9 @@ POLL_S = 0.05
 # Before exiting with an error, give the peers time to read this worker's lease, so that they can report the cause too.
 SEEN_S = 2.0
 # A worker that finishes within this time of starting waits for the peers that have not started yet.
-STAY_S = 10.0
+PEER_START_TIMEOUT_S = 10.0
 # The longest interval between log lines during an indefinite wait.
-MAX_PAUSE_S = 600.0
+MAX_LOG_INTERVAL_S = 600.0
 
 
 @dataclass
@@ -131,26 +131,26 @@ class Rendezvous:
         self._bus = bus
         self._agreed = agreed
         self._peers = tuple(peer for group in bus.servers for peer in group if peers is None or peer in peers)
-        self._everybody = frozenset({bus.worker, *self._peers} if workers is None else range(workers))
+        self._all_workers = frozenset({bus.worker, *self._peers} if workers is None else range(workers))
         self._peer_info = peer_info or {}
         self._may_replay = may_replay
-        self._places = places
+        self._addresses = places
         self._peer_infos: dict[int, dict[str, Any]] = {}
-        self._misfits: dict[int, MismatchedPeer] = {}
+        self._mismatched: dict[int, MismatchedPeer] = {}
         self._watch = watch
         self._changed = changed
         self._finished: Collection[int] = ()
         self._lease_s, self._timeout_s, self._begin_with = options.lease_s, options.timeout_s, options.begin_with
-        self._sees_all = workers is None
+        self._follows_all = workers is None
         self._log = log
-        self.lease = LeaseKeeper(bus, options.lease_s, log, on_failure, 1 + max(self._everybody))
+        self.lease = LeaseKeeper(bus, options.lease_s, log, on_failure, 1 + max(self._all_workers))
         # By peer: the incarnation and beat of its lease when first seen.
         self._beats: dict[int, tuple[str, int]] = {}
-        self._last_signs: list[str] = []
+        self._last_hints: list[str] = []
         self._saw_end = False
         # The peers with which this worker started, and the start time.
-        self._begun_with: dict[int, str] = {}
-        self._begun_s = -math.inf
+        self._started_with: dict[int, str] = {}
+        self._started_at = -math.inf
         # The workers known to be present.
         self._heard: frozenset[int] = frozenset()
 
@@ -168,13 +168,13 @@ class Rendezvous:
         hello = {"agreed": self._agreed, "checkpoints": checkpoints, "peer_info": self._peer_info}
         self.lease.claim(msgpack.packb(hello), checkpoints or [0])
 
-    def stay_until_begun(self) -> None:
+    def wait_for_peers_to_start(self) -> None:
         """Wait until the peers have started too, which needs this worker's lease. Call it before `close`."""
-        peers, self._begun_with = self._begun_with, {}
-        while peers and time.monotonic() < self._begun_s + STAY_S:
+        peers, self._started_with = self._started_with, {}
+        while peers and time.monotonic() < self._started_at + PEER_START_TIMEOUT_S:
             if not any(
                 lease is not None and lease.incarnation == peers.get(peer) and lease.phase in ("waiting", "ready")
-                for peer, lease in self._leases().items()
+                for peer, lease in self._read_leases().items()
             ):
                 return
             time.sleep(POLL_S)
@@ -199,37 +199,37 @@ class Rendezvous:
         agreeing: dict[int, tuple[str, list[int]]] = {}
         incarnations: dict[int, str] = {}
         heard: frozenset[int] = frozenset()
-        next_line = time.monotonic() + 3.0
-        pause_s = 10.0
+        next_log_at = time.monotonic() + 3.0
+        log_interval_s = 10.0
         while True:
             self.lease.check()
             self._finished = self._watch()
-            leases = self._leases()
+            leases = self._read_leases()
             self._check_ended(leases)
             current = {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
             if current.items() - incarnations.items():
                 # Discard the hints, which may describe a worker that has just restarted. They stay valid if a worker
                 # only left.
-                self._last_signs = []
+                self._last_hints = []
             if current != incarnations or any(lease and not self._is_beating(lease) for lease in leases.values()):
                 # A peer arrived or left, or a dead run's lease is about to expire: restart the timeout.
                 deadline = time.monotonic() + self._timeout_s
                 incarnations = current
             for peer, lease in leases.items():
-                known = agreeing.get(peer) or self._misfits.get(peer) or ("",)
+                known = agreeing.get(peer) or self._mismatched.get(peer) or ("",)
                 if lease is not None and known[0] != lease.incarnation:
                     # The next incarnation of a peer may have other settings.
                     agreeing.pop(peer, None)
-                    self._misfits.pop(peer, None)
+                    self._mismatched.pop(peer, None)
                     common = self._check(peer, lease)
                     if common is not None:
                         agreeing[peer] = (lease.incarnation, common)
             present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
-            is_late = time.monotonic() >= deadline or self._are_all_others_absent(leases)
-            self._check_strangers(1 + len(present), is_late)
-            start = self._join(checkpoints, followed, present)
-            if start is None and not self._check_misfits(leases, {self._bus.worker, *present}, is_late):
-                start = self._begin(checkpoints, leases, agreeing, is_late)
+            is_timed_out = time.monotonic() >= deadline or self._are_all_others_absent(leases)
+            self._check_run_keys(1 + len(present), is_timed_out)
+            start = self._try_join(checkpoints, followed, present)
+            if start is None and not self._check_mismatched(leases, {self._bus.worker, *present}, is_timed_out):
+                start = self._begin(checkpoints, leases, agreeing, is_timed_out)
             if start is not None:
                 return start
             if not self._heard <= heard:
@@ -239,17 +239,24 @@ class Rendezvous:
             missing = [peer for peer in self._peers if leases.get(peer) is None]
             self._check_failed(leases, missing)
             if now >= deadline and self._begin_with is None:
-                raise self._absent(leases, missing)
-            if now >= next_line and (missing or self._unaware(leases) or self._unheard()):
-                until = self._until(deadline - now)
-                self._log("; ".join([f"waiting{self._awaited(missing)}, {until}", *self._signs(leases, missing)]))
-                next_line, pause_s = now + pause_s, min(2 * pause_s, MAX_PAUSE_S) if self._begin_with else pause_s
+                raise self._absent_error(leases, missing)
+            if now >= next_log_at and (missing or self._unaware_peers(leases) or self._unreported_workers()):
+                until = self._describe_timeout(deadline - now)
+                self._log(
+                    "; ".join(
+                        [f"waiting{self._describe_awaited(missing)}, {until}", *self._address_hints(leases, missing)]
+                    )
+                )
+                next_log_at, log_interval_s = (
+                    now + log_interval_s,
+                    min(2 * log_interval_s, MAX_LOG_INTERVAL_S) if self._begin_with else log_interval_s,
+                )
             time.sleep(POLL_S)
 
     def _are_all_others_absent(self, leases: Mapping[int, Lease | None]) -> bool:
         """Whether every missing worker is known not to start, so that waiting for the timeout is pointless."""
         absent = {worker for worker in (*self._known_absent(), *self._known_failed()) if leases.get(worker) is None}
-        return self._begin_with is not None and bool(absent) and self._everybody <= self._heard | absent
+        return self._begin_with is not None and bool(absent) and self._all_workers <= self._heard | absent
 
     def _check_failed(self, leases: Mapping[int, Lease | None], missing: list[int]) -> None:
         """Raise AbsentError if the run needs all workers and one has failed, unless there may be a run to join."""
@@ -261,53 +268,53 @@ class Rendezvous:
                 f"and then this one, or set {term('begin_with')}"
             )
 
-    def _until(self, left_s: float) -> str:
+    def _describe_timeout(self, left_s: float) -> str:
         """Describe how long the wait will last, for the log."""
-        passed = f"{min(self._timeout_s, self._timeout_s - left_s):.0f} s of {self._timeout_s:g} ({term('timeout_s')})"
-        here = max(1, len(self._heard))
+        elapsed = f"{min(self._timeout_s, self._timeout_s - left_s):.0f} s of {self._timeout_s:g} ({term('timeout_s')})"
+        present_count = max(1, len(self._heard))
         if away := sorted(set(self._finished) - self._heard):
             return (
                 f"because worker {_names(away)} has the final model, which this worker cannot get yet; a finished "
                 "worker must run its command again, and this worker needs the same classes and code"
             )
-        if self._begin_with is None or here >= self._begin_with:
-            return passed
-        return f"until {self._begin_with} workers are here ({term('begin_with')}); now {here}"
+        if self._begin_with is None or present_count >= self._begin_with:
+            return elapsed
+        return f"until {self._begin_with} workers are here ({term('begin_with')}); now {present_count}"
 
-    def _awaited(self, missing: list[int]) -> str:
-        at = ", ".join(self._places[peer] for peer in missing if peer in self._places)
+    def _describe_awaited(self, missing: list[int]) -> str:
+        addresses = ", ".join(self._addresses[peer] for peer in missing if peer in self._addresses)
         if missing:
-            return f" for worker {_names(missing)} to start{f' (at {at})' if at else ''}"
-        unheard = self._unheard()
+            return f" for worker {_names(missing)} to start{f' (at {addresses})' if addresses else ''}"
+        unheard = self._unreported_workers()
         return f" for worker {_names(unheard)}, which no peer has seen" if unheard else ""
 
-    def _unheard(self) -> list[int]:
+    def _unreported_workers(self) -> list[int]:
         """Return the workers that are not direct peers, and that no peer has reported."""
-        return sorted(self._everybody - self._heard - set(self._peers))
+        return sorted(self._all_workers - self._heard - set(self._peers))
 
-    def _join(
-        self, checkpoints: list[int], followed: dict[int, tuple[str, int]], there: dict[int, Lease]
+    def _try_join(
+        self, checkpoints: list[int], followed: dict[int, tuple[str, int]], present: dict[int, Lease]
     ) -> Start | None:
         """If the others are training, decide between replay and join, and publish that in the lease; else None."""
-        me, mine = self._bus.worker, self._bus.incarnation
-        strangers = {
+        me, own_incarnation = self._bus.worker, self._bus.incarnation
+        training_peers = {
             peer: lease
-            for peer, lease in there.items()
-            if lease.phase == "training" and self._is_beating(lease) and lease.seen.get(me) != mine
+            for peer, lease in present.items()
+            if lease.phase == "training" and self._is_beating(lease) and lease.seen.get(me) != own_incarnation
         }
         replaced = self.lease.replaced
-        if replaced is not None and self._can_replay(replaced, checkpoints, followed, strangers):
+        if replaced is not None and self._can_replay(replaced, checkpoints, followed, training_peers):
             step = checkpoints[-1] if checkpoints else 0
-            seen = {peer: lease.incarnation for peer, lease in strangers.items()}
+            seen = {peer: lease.incarnation for peer, lease in training_peers.items()}
             self.lease.show(phase="training", step=step, since=replaced.since, seen=seen)
             return Start("replay", step, seen)
-        if not strangers:
+        if not training_peers:
             return None
-        helper = max(strangers, key=lambda peer: (strangers[peer].step, -peer))
+        helper = max(training_peers, key=lambda peer: (training_peers[peer].step, -peer))
         self.lease.show(phase="joining", step=0)
-        furthest = max(lease.step for lease in strangers.values())
-        term = max(lease.term for lease in strangers.values())
-        seen = {peer: lease.incarnation for peer, lease in there.items()}
+        furthest = max(lease.step for lease in training_peers.values())
+        term = max(lease.term for lease in training_peers.values())
+        seen = {peer: lease.incarnation for peer, lease in present.items()}
         return Start("join", 0, seen, helper, furthest, term, self._peer_infos)
 
     def _begin(
@@ -315,71 +322,71 @@ class Rendezvous:
         checkpoints: list[int],
         leases: dict[int, Lease | None],
         agreeing: dict[int, tuple[str, list[int]]],
-        is_late: bool,
+        is_timed_out: bool,
     ) -> Start | None:
         """Start together with the others, and publish that in the lease; None until all know of each other.
 
         Args:
             agreeing: the incarnation and checkpoints of each peer that runs the same experiment.
-            is_late: whether `timeout_s` has passed since the last worker arrived.
+            is_timed_out: whether `timeout_s` has passed since the last worker arrived.
 
         Raises:
             DisagreementError: there is no step from which all workers could begin.
         """
-        me, mine = self._bus.worker, self._bus.incarnation
+        me, own_incarnation = self._bus.worker, self._bus.incarnation
         present = {peer: lease for peer, lease in leases.items() if lease is not None and peer in agreeing}
-        aware = {peer: lease for peer, lease in present.items() if lease.seen.get(me) == mine}
+        aware = {peer: lease for peer, lease in present.items() if lease.seen.get(me) == own_incarnation}
         seen = {peer: lease.incarnation for peer, lease in present.items()}
         common = set(checkpoints or [0]).intersection(*(lease.common for lease in aware.values()))
         self.lease.show(
             phase="ready" if len(present) == len(self._peers) else "waiting", seen=seen, common=sorted(common)
         )
-        self._heard = self.lease.hear(aware.values())
-        is_complete = len(aware) == len(self._peers) and not self._unheard()
+        self._heard = self.lease.merge_heartbeats(aware.values())
+        is_complete = len(aware) == len(self._peers) and not self._unreported_workers()
         if self._begin_with is not None:
-            is_enough = is_late and len(aware) == len(present) and len(self._heard) >= self._begin_with
+            is_enough = is_timed_out and len(aware) == len(present) and len(self._heard) >= self._begin_with
             is_complete = is_complete or is_enough and self._heard.issuperset(self._finished)
-            if self._sees_all:
-                return self._follow_first(leases, aware, agreeing) or (
-                    self._decide(checkpoints, aware, agreeing) if is_complete else None
+            if self._follows_all:
+                return self._adopt_chosen_start(leases, aware, agreeing) or (
+                    self._choose_start(checkpoints, aware, agreeing) if is_complete else None
                 )
         if not is_complete:
             return None
         if not common and self._begin_with is None:
-            raise self._nothing_in_common(checkpoints, {peer: agreeing[peer][1] for peer in present})
+            raise self._no_common_step_error(checkpoints, {peer: agreeing[peer][1] for peer in present})
         if common:
-            return self._together(max(common), seen)
-        own = max(checkpoints, default=0)
+            return self._start_together(max(common), seen)
+        own_step = max(checkpoints, default=0)
         steps = {peer: max(agreeing[peer][1], default=0) for peer in present}
-        if own < max(steps.values(), default=0):
+        if own_step < max(steps.values(), default=0):
             # A peer starts from a later step, so this worker will join it.
             return None
-        return self._together(own, {peer: seen[peer] for peer in present if steps[peer] == own})
+        return self._start_together(own_step, {peer: seen[peer] for peer in present if steps[peer] == own_step})
 
-    def _together(self, step: int, seen: dict[int, str]) -> Start:
+    def _start_together(self, step: int, seen: dict[int, str]) -> Start:
         self.lease.show(phase="training", step=step, since=step, seen=seen)
-        self._begun_with = seen
-        self._begun_s = time.monotonic()
+        self._started_with = seen
+        self._started_at = time.monotonic()
         return Start("together", step, seen, peer_infos=self._peer_infos)
 
-    def _follow_first(
+    def _adopt_chosen_start(
         self, leases: dict[int, Lease | None], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
         """Start with the workers and the step that another worker has chosen; None until one has."""
-        begun = [lease for lease in aware.values() if lease.phase == "training"]
-        if not begun:
+        started = [lease for lease in aware.values() if lease.phase == "training"]
+        if not started:
             return None
-        first = min(begun, key=lambda lease: lease.worker)
+        first = min(started, key=lambda lease: lease.worker)
         chosen = first.seen | {first.worker: first.incarnation}
-        here = {
+        present = {
             peer: incarnation
             for peer, incarnation in chosen.items()
             if (lease := leases.get(peer)) is not None and lease.incarnation == incarnation
         }
         # A worker's hello may appear slightly after its lease.
-        return self._together(first.since, here) if here.keys() <= agreeing.keys() else None
+        return self._start_together(first.since, present) if present.keys() <= agreeing.keys() else None
 
-    def _decide(
+    def _choose_start(
         self, checkpoints: list[int], aware: dict[int, Lease], agreeing: dict[int, tuple[str, list[int]]]
     ) -> Start | None:
         """Start at the latest checkpoint step with the workers that have it; only the lowest-numbered one decides."""
@@ -389,26 +396,26 @@ class Rendezvous:
         candidates = [worker for worker, step in steps.items() if step == newest]
         if self._bus.worker != min(candidates):
             return None
-        return self._together(newest, {peer: aware[peer].incarnation for peer in candidates if peer in aware})
+        return self._start_together(newest, {peer: aware[peer].incarnation for peer in candidates if peer in aware})
 
-    def _nothing_in_common(self, checkpoints: list[int], theirs: dict[int, list[int]]) -> DisagreementError:
+    def _no_common_step_error(self, checkpoints: list[int], theirs: dict[int, list[int]]) -> DisagreementError:
         time.sleep(SEEN_S)
         return DisagreementError(
             f"worker {self._bus.worker} has checkpoints of steps {checkpoints or 'none'}, but "
             + ", ".join(f"worker {peer} of {steps or 'none'}" for peer, steps in theirs.items())
-            + (" (other workers not shown)" if len(theirs) + 1 < len(self._everybody) else "")
+            + (" (other workers not shown)" if len(theirs) + 1 < len(self._all_workers) else "")
             + f"; start all workers with {term('resume')} from a step that all have, or start all without it"
         )
 
-    def _absent(self, leases: dict[int, Lease | None], missing: list[int]) -> AbsentError:
+    def _absent_error(self, leases: dict[int, Lease | None], missing: list[int]) -> AbsentError:
         leaving = [str(peer) for peer, lease in leases.items() if lease and lease.phase == "leaving"]
         if leaving:
             return AbsentError(
                 f"worker {self._bus.worker} came too late: worker {', '.join(leaving)} is ending the run"
             )
-        signs = self._signs(leases, missing)
+        hints = self._address_hints(leases, missing)
         fix = f"start it with the same settings, or raise {term('timeout_s')}"
-        unheard = self._unheard()
+        unheard = self._unreported_workers()
         if not missing and unheard:
             return AbsentError(
                 f"worker {self._bus.worker} waited {self._timeout_s:g} s for worker {_names(unheard)}, which "
@@ -416,34 +423,34 @@ class Rendezvous:
             )
         return AbsentError(
             f"worker {self._bus.worker} waited {self._timeout_s:g} s for worker {_names(missing or sorted(leases))}, "
-            + "; ".join(["which did not come", *signs, "give all hosts the same settings" if signs else fix])
+            + "; ".join(["which did not come", *hints, "give all hosts the same settings" if hints else fix])
         )
 
-    def _unaware(self, leases: dict[int, Lease | None]) -> list[int]:
+    def _unaware_peers(self, leases: dict[int, Lease | None]) -> list[int]:
         """Return the peers that are still waiting although all are present: they expect a worker at another address."""
         if any(lease is None for lease in leases.values()):
             return []
-        me, mine = self._bus.worker, self._bus.incarnation
+        me, own_incarnation = self._bus.worker, self._bus.incarnation
         return [
             peer
             for peer, lease in leases.items()
-            if lease is not None and lease.phase == "waiting" and lease.seen.get(me) != mine
+            if lease is not None and lease.phase == "waiting" and lease.seen.get(me) != own_incarnation
         ]
 
-    def _signs(self, leases: dict[int, Lease | None], missing: list[int]) -> list[str]:
+    def _address_hints(self, leases: dict[int, Lease | None], missing: list[int]) -> list[str]:
         """Return log lines with evidence that the hosts' lists of nodes differ."""
-        unaware = self._unaware(leases)
+        unaware = self._unaware_peers(leases)
         if unaware:
             who = (
                 f"worker {_names(unaware)} is here but still waits: it looks for worker {self._bus.worker} or another "
                 "worker"
             )
-            signs = [f"{who} at a different address than the one in this worker's {term('urls')}"]
+            hints = [f"{who} at a different address than the one in this worker's {term('urls')}"]
         else:
-            signs = self._bus.sightings(missing)
+            hints = self._bus.sightings(missing)
         # Remember the hints: the other worker times out at about the same time, and its traces disappear.
-        self._last_signs = signs or self._last_signs
-        return self._last_signs
+        self._last_hints = hints or self._last_hints
+        return self._last_hints
 
     def furthest(self, start: Start) -> tuple[int, int]:
         """Return the highest step and term of the peers being joined, once each has renewed its lease.
@@ -452,29 +459,29 @@ class Rendezvous:
             PeersError: this worker's lease is lost.
         """
         deadline = time.monotonic() + 2 * heartbeat_s(self._lease_s)
-        before = {peer: lease.beat for peer, lease in self._leases().items() if lease is not None}
+        initial_beats = {peer: lease.beat for peer, lease in self._read_leases().items() if lease is not None}
         step, term = start.furthest, start.term
-        while before and time.monotonic() < deadline:
+        while initial_beats and time.monotonic() < deadline:
             self.lease.check()
             time.sleep(POLL_S)
-            for peer, lease in self._leases().items():
-                if lease is None or lease.beat != before.get(peer):
-                    before.pop(peer, None)
+            for peer, lease in self._read_leases().items():
+                if lease is None or lease.beat != initial_beats.get(peer):
+                    initial_beats.pop(peer, None)
                 if lease is not None and start.incarnations.get(peer) == lease.incarnation:
                     step, term = max(step, lease.step), max(term, lease.term)
         return step, term
 
-    def _leases(self) -> dict[int, Lease | None]:
+    def _read_leases(self) -> dict[int, Lease | None]:
         leases: dict[int, Lease | None] = {}
         for server, group in enumerate(self._bus.servers):
             peers = [peer for peer in group if peer in self._peers]
             if not peers:
                 continue
             try:
-                found = self._bus.leases(server, peers)
+                server_leases = self._bus.leases(server, peers)
                 # A dead run's lease remains for a while after its worker has exited.
                 leases.update(
-                    {p: None if lease is not None and is_dead(lease) else lease for p, lease in found.items()}
+                    {p: None if lease is not None and is_dead(lease) else lease for p, lease in server_leases.items()}
                 )
             except BusError:
                 leases.update(dict.fromkeys(peers))
@@ -492,16 +499,16 @@ class Rendezvous:
         """Whether a mismatch may be the peer's fault, and so is not immediately fatal for this worker."""
         return self._begin_with is not None or self._changed is not None
 
-    def _check_strangers(self, alike: int, is_late: bool) -> None:
+    def _check_run_keys(self, alike: int, is_timed_out: bool) -> None:
         """Raise DisagreementError if a peer has a different run key.
 
         With `_is_tolerant`, raise only if such peers outnumber the `alike` workers, or the wait for all has timed out.
         """
-        strangers = self._bus.strangers()
-        is_final = is_late and self._begin_with is None
-        if self._is_tolerant and not is_final and len(strangers) <= alike:
+        key_mismatches = self._bus.strangers()
+        is_final = is_timed_out and self._begin_with is None
+        if self._is_tolerant and not is_final and len(key_mismatches) <= alike:
             return
-        for peer, why in strangers.items():
+        for peer, why in key_mismatches.items():
             time.sleep(SEEN_S)
             raise DisagreementError(
                 f"worker {self._bus.worker} and worker {peer} cannot read each other's messages: {why}; give "
@@ -512,7 +519,7 @@ class Rendezvous:
     def _check(self, peer: int, lease: Lease) -> list[int] | None:
         """Return the checkpoints of a peer with the same experiment; None if it differs or has not published yet."""
         try:
-            hello = self._hello_of(peer, lease.incarnation)
+            hello = self._read_hello(peer, lease.incarnation)
             if hello is None:
                 return None
             theirs = hello["agreed"]
@@ -522,56 +529,58 @@ class Rendezvous:
             return None
         if not isinstance(theirs, dict) or not all(isinstance(key, str) for key in theirs):
             return None
-        mine = self._agreed
-        different = sorted(key for key in mine.keys() | theirs.keys() if mine.get(key) != theirs.get(key))
+        ours = self._agreed
+        different = sorted(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))
         if different:
-            named = "; ".join(f"{key} is {mine.get(key)!r} here and {theirs.get(key)!r} there" for key in different[:3])
+            differences = "; ".join(
+                f"{key} is {ours.get(key)!r} here and {theirs.get(key)!r} there" for key in different[:3]
+            )
             message = (
                 f"worker {self._bus.worker} and worker {peer} ({lease.host.split('/', 1)[0]}, process "
-                f"{lease.pid}) have different experiments: {named}"
+                f"{lease.pid}) have different experiments: {differences}"
             )
             if not self._is_tolerant or set(different) & set(self._changed or ()):
                 time.sleep(SEEN_S)
                 raise DisagreementError(message)
             self._log(f"{message}; starting without worker {peer}, unless the majority agrees with it")
-            self._misfits[peer] = MismatchedPeer(
+            self._mismatched[peer] = MismatchedPeer(
                 lease.incarnation, {key: theirs.get(key) for key in different}, message
             )
             return None
         return checkpoints
 
-    def _check_misfits(self, leases: Mapping[int, Lease | None], alike: set[int], is_late: bool) -> bool:
+    def _check_mismatched(self, leases: Mapping[int, Lease | None], agreeing: set[int], is_timed_out: bool) -> bool:
         """Whether a group with a different experiment has priority: it is larger, or ties with a lower worker number.
 
         Args:
-            alike: the workers that agree with this one, itself included.
-            is_late: whether `timeout_s` has passed since the last worker arrived.
+            agreeing: the workers that agree with this one, itself included.
+            is_timed_out: whether `timeout_s` has passed since the last worker arrived.
 
         Raises:
             DisagreementError: such a group has most of the seats or is training, or the wait for all workers has timed
                 out.
         """
-        here = {
-            peer: (misfit, lease)
-            for peer, misfit in sorted(self._misfits.items())
-            if (lease := leases.get(peer)) is not None and lease.incarnation == misfit.incarnation
+        present = {
+            peer: (mismatch, lease)
+            for peer, mismatch in sorted(self._mismatched.items())
+            if (lease := leases.get(peer)) is not None and lease.incarnation == mismatch.incarnation
         }
-        needed = self._begin_with or len(self._everybody)
+        needed = self._begin_with or len(self._all_workers)
         # Require two training workers as evidence, because a single one may have started alone with its own
         # `begin_with`. But on a graph, only one peer may be visible.
-        min_training = min(2, needed, len(self._everybody) if self._sees_all else len(self._peers))
+        min_training = min(2, needed, len(self._all_workers) if self._follows_all else len(self._peers))
         must_yield = False
-        for misfit, _ in here.values():
-            group = [lease for other, lease in here.values() if other.values == misfit.values]
+        for mismatch, _ in present.values():
+            group = [lease for other, lease in present.values() if other.values == mismatch.values]
             training = [lease for lease in group if lease.phase == "training" and self._is_beating(lease)]
-            is_over = is_late and self._begin_with is None
-            if is_over or len(training) >= min_training or 2 * len(group) > len(self._everybody):
+            is_over = is_timed_out and self._begin_with is None
+            if is_over or len(training) >= min_training or 2 * len(group) > len(self._all_workers):
                 time.sleep(SEEN_S)
-                raise DisagreementError(misfit.said)
-            must_yield |= len(group) >= needed and (len(group), -group[0].worker) > (len(alike), -min(alike))
+                raise DisagreementError(mismatch.said)
+            must_yield |= len(group) >= needed and (len(group), -group[0].worker) > (len(agreeing), -min(agreeing))
         return must_yield
 
-    def _hello_of(self, peer: int, incarnation: str) -> dict[str, Any] | None:
+    def _read_hello(self, peer: int, incarnation: str) -> dict[str, Any] | None:
         state = self._bus.get_state(peer, incarnation, ["hello"])
         return decode_fields(state["hello"]) if "hello" in state else None
 
@@ -581,7 +590,7 @@ class Rendezvous:
         Raises:
             BusError, MessageError: the info cannot be read.
         """
-        hello = self._hello_of(peer, incarnation) or {}
+        hello = self._read_hello(peer, incarnation) or {}
         return hello["peer_info"] if isinstance(hello.get("peer_info"), dict) else {}
 
     def _is_beating(self, lease: Lease) -> bool:
@@ -589,14 +598,14 @@ class Rendezvous:
         first = self._beats.setdefault(lease.worker, (lease.incarnation, lease.beat))
         if first[0] != lease.incarnation:
             first = self._beats[lease.worker] = (lease.incarnation, lease.beat)
-        return self.lease.is_of_this_host(lease) or lease.beat != first[1]
+        return self.lease.is_on_this_host(lease) or lease.beat != first[1]
 
     def _can_replay(
         self,
         old: Lease,
         checkpoints: list[int],
         followed: dict[int, tuple[str, int]],
-        strangers: dict[int, Lease],
+        training_peers: dict[int, Lease],
     ) -> bool:
         if not self._may_replay or old.phase != "training":
             return False
@@ -606,8 +615,8 @@ class Rendezvous:
             # Replay from step 0, if the original peers are still in the same incarnations.
             followed = {peer: (incarnation, 0) for peer, incarnation in old.seen.items()}
         return all(
-            peer in strangers
-            and followed.get(peer, ("",))[0] == strangers[peer].incarnation
+            peer in training_peers
+            and followed.get(peer, ("",))[0] == training_peers[peer].incarnation
             and self._bus.holds(peer, *followed[peer])
             for peer in self._peers
         )

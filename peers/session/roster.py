@@ -117,7 +117,7 @@ class Roster:
         self._changed = threading.Condition(self.lock)
         self._failure: BaseException | None = None
         # The condition for which the main thread waits.
-        self._awaited: Callable[[], Any] = _nothing
+        self._awaited: Callable[[], Any] = _never
 
     # --- called by the reader threads ---------------------------------------------------------
 
@@ -133,13 +133,13 @@ class Roster:
         with self.lock:
             peer, clock = self.peers[number], since if clock is None else clock
             # Do not log the initial admission of the peers that start the run.
-            is_news = (is_late or bool(peer.incarnation)) and not peer.takes_part
+            should_log = (is_late or bool(peer.incarnation)) and not peer.takes_part
             if not peer.takes_part or peer.incarnation != incarnation:
                 self.peers[number] = Peer(incarnation, True, since=since, clock=clock)
             else:
                 peer.clock = max(peer.clock, clock)
             self.touch()
-        if is_news:
+        if should_log:
             self._log(f"worker {number} takes part from round {since + 1}")
 
     def join(self, number: int, incarnation: str) -> None:
@@ -164,10 +164,10 @@ class Roster:
         """Record that a peer has said goodbye after its round `last`."""
         with self.lock:
             peer = self.peers[number]
-            is_news, peer.last = peer.last is None, last
+            should_log, peer.last = peer.last is None, last
             peer.is_here = peer.is_joining = peer.is_lost = False
             self.touch()
-        if is_news:
+        if should_log:
             self._log(f"worker {number} left after round {last}")
 
     def drop(self, number: int, reason: str) -> None:
@@ -208,10 +208,10 @@ class Roster:
         """Wake the main thread only if its condition holds, because each wake-up takes CPU time from another thread."""
         with self.lock:
             try:
-                has_come = self._awaited()
+                is_ready = self._awaited()
             except Exception:  # The main thread evaluates the condition again, and raises there.
-                has_come = True
-            if has_come:
+                is_ready = True
+            if is_ready:
                 self._changed.notify_all()
 
     # --- called by the main thread ------------------------------------------------------------
@@ -230,7 +230,7 @@ class Roster:
                 if peer.takes_part and (round is None or peer.since < round)
             )
 
-    def reached(self, round: int) -> frozenset[int]:
+    def live_or_finished(self, round: int) -> frozenset[int]:
         """Return the live peers, and those that said goodbye after this round or a later one."""
         with self.lock:
             return frozenset(
@@ -251,15 +251,15 @@ class Roster:
             has_finished = any(peer.last is not None and peer.last >= last for peer in self.peers.values())
             return MembershipView(self.live(), lost, has_finished)
 
-    def lacking(self, round: int) -> int:
+    def missing_peer_count(self, round: int) -> int:
         """Return how many more peers are needed in `round` to reach `min_peers`."""
         if not self._options.min_peers or self.company(round).has_finished:
             return 0
-        return max(0, self._options.min_peers - len(self.reached(0)))
+        return max(0, self._options.min_peers - len(self.live_or_finished(0)))
 
     def lacks(self, round: int) -> str:
-        """Describe the result of `lacking`, for the log."""
-        return f"{self.lacking(round)} more peers ({term('min_peers')} {self._options.min_peers})"
+        """Describe the result of `missing_peer_count`, for the log."""
+        return f"{self.missing_peer_count(round)} more peers ({term('min_peers')} {self._options.min_peers})"
 
     # --- waiting ------------------------------------------------------------------------------
 
@@ -290,7 +290,7 @@ class Roster:
                         return
                     self._changed.wait(min(timer.tick(), 1.0))
             finally:
-                self._awaited = _nothing
+                self._awaited = _never
 
     def start_timer(self, describe: Callable[[], str], timeout_s: float | None = None) -> WaitTimer:
         """Start the timer for a wait. The default timeout is the stall timeout."""
@@ -298,7 +298,7 @@ class Roster:
         return WaitTimer(describe, timeout_s, self._log, self._now)
 
 
-def _nothing() -> bool:
+def _never() -> bool:
     return False
 
 

@@ -22,11 +22,11 @@ class Sender:
     def __init__(self, on_failure: Callable[[BaseException], None]):
         self._on_failure = on_failure
         self._pool = ThreadPoolExecutor(1, "degan-sender")
-        self._room = threading.Semaphore(MAX_JOBS)
-        self._turn = threading.Lock()
-        self._newest: Future[None] = Future()
-        self._newest.set_result(None)
-        self._is_over = False
+        self._free_slots = threading.Semaphore(MAX_JOBS)
+        self._job_lock = threading.Lock()
+        self._last_future: Future[None] = Future()
+        self._last_future.set_result(None)
+        self._is_stopped = False
 
     def submit(self, job: Callable[[], None], timeout_s: float = 60.0) -> None:
         """Queue a job. It is not run after a failure or after `close`.
@@ -34,27 +34,27 @@ class Sender:
         Raises:
             StalledError: the queue stayed full for `timeout_s`.
         """
-        if not self._room.acquire(timeout=timeout_s):
+        if not self._free_slots.acquire(timeout=timeout_s):
             raise StalledError(
                 f"the send queue has been full ({MAX_JOBS} messages) for {timeout_s:g} s; check this worker's Redis "
                 "and network"
             )
-        if not self._is_over:
-            self._newest = self._pool.submit(self._run, job)
+        if not self._is_stopped:
+            self._last_future = self._pool.submit(self._run, job)
 
     def run(self, job: Callable[[], None]) -> bool:
         """Run a job on the calling thread if the sender is idle, and return whether it ran.
 
         This saves two thread switches for a caller that is about to wait anyway.
         """
-        if self._is_over or not self.is_idle() or not self._room.acquire(blocking=False):
+        if self._is_stopped or not self.is_idle() or not self._free_slots.acquire(blocking=False):
             return False
         self._run(job)
         return True
 
     def is_idle(self) -> bool:
         """Whether nothing is queued or running."""
-        return self._newest.done()
+        return self._last_future.done()
 
     def drain(self, timeout_s: float, log: Callable[[str], None] = lambda line: None) -> bool:
         """Wait until the sender is idle, and return False on a timeout.
@@ -62,28 +62,28 @@ class Sender:
         Args:
             log: receives one line if the wait is long.
         """
-        if wait([self._newest], min(LOG_AFTER_S, timeout_s)).done:
+        if wait([self._last_future], min(LOG_AFTER_S, timeout_s)).done:
             return True
         log(
             f"waiting for this worker's Redis to accept pending messages ({LOG_AFTER_S:g} s so far; timeout "
             f"{timeout_s:g} s)"
         )
-        return bool(wait([self._newest], max(0.0, timeout_s - LOG_AFTER_S)).done)
+        return bool(wait([self._last_future], max(0.0, timeout_s - LOG_AFTER_S)).done)
 
     def close(self, timeout_s: float = 5.0) -> None:
         """Discard the queued jobs, and wait for the running one."""
-        self._is_over = True
+        self._is_stopped = True
         self._pool.shutdown(wait=False)
-        wait([self._newest], timeout_s)
+        wait([self._last_future], timeout_s)
 
     def _run(self, job: Callable[[], None]) -> None:
         try:
-            with self._turn:
-                if not self._is_over:
+            with self._job_lock:
+                if not self._is_stopped:
                     job()
         except BaseException as error:  # Pass it to the owner, so that the thread does not die silently.
-            if not self._is_over:
-                self._is_over = True
+            if not self._is_stopped:
+                self._is_stopped = True
                 self._on_failure(error)
         finally:
-            self._room.release()
+            self._free_slots.release()

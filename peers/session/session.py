@@ -136,7 +136,7 @@ class Session:
                 `drain`.
             extras: scalars to send with a vector.
         """
-        self.submit(lambda: self._bus.publish(self._entries(kind, round, content, extras)))
+        self.submit(lambda: self._bus.publish(self._encode(kind, round, content, extras)))
 
     def send(
         self,
@@ -149,13 +149,13 @@ class Session:
         """Send a message to one peer. See `publish` for the other arguments."""
 
         def write() -> None:
-            self._bus.send(peer, self._entries(kind, round, content, extras))
+            self._bus.send(peer, self._encode(kind, round, content, extras))
 
         # The caller waits for the response next anyway, so write on this thread if possible.
         if not self.run(write):
             self.submit(write)
 
-    def _entries(
+    def _encode(
         self, kind: str, round: int, content: dict[str, Any] | np.ndarray, extras: dict[str, float] | None
     ) -> Iterable[tuple[bytes, Buffer]]:
         if isinstance(content, dict):
@@ -196,10 +196,10 @@ class Session:
 
 def total(*counts: Mapping[str, int]) -> dict[str, int]:
     """Sum several dicts of counts."""
-    found: Counter[str] = Counter()
+    totals: Counter[str] = Counter()
     for one in counts:
-        found.update(one)
-    return dict(found)
+        totals.update(one)
+    return dict(totals)
 
 
 def names(workers: Collection[int]) -> str:

@@ -31,15 +31,15 @@ from peers.wire.layout import WholeVectors
 Vectors = dict[str, np.ndarray]
 
 # The message kind of a state's small dict.
-FACTS = "facts"
+METADATA_KIND = "facts"
 POLL_S = 0.05
 # How much longer than a lease a joining worker waits for a state.
 STATE_GRACE_S = 5.0
 
 
-def layout_of(fingerprint: bytes, sizes: Mapping[str, int], codec: Codec = CODECS["raw"]) -> WholeVectors:
+def state_layout(fingerprint: bytes, sizes: Mapping[str, int], codec: Codec = CODECS["raw"]) -> WholeVectors:
     """Return the layout of a state with vectors of these sizes."""
-    return WholeVectors(fingerprint, {name: (size, codec) for name, size in sizes.items()}, frozenset({FACTS}))
+    return WholeVectors(fingerprint, {name: (size, codec) for name, size in sizes.items()}, frozenset({METADATA_KIND}))
 
 
 def post_state(
@@ -52,11 +52,11 @@ def post_state(
     kept: int = 1,
 ) -> None:
     """Write a state of named float32 vectors. See `Bus.post` for the other arguments and the errors."""
-    entries = chain(encode_fields(layout, FACTS, round, facts), encode_state(layout, round, vectors, {}))
+    entries = chain(encode_fields(layout, METADATA_KIND, round, facts), encode_state(layout, round, vectors, {}))
     bus.post(round, entries, kept, board)
 
 
-def fetch_state(bus: Bus, layout: WholeVectors, peer: int, sought: RoundQuery) -> tuple[Vectors, dict[str, Any]] | None:
+def fetch_state(bus: Bus, layout: WholeVectors, peer: int, query: RoundQuery) -> tuple[Vectors, dict[str, Any]] | None:
     """Return a state's vectors and dict, or None if it is not on the board.
 
     Raises:
@@ -64,8 +64,8 @@ def fetch_state(bus: Bus, layout: WholeVectors, peer: int, sought: RoundQuery) -
         MessageError: the state is corrupted, or has a different layout.
     """
     entries = sum(map(layout.entries, layout.kinds))
-    most_bytes = sum(map(layout.payload_bytes, layout.kinds)) + MAX_FIELDS_BYTES + (1 + entries) * MAX_HEADER_BYTES
-    posted = bus.fetch(peer, sought, most_bytes)
+    max_bytes = sum(map(layout.payload_bytes, layout.kinds)) + MAX_FIELDS_BYTES + (1 + entries) * MAX_HEADER_BYTES
+    posted = bus.fetch(peer, query, max_bytes)
     return None if posted is None else read_state(layout, posted, layout.kinds, BufferPool())
 
 
@@ -85,11 +85,11 @@ def read_state(
         if received is None or received.round != posted.round:
             continue
         values |= received.extras | received.fields
-        if received.kind != FACTS:
+        if received.kind != METADATA_KIND:
             vectors[received.kind] = received.values
     if vectors.keys() != set(names):
-        found = ", ".join(sorted(vectors)) or "nothing"
-        raise MessageError("layout", f"expected a state with the vectors {', '.join(sorted(names))}, got {found}")
+        found_names = ", ".join(sorted(vectors)) or "nothing"
+        raise MessageError("layout", f"expected a state with the vectors {', '.join(sorted(names))}, got {found_names}")
     return vectors, values
 
 
@@ -118,9 +118,9 @@ def await_state(
     server = next(number for number, peers in enumerate(bus.servers) if helper in peers)
     while True:
         check()
-        found = fetch_state(bus, layout, helper, RoundQuery(incarnation, 0, None, bus.incarnation))
-        if found is not None:
-            return found
+        state = fetch_state(bus, layout, helper, RoundQuery(incarnation, 0, None, bus.incarnation))
+        if state is not None:
+            return state
         if time.monotonic() >= deadline:
             raise StalledError(f"worker {helper} has not sent its state")
         lease = bus.leases(server, [helper])[helper]
@@ -145,16 +145,16 @@ class JoinStates:
         self._submit = submit
         self._lease_s = lease_s
         # The expiry time of each board.
-        self._given: dict[str, float] = {}
+        self._expires_at: dict[str, float] = {}
 
     def put(self, layout: WholeVectors, joiner: str, vectors: Vectors, facts: dict[str, Any]) -> None:
         """Write a state for this incarnation of a joiner. Runs on the sender thread."""
-        self._given[joiner] = time.monotonic() + 2 * self._lease_s
+        self._expires_at[joiner] = time.monotonic() + 2 * self._lease_s
         post_state(self._bus, layout, joiner, 0, vectors, facts)
 
-    def tidy(self) -> None:
+    def delete_expired(self) -> None:
         """Delete the expired states. Runs on the main thread."""
         now = time.monotonic()
-        for joiner in [joiner for joiner, until_s in self._given.copy().items() if now >= until_s]:
-            del self._given[joiner]
+        for joiner in [joiner for joiner, until_s in self._expires_at.copy().items() if now >= until_s]:
+            del self._expires_at[joiner]
             self._submit(partial(self._bus.clear, joiner))

@@ -19,7 +19,7 @@ class BufferPool:
     """
 
     def __init__(self, most: int = 8):
-        self._most = most
+        self._max_arrays = most
         self._lock = threading.Lock()
         self._arrays: list[np.ndarray] = []
 
@@ -38,4 +38,4 @@ class BufferPool:
         with self._lock:
             self._arrays.append(array)
             # Drop the oldest first, so that unused sizes leave the pool.
-            del self._arrays[: -self._most]
+            del self._arrays[: -self._max_arrays]

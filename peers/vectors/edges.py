@@ -16,9 +16,9 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 # How many random edges are tried for swapping ends with an invalid edge. Unless the graph is tiny, over a quarter work.
-TRIES = 100
+MAX_SWAP_TRIES = 100
 # How many components, and how many workers of each, a message lists.
-SHOWN = 8
+MAX_SHOWN = 8
 
 
 class Edges:
@@ -54,7 +54,7 @@ class Edges:
         """The same edges with their direction reversed."""
         return Edges(self.workers, self.neighbours, self.readers)
 
-    def both_ways(self) -> Edges:
+    def to_undirected(self) -> Edges:
         """Return these edges together with their reverses."""
         return Edges(self.workers, [self.readers, self.neighbours], [self.neighbours, self.readers])
 
@@ -70,30 +70,32 @@ class Edges:
         rows[self.readers[chosen] - first, self.neighbours[chosen]] = True
         return rows
 
-    def waves(self, worker: int, is_reached: np.ndarray) -> Iterator[np.ndarray]:
+    def bfs_levels(self, worker: int, is_reached: np.ndarray) -> Iterator[np.ndarray]:
         """Yield the levels of a breadth-first search from `worker`.
 
         Args:
             is_reached: bool (workers,), the workers to skip. Each level is added to it.
         """
-        wave = np.array([worker])
-        while wave.size:
-            is_reached[wave] = True
-            yield wave
-            degrees = self.degrees[wave]
+        frontier = np.array([worker])
+        while frontier.size:
+            is_reached[frontier] = True
+            yield frontier
+            degrees = self.degrees[frontier]
             # The indices of all edges of this level: each worker's start plus 0, 1, 2, ...
-            places = np.repeat(self.starts[wave] - (np.cumsum(degrees) - degrees), degrees) + np.arange(degrees.sum())
-            near = self.neighbours[places]
-            wave = np.unique(near[~is_reached[near]])
+            edge_indices = np.repeat(self.starts[frontier] - (np.cumsum(degrees) - degrees), degrees) + np.arange(
+                degrees.sum()
+            )
+            near = self.neighbours[edge_indices]
+            frontier = np.unique(near[~is_reached[near]])
 
 
 def circulant(workers: int, distances: Iterable[int]) -> Edges:
     """Build a circulant graph: worker i reads worker (i + d) mod `workers` for each distance d."""
-    own = np.arange(workers)[:, None]
-    return Edges(workers, own, (own + np.fromiter(distances, np.int64)) % workers)
+    ids = np.arange(workers)[:, None]
+    return Edges(workers, ids, (ids + np.fromiter(distances, np.int64)) % workers)
 
 
-def powers(workers: int) -> list[int]:
+def powers_of_two(workers: int) -> list[int]:
     """Return the distances 1, 2, 4, ... below the number of workers; always includes 1."""
     return [2**k for k in range(max(1, (workers - 1).bit_length()))]
 
@@ -103,11 +105,11 @@ def grid(width: int, height: int, offsets: Iterable[tuple[int, int]]) -> Edges:
 
     On a small grid several offsets lead to the same worker, or to itself.
     """
-    own = np.arange(width * height).reshape(height, width)
-    return Edges(own.size, own, [own, *(np.roll(own, (-y, -x), (0, 1)) for x, y in offsets)])
+    ids = np.arange(width * height).reshape(height, width)
+    return Edges(ids.size, ids, [ids, *(np.roll(ids, (-y, -x), (0, 1)) for x, y in offsets)])
 
 
-def near(neighbourhood: str, radius: int) -> list[tuple[int, int]]:
+def neighbourhood_offsets(neighbourhood: str, radius: int) -> list[tuple[int, int]]:
     """Return the offsets within `radius`: in Manhattan distance for `von_neumann`, else in Chebyshev distance."""
     sides = range(-radius, radius + 1)
     length: Callable[[Iterable[int]], int] = sum if neighbourhood == "von_neumann" else max
@@ -116,7 +118,7 @@ def near(neighbourhood: str, radius: int) -> list[tuple[int, int]]:
 
 def star(workers: int) -> Edges:
     """Build a star with worker 0 at its centre."""
-    return Edges(workers, 0, np.arange(workers)).both_ways()
+    return Edges(workers, 0, np.arange(workers)).to_undirected()
 
 
 def regular(workers: int, degree: int, random: np.random.Generator) -> Edges:
@@ -134,12 +136,12 @@ def regular(workers: int, degree: int, random: np.random.Generator) -> Edges:
         readers, neighbours = np.nonzero(~regular(workers, workers - 1 - degree, random).rows(0, workers))
         return Edges(workers, readers, neighbours)
     while True:
-        drawn = _paired(workers, degree, random)
+        drawn = _try_pairing(workers, degree, random)
         if drawn is not None:
             return drawn
 
 
-def _paired(workers: int, degree: int, random: np.random.Generator) -> Edges | None:
+def _try_pairing(workers: int, degree: int, rng: np.random.Generator) -> Edges | None:
     """Make one attempt for `regular`; None if an invalid edge finds no edge to swap ends with."""
 
     def key(one: int, other: int) -> int:
@@ -148,7 +150,7 @@ def _paired(workers: int, degree: int, random: np.random.Generator) -> Edges | N
     def is_free(one: int, other: int) -> bool:
         return one != other and key(one, other) not in taken
 
-    ends = np.repeat(np.arange(workers), degree)[_order(workers * degree, random)].reshape(-1, 2)
+    ends = np.repeat(np.arange(workers), degree)[_permutation(workers * degree, rng)].reshape(-1, 2)
     keys, firsts = np.unique(ends.min(axis=1) * workers + ends.max(axis=1), return_index=True)
     taken = set(keys.tolist())
     is_good = np.zeros(len(ends), dtype=bool)
@@ -157,8 +159,8 @@ def _paired(workers: int, degree: int, random: np.random.Generator) -> Edges | N
 
     for bad in np.flatnonzero(~is_good):
         one, other = ends[bad].tolist()
-        for _ in range(TRIES):
-            chosen = int(random.random() * len(ends))
+        for _ in range(MAX_SWAP_TRIES):
+            chosen = int(rng.random() * len(ends))
             first, second = ends[chosen].tolist()
             if is_good[chosen] and is_free(one, first) and is_free(other, second):
                 break
@@ -173,7 +175,7 @@ def _paired(workers: int, degree: int, random: np.random.Generator) -> Edges | N
 
 def random_ring(workers: int, random: np.random.Generator) -> Edges:
     """Draw a ring in random order: the only connected graph of degree 2."""
-    order = _order(workers, random)
+    order = _permutation(workers, random)
     return Edges(workers, order, [np.roll(order, 1), np.roll(order, -1)])
 
 
@@ -201,15 +203,15 @@ def small_world(workers: int, degree: int, p: float, random: np.random.Generator
         taken[old].discard(worker)
         taken[worker].add(new)
         taken[new].add(worker)
-    return _listed([list(neighbours) for neighbours in taken])
+    return _from_adjacency_list([list(neighbours) for neighbours in taken])
 
 
 def erdos_renyi(workers: int, p: float, random: np.random.Generator) -> Edges:
     """Each pair of workers is connected with probability p; the graph may be disconnected."""
-    drawn = _listed([np.flatnonzero(random.random(workers) < p) for _ in range(workers)])
+    drawn = _from_adjacency_list([np.flatnonzero(random.random(workers) < p) for _ in range(workers)])
     # Each pair has two draws, and only the lower-numbered worker's draw is used.
-    counts = drawn.readers < drawn.neighbours
-    return Edges(workers, drawn.readers[counts], drawn.neighbours[counts]).both_ways()
+    is_used = drawn.readers < drawn.neighbours
+    return Edges(workers, drawn.readers[is_used], drawn.neighbours[is_used]).to_undirected()
 
 
 def epidemic(workers: int, degree: int, random: np.random.Generator) -> Edges:
@@ -223,27 +225,29 @@ def epidemic(workers: int, degree: int, random: np.random.Generator) -> Edges:
         distance = (random.random(workers) * (last + 1)).astype(np.int64)
         distance[(distances[:k] == distance).any(axis=0)] = last
         distances[k] = distance
-    own = np.arange(workers)
-    return Edges(workers, (own + 1 + distances) % workers, own)
+    ids = np.arange(workers)
+    return Edges(workers, (ids + 1 + distances) % workers, ids)
 
 
-def pieces(edges: Edges) -> list[tuple[int, ...]]:
+def connected_components(edges: Edges) -> list[tuple[int, ...]]:
     """Return the connected components of an undirected graph, each sorted, ordered by their first worker."""
     groups = []
     is_reached = np.zeros(edges.workers, dtype=bool)
     while not is_reached.all():
-        waves = edges.waves(int(is_reached.argmin()), is_reached)
-        groups.append(tuple(np.sort(np.concatenate(list(waves))).tolist()))
+        levels = edges.bfs_levels(int(is_reached.argmin()), is_reached)
+        groups.append(tuple(np.sort(np.concatenate(list(levels))).tolist()))
     return groups
 
 
-def described(groups: list[tuple[int, ...]]) -> str:
+def format_components(groups: list[tuple[int, ...]]) -> str:
     """Format a graph's first components for a message, as in `2 components: 0, 1, 2 | 3, 4`."""
-    shown = [", ".join(map(str, group[:SHOWN])) + ", ..." * (len(group) > SHOWN) for group in groups[:SHOWN]]
-    return f"{len(groups)} components: {' | '.join(shown)}{' | ...' * (len(groups) > SHOWN)}"
+    shown = [
+        ", ".join(map(str, group[:MAX_SHOWN])) + ", ..." * (len(group) > MAX_SHOWN) for group in groups[:MAX_SHOWN]
+    ]
+    return f"{len(groups)} components: {' | '.join(shown)}{' | ...' * (len(groups) > MAX_SHOWN)}"
 
 
-def chance_connected(workers: int, p: float) -> float:
+def connected_probability(workers: int, p: float) -> float:
     """Return the probability that `erdos_renyi` draws a connected graph, exact up to rounding.
 
     In a disconnected graph, worker 0 lies in a connected component of some size k, and all k (workers - k) edges
@@ -253,22 +257,22 @@ def chance_connected(workers: int, p: float) -> float:
     """
     if p >= 1:
         return 1.0
-    logarithms = np.concatenate([[0.0], np.cumsum(np.log(np.arange(1, workers)))])  # log factorials
+    log_factorials = np.concatenate([[0.0], np.cumsum(np.log(np.arange(1, workers)))])  # log factorials
     connected = np.ones(workers + 1)
     for count in range(2, workers + 1):
         size = np.arange(1, count)
-        ways = logarithms[count - 1] - logarithms[size - 1] - logarithms[count - size]
-        apart = np.exp(ways + size * (count - size) * np.log1p(-p))
+        log_binomials = log_factorials[count - 1] - log_factorials[size - 1] - log_factorials[count - size]
+        apart = np.exp(log_binomials + size * (count - size) * np.log1p(-p))
         connected[count] = max(0.0, 1.0 - float(apart @ connected[1:count]))
     return float(connected[workers])
 
 
-def _order(count: int, random: np.random.Generator) -> np.ndarray:
+def _permutation(count: int, rng: np.random.Generator) -> np.ndarray:
     """A random permutation of 0..count-1."""
-    return np.argsort(random.random(count), kind="stable")
+    return np.argsort(rng.random(count), kind="stable")
 
 
-def _listed(neighbours: Sequence[Sequence[int] | np.ndarray]) -> Edges:
+def _from_adjacency_list(neighbours: Sequence[Sequence[int] | np.ndarray]) -> Edges:
     """Convert an adjacency list to edges."""
     readers = np.repeat(np.arange(len(neighbours)), [len(some) for some in neighbours])
     return Edges(len(neighbours), readers, np.concatenate(neighbours))

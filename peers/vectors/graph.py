@@ -48,20 +48,20 @@ KINDS = (
     *("one_peer_exponential", "epidemic", "file"),
 )
 # The kinds whose edges can be drawn once, or redrawn in each round.
-DRAWN = ("regular", "small_world", "erdos_renyi")
+RANDOM_KINDS = ("regular", "small_world", "erdos_renyi")
 WEIGHTS = ("metropolis", "uniform")
 # For an aperiodic graph, the number of rounds used for its diameter, mean gap and digest.
 ROUNDS = 16
 # How many drawn rounds are cached: enough to span a worker and its neighbours under a small slack.
-KEPT = 16
+CACHED_ROUNDS = 16
 # A lower probability of drawing a connected graph is refused, because every round would need many draws.
-MIN_CHANCE = 0.1
+MIN_CONNECTED_PROBABILITY = 0.1
 # With more workers, the spectral gap is omitted and a static graph's diameter is only bounded: both take cubic time.
 LARGE = 2048
 # How many rows of the adjacency matrix the digest holds in memory at once; a multiple of 8.
 DIGEST_ROWS = 64
 
-_PURPOSE = 0x67A9  # keeps this stream of random numbers apart from others drawn from the same seed
+_SEED_SALT = 0x67A9  # keeps this stream of random numbers apart from others drawn from the same seed
 
 
 class Graph:
@@ -87,9 +87,9 @@ class Graph:
         self.is_directed = is_directed
         self._period = period
         self._is_uniform = is_uniform
-        self._kept = lru_cache(KEPT)(draw)
-        self._kept_row = lru_cache(KEPT)(self._row)
-        self._kept_neighbours = lru_cache(KEPT)(lambda worker, round: self._at(round).of(worker))
+        self._cached_edges = lru_cache(CACHED_ROUNDS)(draw)
+        self._cached_row = lru_cache(CACHED_ROUNDS)(self._row)
+        self._cached_neighbours = lru_cache(CACHED_ROUNDS)(lambda worker, round: self._edges_at(round).of(worker))
 
     @property
     def is_dynamic(self) -> bool:
@@ -104,28 +104,28 @@ class Graph:
         Raises:
             ValueError: the worker number is outside 0..workers-1. All methods that take a worker check this.
         """
-        return self._kept_neighbours(self._checked(worker), round % self._period if self._period else round)
+        return self._cached_neighbours(self._check_worker(worker), round % self._period if self._period else round)
 
     def readers(self, worker: int, round: int = 0) -> tuple[int, ...]:
         """Return the peers that average this worker's state in a round, ascending."""
-        return self._at(round).reversed.of(self._checked(worker))
+        return self._edges_at(round).reversed.of(self._check_worker(worker))
 
-    def ever(self, worker: int) -> tuple[int, ...]:
+    def all_neighbours(self, worker: int) -> tuple[int, ...]:
         """The peers that are neighbours of this worker in any round, ascending."""
         if self._period is None:
-            return (*range(self._checked(worker)), *range(worker + 1, self.workers))
-        return self._union.of(self._checked(worker))
+            return (*range(self._check_worker(worker)), *range(worker + 1, self.workers))
+        return self._union.of(self._check_worker(worker))
 
-    def acquaintances(self, worker: int) -> tuple[int, ...]:
+    def rendezvous_peers(self, worker: int) -> tuple[int, ...]:
         """Return this worker's rendezvous peers, ascending: those that it follows, and those that follow it.
 
         For a dynamic graph, the first rounds are combined until they connect all workers.
         """
-        return self._first.of(self._checked(worker))
+        return self._first.of(self._check_worker(worker))
 
     def degree(self, worker: int, round: int = 0) -> int:
         """The number of neighbours in a round."""
-        return int(self._at(round).degrees[self._checked(worker)])
+        return int(self._edges_at(round).degrees[self._check_worker(worker)])
 
     def weights(self, worker: int, round: int = 0, present: Collection[int] | None = None) -> dict[int, float]:
         """Return the weights of this worker's average, including its own, in worker order. They sum to 1.
@@ -135,12 +135,12 @@ class Graph:
                 weights of the absent neighbours.
         """
         if present is None or set(present).issuperset(self.neighbours(worker, round)):
-            return self._kept_row(self._checked(worker), round % self._period if self._period else round).copy()
-        is_here = np.isin(np.arange(self.workers), list(present))
-        return self._row(worker, round, is_here)
+            return self._cached_row(self._check_worker(worker), round % self._period if self._period else round).copy()
+        is_present = np.isin(np.arange(self.workers), list(present))
+        return self._row(worker, round, is_present)
 
-    def _row(self, worker: int, round: int, is_here: np.ndarray | None = None) -> dict[int, float]:
-        row = self._weights(self._checked(worker), worker + 1, round, is_here)[0]
+    def _row(self, worker: int, round: int, is_present: np.ndarray | None = None) -> dict[int, float]:
+        row = self._weights(self._check_worker(worker), worker + 1, round, is_present)[0]
         workers = np.flatnonzero(row)
         return dict(zip(workers.tolist(), row[workers].tolist(), strict=True))
 
@@ -154,8 +154,10 @@ class Graph:
     @cached_property
     def is_symmetric(self) -> bool:
         """Whether the weight matrix is static and symmetric."""
-        at = self._at(0)
-        has_equal_degrees = bool((at.degrees[at.readers] == at.degrees[at.neighbours]).all())
+        round_edges = self._edges_at(0)
+        has_equal_degrees = bool(
+            (round_edges.degrees[round_edges.readers] == round_edges.degrees[round_edges.neighbours]).all()
+        )
         return not self.is_dynamic and (has_equal_degrees or not self._is_uniform)
 
     def matrix(self, round: int = 0) -> np.ndarray:
@@ -185,12 +187,12 @@ class Graph:
         if not self.is_dynamic:
             return self.spectral_gap()
         product = np.identity(self.workers)
-        passed = 0
+        rounds = 0
         # Below this distance, only rounding error remains.
-        while passed < (self._period or ROUNDS) and np.linalg.norm(product - product.mean(axis=0)) > 1e-9:
-            product = self.matrix(passed) @ product
-            passed += 1
-        return 1.0 - float(_contraction(product) ** (1 / max(1, passed)))
+        while rounds < (self._period or ROUNDS) and np.linalg.norm(product - product.mean(axis=0)) > 1e-9:
+            product = self.matrix(rounds) @ product
+            rounds += 1
+        return 1.0 - float(_contraction(product) ** (1 / max(1, rounds)))
 
     @cached_property
     def diameter(self) -> int:
@@ -200,29 +202,29 @@ class Graph:
         graph, it is twice the eccentricity of worker 0, which is at most twice the true value.
         """
         if self.is_large and not self.is_dynamic:
-            waves = self._at(0).waves(0, np.zeros(self.workers, dtype=bool))
-            return 2 * (sum(1 for _ in waves) - 1)
-        return max(self.rounds_to_all(round) for round in range(self._period or ROUNDS))
+            levels = self._edges_at(0).bfs_levels(0, np.zeros(self.workers, dtype=bool))
+            return 2 * (sum(1 for _ in levels) - 1)
+        return max(self.broadcast_rounds(round) for round in range(self._period or ROUNDS))
 
-    def rounds_to_all(self, round: int = 0) -> int:
+    def broadcast_rounds(self, round: int = 0) -> int:
         """Return the number of rounds until the messages that all workers send in `round` have reached every worker.
 
         Each worker forwards every message that it has received.
         """
-        own = np.arange(self.workers)
+        ids = np.arange(self.workers)
         # Bit j % 64 of heard[j // 64, i] is set if worker i has the message of worker j.
         heard = np.zeros((self.workers // 64 + 1, self.workers), dtype=np.uint64)
-        heard[own // 64, own] = np.left_shift(np.uint64(1), (own % 64).astype(np.uint64))
+        heard[ids // 64, ids] = np.left_shift(np.uint64(1), (ids % 64).astype(np.uint64))
         everything = np.bitwise_or.reduce(heard, axis=1, keepdims=True)
-        passed = 0
+        rounds = 0
         while (heard != everything).any():
-            at = self._at(round + passed)
-            listeners = np.flatnonzero(at.degrees)
-            starts = at.starts[listeners]
+            round_edges = self._edges_at(round + rounds)
+            listeners = np.flatnonzero(round_edges.degrees)
+            starts = round_edges.starts[listeners]
             for messages in heard:
-                messages[listeners] |= np.bitwise_or.reduceat(messages[at.neighbours], starts)
-            passed += 1
-        return passed
+                messages[listeners] |= np.bitwise_or.reduceat(messages[round_edges.neighbours], starts)
+            rounds += 1
+        return rounds
 
     @cached_property
     def digest(self) -> str:
@@ -230,48 +232,50 @@ class Graph:
         digest = hashlib.sha256(str(self.workers).encode())
         for round in range(self._period or ROUNDS):
             for first in range(0, self.workers, DIGEST_ROWS):
-                rows = self._at(round).rows(first, min(first + DIGEST_ROWS, self.workers))
+                rows = self._edges_at(round).rows(first, min(first + DIGEST_ROWS, self.workers))
                 digest.update(np.packbits(rows).tobytes())
         return digest.hexdigest()[:16]
 
-    def _weights(self, first: int, end: int, round: int, is_here: np.ndarray | None = None) -> np.ndarray:
+    def _weights(self, first: int, end: int, round: int, is_present: np.ndarray | None = None) -> np.ndarray:
         """Return the rows `first:end` of `matrix`.
 
-        `is_here`, bool (workers,), marks the available states; None for all.
+        `is_present`, bool (workers,), marks the available states; None for all.
         """
-        at = self._at(round)
-        neighbours = at.rows(first, end)
-        own = at.degrees[first:end, None]
-        share = 1 / (1 + own)
-        found = np.where(neighbours, share if self._is_uniform else 1 / (1 + np.maximum(own, at.degrees)), 0.0)
-        if is_here is not None:
-            found[:, ~is_here] = 0.0
+        round_edges = self._edges_at(round)
+        neighbours = round_edges.rows(first, end)
+        own_degrees = round_edges.degrees[first:end, None]
+        share = 1 / (1 + own_degrees)
+        matrix = np.where(
+            neighbours, share if self._is_uniform else 1 / (1 + np.maximum(own_degrees, round_edges.degrees)), 0.0
+        )
+        if is_present is not None:
+            matrix[:, ~is_present] = 0.0
         # Summing differences makes the self-weight bitwise equal to the neighbours' weights when all degrees are equal.
-        rest = np.where(neighbours, share - found, 0.0).sum(axis=1)
-        found[np.arange(end - first), np.arange(first, end)] = share[:, 0] + rest
-        return found
+        rest = np.where(neighbours, share - matrix, 0.0).sum(axis=1)
+        matrix[np.arange(end - first), np.arange(first, end)] = share[:, 0] + rest
+        return matrix
 
     # --- rounds -------------------------------------------------------------------------------
 
-    def _at(self, round: int) -> Edges:
-        return self._kept(round % self._period if self._period else round)
+    def _edges_at(self, round: int) -> Edges:
+        return self._cached_edges(round % self._period if self._period else round)
 
     @cached_property
     def _union(self) -> Edges:
         """The edges of all rounds of a period together."""
-        return reduce(operator.or_, map(self._at, range(self._period or 1)))
+        return reduce(operator.or_, map(self._edges_at, range(self._period or 1)))
 
     @cached_property
     def _first(self) -> Edges:
         """The edges, in both directions, of the first rounds that together connect all workers."""
-        met = self._at(0).both_ways()
+        union = self._edges_at(0).to_undirected()
         for round in range(1, self._period or ROUNDS):
-            if len(edges.pieces(met)) == 1:
+            if len(edges.connected_components(union)) == 1:
                 break
-            met |= self._at(round).both_ways()
-        return met
+            union |= self._edges_at(round).to_undirected()
+        return union
 
-    def _checked(self, worker: int) -> int:
+    def _check_worker(self, worker: int) -> int:
         if not 0 <= worker < self.workers:
             raise ValueError(f"worker {worker} is outside 0..{self.workers - 1}")
         return worker
@@ -299,7 +303,7 @@ def build(
         seed: the seed for the random kinds, >= 0.
         listed: the edges for the kind file, from `peers.vectors.graph_file`.
         shape: width and height of a torus; None for the most nearly square shape.
-        is_dynamic: whether to redraw a kind in `DRAWN` in each round.
+        is_dynamic: whether to redraw a kind in `RANDOM_KINDS` in each round.
         weights: one of `WEIGHTS`. The weights of epidemic are always uniform, because Metropolis weights need an
             undirected graph.
 
@@ -312,7 +316,7 @@ def build(
     degree, p = degree or 0, p or 0.0
 
     def random(round: int) -> np.random.Generator:
-        return np.random.default_rng(np.random.SeedSequence([seed, round, _PURPOSE]))
+        return np.random.default_rng(np.random.SeedSequence([seed, round, _SEED_SALT]))
 
     draw: Callable[[np.random.Generator], Edges]
     match kind:
@@ -326,37 +330,37 @@ def build(
             send = partial(edges.epidemic, workers, degree)
             return Graph(workers, lambda round: send(random(round)), None, is_directed=True, is_uniform=True)
         case "one_peer_exponential":
-            turns = [edges.circulant(workers, [distance]) for distance in edges.powers(workers)]
+            turns = [edges.circulant(workers, [distance]) for distance in edges.powers_of_two(workers)]
             return Graph(workers, turns.__getitem__, len(turns), is_directed=True, is_uniform=is_uniform)
         case _:
-            fixed = _fixed(kind, workers, listed, shape)
+            fixed = _fixed_edges(kind, workers, listed, shape)
             return Graph(workers, lambda round: fixed, is_uniform=is_uniform)
     period = None if is_dynamic else 1
-    return Graph(workers, lambda round: _connected(draw, random(round)), period, is_uniform=is_uniform)
+    return Graph(workers, lambda round: _draw_connected(draw, random(round)), period, is_uniform=is_uniform)
 
 
 def lattice(width: int, height: int, neighbourhood: str, radius: int = 1) -> Graph:
     """Build the graph of a wrapping grid of width x height workers; worker n is at x = n mod width.
 
     Args:
-        neighbourhood: as in `peers.vectors.edges.near`, or `ring`: the next `radius` workers on each side.
+        neighbourhood: as in `peers.vectors.edges.neighbourhood_offsets`, or `ring`: `radius` workers on each side.
     """
     if neighbourhood == "ring":
-        found = edges.circulant(width * height, [*range(1, radius + 1), *range(-radius, 0)])
+        graph_edges = edges.circulant(width * height, [*range(1, radius + 1), *range(-radius, 0)])
     else:
-        found = edges.grid(width, height, edges.near(neighbourhood, radius))
-    return Graph(width * height, lambda round: found)
+        graph_edges = edges.grid(width, height, edges.neighbourhood_offsets(neighbourhood, radius))
+    return Graph(width * height, lambda round: graph_edges)
 
 
-def _connected(draw: Callable[[np.random.Generator], Edges], random: np.random.Generator) -> Edges:
+def _draw_connected(draw: Callable[[np.random.Generator], Edges], random: np.random.Generator) -> Edges:
     """Draw graphs until one is connected."""
     while True:
-        found = draw(random)
-        if len(edges.pieces(found)) == 1:
-            return found
+        graph_edges = draw(random)
+        if len(edges.connected_components(graph_edges)) == 1:
+            return graph_edges
 
 
-def _fixed(kind: str, workers: int, listed: Edges | None, shape: tuple[int, int] | None) -> Edges:
+def _fixed_edges(kind: str, workers: int, listed: Edges | None, shape: tuple[int, int] | None) -> Edges:
     """Return the edges of a deterministic kind. Raises GraphError."""
     match kind:
         case "ring":
@@ -366,17 +370,17 @@ def _fixed(kind: str, workers: int, listed: Edges | None, shape: tuple[int, int]
         case "star":
             return edges.star(workers)
         case "exponential":
-            near = [distance for distance in edges.powers(workers) if distance <= workers // 2]
+            near = [distance for distance in edges.powers_of_two(workers) if distance <= workers // 2]
             return edges.circulant(workers, [*near, *(-distance for distance in near)])
         case "torus":
-            return edges.grid(*_sides(workers, shape), edges.near("von_neumann", 1))
+            return edges.grid(*_torus_shape(workers, shape), edges.neighbourhood_offsets("von_neumann", 1))
         case _:
             if listed is None:
                 raise GraphError("graph: the kind file needs the edges of a file")
             return listed
 
 
-def _sides(workers: int, shape: tuple[int, int] | None) -> tuple[int, int]:
+def _torus_shape(workers: int, shape: tuple[int, int] | None) -> tuple[int, int]:
     """Width and height of a torus. Raises GraphError."""
     if shape is None:
         height = next(side for side in range(math.isqrt(workers), 0, -1) if workers % side == 0)
@@ -401,16 +405,18 @@ def _check(kind: str, workers: int, degree: int | None, p: float | None, is_dyna
         raise GraphError(f"graph: unknown weights {weights!r}; known: {', '.join(WEIGHTS)}")
     if workers < 1:
         raise GraphError(f"graph: expected at least 1 worker, not {workers}")
-    if is_dynamic and kind not in (*DRAWN, "one_peer_exponential", "epidemic"):
-        raise GraphError(f"graph: {kind} is the same in every round; only {', '.join(DRAWN)} can be dynamic")
+    if is_dynamic and kind not in (*RANDOM_KINDS, "one_peer_exponential", "epidemic"):
+        raise GraphError(f"graph: {kind} is the same in every round; only {', '.join(RANDOM_KINDS)} can be dynamic")
     if kind in ("regular", "small_world", "epidemic"):
         _check_degree(kind, workers, degree)
     if kind in ("small_world", "erdos_renyi") and (p is None or not 0 <= p <= 1):
         raise GraphError(f"graph: {kind} needs a probability p from 0 to 1")
-    if kind == "erdos_renyi" and p is not None and edges.chance_connected(workers, p) < MIN_CHANCE:
-        least = next(k / 100 for k in range(1, 101) if edges.chance_connected(workers, k / 100) >= MIN_CHANCE)
+    if kind == "erdos_renyi" and p is not None and edges.connected_probability(workers, p) < MIN_CONNECTED_PROBABILITY:
+        min_p = next(
+            k / 100 for k in range(1, 101) if edges.connected_probability(workers, k / 100) >= MIN_CONNECTED_PROBABILITY
+        )
         raise GraphError(
-            f"graph: with p {p:g} hardly any random graph of {workers} workers is connected; p must be at least {least}"
+            f"graph: with p {p:g} hardly any random graph of {workers} workers is connected; p must be at least {min_p}"
         )
 
 

@@ -37,7 +37,7 @@ def normal(seed: Sequence[int] | None = None) -> Normal:
     return lambda size: random.standard_normal(size, dtype=np.float32)
 
 
-def cancelling(size: int, std: float, weights: Mapping[int, float], draw: Normal) -> dict[int, np.ndarray]:
+def zero_sum_noise(size: int, std: float, weights: Mapping[int, float], draw: Normal) -> dict[int, np.ndarray]:
     """Return float32 (size,) noise for each receiver, such that the weighted sum over the receivers is zero.
 
     Args:

@@ -39,7 +39,7 @@ class ThreadPool:
 
     def __init__(self) -> None:
         self.size = 1
-        self._helpers: ThreadPoolExecutor | None = None
+        self._executor: ThreadPoolExecutor | None = None
 
     def resize(self, size: int) -> None:
         """Use this many threads from now on. Calls in progress finish on the old threads, which then exit."""
@@ -47,12 +47,12 @@ class ThreadPool:
             raise ValueError(f"a pool needs at least one thread, not {size}")
         if size != self.size:
             self.size = size
-            self._helpers = ThreadPoolExecutor(size - 1, "degan-pool") if size > 1 else None
+            self._executor = ThreadPoolExecutor(size - 1, "degan-pool") if size > 1 else None
 
     def map(self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Return `[work(item) for item in items]`, for independent jobs that mostly release the GIL."""
-        helpers = self._helpers
-        if helpers is None or len(items) < 2:
+        executor = self._executor
+        if executor is None or len(items) < 2:
             return [work(item) for item in items]
 
         waiting = deque(enumerate(items))
@@ -63,7 +63,7 @@ class ThreadPool:
         def drain() -> None:
             try:
                 with np.errstate(**float_errors):
-                    while (job := _next(waiting)) is not None:
+                    while (job := _pop_or_none(waiting)) is not None:
                         results[job[0]] = work(job[1])
             finally:
                 waiting.clear()
@@ -71,7 +71,7 @@ class ThreadPool:
         futures = []
         try:
             for _ in range(min(self.size, len(items)) - 1):
-                futures.append(helpers.submit(drain))
+                futures.append(executor.submit(drain))
             drain()
         finally:
             waiting.clear()
@@ -87,7 +87,7 @@ class ThreadPool:
         return self.map(work, [slice(start, min(start + SLICE_VALUES, size)) for start in starts])
 
 
-def _next(waiting: deque[Item]) -> Item | None:
+def _pop_or_none(waiting: deque[Item]) -> Item | None:
     try:
         return waiting.popleft()
     except IndexError:

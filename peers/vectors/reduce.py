@@ -70,31 +70,31 @@ def mean(vectors: list[np.ndarray]) -> np.ndarray:
     """
     result = np.empty_like(vectors[0])
 
-    def work(here: slice) -> None:
-        _add_up(vectors, here, result)
-        result[here] /= np.float32(len(vectors))
+    def work(span: slice) -> None:
+        _sum_slice(vectors, span, result)
+        result[span] /= np.float32(len(vectors))
 
     with np.errstate(over="ignore", invalid="ignore"):
         POOL.map_slices(work, result.size)
     return result
 
 
-def plain_sum(vectors: list[np.ndarray]) -> np.ndarray:
+def ordered_sum(vectors: list[np.ndarray]) -> np.ndarray:
     """Return the sum in the given order; see `mean` for the arguments."""
     total = np.empty_like(vectors[0])
     with np.errstate(over="ignore", invalid="ignore"):
-        POOL.map_slices(lambda here: _add_up(vectors, here, total), total.size)
+        POOL.map_slices(lambda span: _sum_slice(vectors, span, total), total.size)
     return total
 
 
-def _add_up(vectors: list[np.ndarray], here: slice, total: np.ndarray) -> None:
-    out = total[here]
+def _sum_slice(vectors: list[np.ndarray], span: slice, total: np.ndarray) -> None:
+    out = total[span]
     if len(vectors) == 1:
-        out[:] = vectors[0][here]
+        out[:] = vectors[0][span]
         return
-    np.add(vectors[0][here], vectors[1][here], out=out)
+    np.add(vectors[0][span], vectors[1][span], out=out)
     for vector in vectors[2:]:
-        out += vector[here]
+        out += vector[span]
 
 
 def weighted_sum(terms: Iterable[tuple[float, np.ndarray]], total: np.ndarray, scratch: np.ndarray) -> None:
@@ -107,14 +107,14 @@ def weighted_sum(terms: Iterable[tuple[float, np.ndarray]], total: np.ndarray, s
     terms = list(terms)
     (first, vector), *others = terms
 
-    def equally(here: slice) -> None:
-        _add_up([one for _, one in terms], here, total)
-        total[here] *= np.float32(first)
+    def equally(span: slice) -> None:
+        _sum_slice([one for _, one in terms], span, total)
+        total[span] *= np.float32(first)
 
-    def unequally(here: slice) -> None:
-        out = np.multiply(vector[here], np.float32(first), out=total[here])
+    def unequally(span: slice) -> None:
+        out = np.multiply(vector[span], np.float32(first), out=total[span])
         for weight, other in others:
-            out += np.multiply(other[here], np.float32(weight), out=scratch[here])
+            out += np.multiply(other[span], np.float32(weight), out=scratch[span])
 
     if others and all(weight == first for weight, _ in others):
         with np.errstate(over="ignore", invalid="ignore"):
@@ -125,14 +125,14 @@ def weighted_sum(terms: Iterable[tuple[float, np.ndarray]], total: np.ndarray, s
 
 def add_to(values: np.ndarray, change: np.ndarray) -> None:
     """`values += change`, float32 (size,) each."""
-    POOL.map_slices(lambda here: np.add(values[here], change[here], out=values[here]), values.size)
+    POOL.map_slices(lambda span: np.add(values[span], change[span], out=values[span]), values.size)
 
 
-def minus(values: np.ndarray, other: np.ndarray) -> np.ndarray:
+def subtract(values: np.ndarray, other: np.ndarray) -> np.ndarray:
     """Return `values - other`, float32 (size,), without warnings for non-finite results."""
     difference = np.empty_like(values)
     with np.errstate(over="ignore", invalid="ignore"):
-        POOL.map_slices(lambda here: np.subtract(values[here], other[here], out=difference[here]), difference.size)
+        POOL.map_slices(lambda span: np.subtract(values[span], other[span], out=difference[span]), difference.size)
     return difference
 
 
@@ -146,7 +146,7 @@ def clipped_mean(vectors: list[np.ndarray], factor: float = 1.0, weights: Sequen
         weights: the vectors' weights, which sum to 1; None for equal weights.
     """
     norms = [norm(vector) for vector in vectors]
-    clipped = _cut(vectors, norms, factor * _lower_median(norms))
+    clipped = _clip_norms(vectors, norms, factor * _lower_median(norms))
     if weights is None or len(set(weights)) == 1:
         return mean(clipped)
     total = np.empty_like(vectors[0])
@@ -179,10 +179,10 @@ def trimmed_mean(vectors: list[np.ndarray], byzantine: int = 1) -> np.ndarray:
     With at most `byzantine` bad vectors, every coordinate lies between the smallest and the largest honest value, up to
     rounding. Trimming always leaves at least one vector. NaN counts as plus infinity.
     """
-    cut = min(byzantine, (len(vectors) - 1) // 2)
-    if cut <= 0:
+    trimmed = min(byzantine, (len(vectors) - 1) // 2)
+    if trimmed <= 0:
         return mean(vectors)
-    return _reduce_sorted(vectors, lambda rows: mean(list(rows[cut : len(vectors) - cut])))
+    return _reduce_sorted(vectors, lambda rows: mean(list(rows[trimmed : len(vectors) - trimmed])))
 
 
 def centered_clip(vectors: list[np.ndarray], radius: float | None = None, rounds: int = CLIP_ROUNDS) -> np.ndarray:
@@ -195,12 +195,12 @@ def centered_clip(vectors: list[np.ndarray], radius: float | None = None, rounds
     """
     centre = median(vectors)
     for _ in range(rounds):
-        differences = [minus(vector, centre) for vector in vectors]
+        differences = [subtract(vector, centre) for vector in vectors]
         distances = [norm(difference) for difference in differences]
-        most = _lower_median(distances) if radius is None else radius
-        if all(distance <= most for distance in distances):
+        max_norm = _lower_median(distances) if radius is None else radius
+        if all(distance <= max_norm for distance in distances):
             return mean(vectors)
-        centre = centre + mean(_cut(differences, distances, most))
+        centre = centre + mean(_clip_norms(differences, distances, max_norm))
     return centre
 
 
@@ -213,7 +213,7 @@ def norm(values: np.ndarray) -> float:
     Args:
         values: float32 (size,).
     """
-    total = _sum_of_squares(lambda here: values[here], values.size)
+    total = _sum_of_squares(lambda span: values[span], values.size)
     if math.isfinite(total):
         return math.sqrt(total)
     largest = float(np.abs(values).max())
@@ -225,8 +225,8 @@ def norm(values: np.ndarray) -> float:
 
 def distance(values: np.ndarray, other: np.ndarray) -> float:
     """Return the norm of the difference of two float32 (size,) vectors; non-finite values behave as in `norm`."""
-    total = _sum_of_squares(lambda here: values[here] - other[here], values.size)
-    return math.sqrt(total) if math.isfinite(total) else norm(minus(values, other))
+    total = _sum_of_squares(lambda span: values[span] - other[span], values.size)
+    return math.sqrt(total) if math.isfinite(total) else norm(subtract(values, other))
 
 
 def is_finite(values: np.ndarray) -> bool:
@@ -234,9 +234,9 @@ def is_finite(values: np.ndarray) -> bool:
     return math.isfinite(norm(values))
 
 
-def _sum_of_squares(of_slice: Callable[[slice], np.ndarray], size: int) -> float:
-    def work(here: slice) -> float:
-        block = of_slice(here)
+def _sum_of_squares(get_block: Callable[[slice], np.ndarray], size: int) -> float:
+    def work(span: slice) -> float:
+        block = get_block(span)
         return float(np.dot(block, block))
 
     total = 0.0
@@ -247,30 +247,31 @@ def _sum_of_squares(of_slice: Callable[[slice], np.ndarray], size: int) -> float
     return total
 
 
-def _cut(vectors: list[np.ndarray], norms: list[float], most: float) -> list[np.ndarray]:
-    """Clip every vector to the norm `most`. A vector with a smaller norm is returned without a copy."""
+def _clip_norms(vectors: list[np.ndarray], norms: list[float], max_norm: float) -> list[np.ndarray]:
+    """Clip every vector to the norm `max_norm`. A vector with a smaller norm is returned without a copy."""
     clipped = []
-    for vector, its_norm in zip(vectors, norms, strict=True):
-        if not math.isfinite(its_norm):
+    for vector, vector_norm in zip(vectors, norms, strict=True):
+        if not math.isfinite(vector_norm):
             vector = np.zeros_like(vector)
-        elif its_norm > most:
-            vector = vector * np.float32(most / its_norm)
+        elif vector_norm > max_norm:
+            vector = vector * np.float32(max_norm / vector_norm)
         clipped.append(vector)
     return clipped
 
 
 def _lower_median(norms: list[float]) -> float:
     """Return the lower median, which is at most an honest norm if at most half are bad. NaN counts as infinite."""
-    return sorted(its_norm if math.isfinite(its_norm) else math.inf for its_norm in norms)[(len(norms) - 1) // 2]
+    ascending = sorted(value if math.isfinite(value) else math.inf for value in norms)
+    return ascending[(len(norms) - 1) // 2]
 
 
 def _reduce_sorted(vectors: list[np.ndarray], reduce: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
     """Apply a coordinate-wise rule. `reduce` maps sorted float32 (vectors, block) values to float32 (block,)."""
     result = np.empty_like(vectors[0])
 
-    def work(here: slice) -> None:
-        for block, rows in _sorted_blocks([vector[here] for vector in vectors]):
-            result[here][block] = reduce(rows)
+    def work(span: slice) -> None:
+        for block, rows in _sorted_blocks([vector[span] for vector in vectors]):
+            result[span][block] = reduce(rows)
 
     POOL.map_slices(work, result.size)
     return result
@@ -287,16 +288,16 @@ def _sorted_blocks(vectors: list[np.ndarray]) -> Iterator[tuple[slice, np.ndarra
     block = np.empty((count, min(BLOCK_VALUES, size)), dtype=np.float32)
     lower = np.empty((max(1, count // 2), block.shape[1]), dtype=np.float32)
     for start in range(0, size, BLOCK_VALUES):
-        here = slice(start, min(start + BLOCK_VALUES, size))
-        rows = block[:, : here.stop - here.start]
+        span = slice(start, min(start + BLOCK_VALUES, size))
+        rows = block[:, : span.stop - span.start]
         for row, vector in zip(rows, vectors, strict=True):
-            row[:] = vector[here]
+            row[:] = vector[span]
         np.copyto(rows, np.float32(np.inf), where=np.isnan(rows))
         for turn in range(count):
             left = rows[turn % 2 : count - 1 : 2]
             right = rows[turn % 2 + 1 : count : 2]
-            least = lower[: len(left), : rows.shape[1]]
-            np.minimum(left, right, out=least)
+            minima = lower[: len(left), : rows.shape[1]]
+            np.minimum(left, right, out=minima)
             np.maximum(left, right, out=right)
-            left[:] = least
-        yield here, rows
+            left[:] = minima
+        yield span, rows

@@ -29,12 +29,12 @@ class Tensors:
     """
 
     def __init__(self, module: Any):
-        is_kept = _is_module(module) or isinstance(module, Mapping)
-        if not is_kept and (not isinstance(module, Iterable) or _is_tensor(module)):
+        is_container = _is_module(module) or isinstance(module, Mapping)
+        if not is_container and (not isinstance(module, Iterable) or _is_tensor(module)):
             kind = type(module).__name__
             raise SetupError(f"`module` must be a torch.nn.Module, or a list or dict of tensors, but is of type {kind}")
         # `net.parameters()` is an iterator, and can be read only once.
-        self._module: Any = module if is_kept else list(module)
+        self._module: Any = module if is_container else list(module)
         tensors = self._tensors()
         sizes = [tensor.numel() for tensor in tensors.values()]
         if not sum(sizes):
@@ -64,17 +64,17 @@ class Tensors:
         Raises:
             SetupError: a tensor's shape has changed.
         """
-        for name, tensor in self._checked().items():
+        for name, tensor in self._checked_tensors().items():
             self._parts[name].copy_(tensor)
         return self.values
 
     def write(self, values: np.ndarray) -> None:
         """Copy float32 (size,) into the tensors, rounding to each dtype. Raises the same errors as `read`."""
         np.copyto(self.values, values)
-        for name, tensor in self._checked().items():
+        for name, tensor in self._checked_tensors().items():
             tensor.copy_(self._parts[name])
 
-    def _checked(self) -> dict[str, Any]:
+    def _checked_tensors(self) -> dict[str, Any]:
         tensors = self._tensors()
         for name in sorted(tensors.keys() | self._parts.keys()):
             before, now = (tuple(found[name].shape) if name in found else "absent" for found in (self._parts, tensors))
@@ -97,18 +97,18 @@ class Tensors:
         elif isinstance(module, Mapping):
             named = {str(name): one for name, one in module.items()}
         else:
-            named = {f"tensor {place}": one for place, one in enumerate(module)}
+            named = {f"tensor {index}": one for index, one in enumerate(module)}
         tensors = {}
-        known = set()
+        seen_ids = set()
         for name, tensor in named.items():
-            _check(name, tensor)
-            if tensor.is_floating_point() and id(tensor) not in known:
-                known.add(id(tensor))
+            _check_tensor(name, tensor)
+            if tensor.is_floating_point() and id(tensor) not in seen_ids:
+                seen_ids.add(id(tensor))
                 tensors[name] = tensor.detach()
         return tensors
 
 
-def _check(name: str, tensor: Any) -> None:
+def _check_tensor(name: str, tensor: Any) -> None:
     """Raise SetupError for a non-tensor, an unmaterialised tensor, or a complex tensor."""
     if not _is_tensor(tensor):
         raise SetupError(
@@ -125,9 +125,9 @@ def _check(name: str, tensor: Any) -> None:
         )
 
 
-def _is_module(thing: Any) -> bool:
-    return hasattr(thing, "state_dict") and hasattr(thing, "named_parameters")
+def _is_module(value: Any) -> bool:
+    return hasattr(value, "state_dict") and hasattr(value, "named_parameters")
 
 
-def _is_tensor(thing: Any) -> bool:
-    return hasattr(thing, "is_floating_point") and hasattr(thing, "detach")
+def _is_tensor(value: Any) -> bool:
+    return hasattr(value, "is_floating_point") and hasattr(value, "detach")

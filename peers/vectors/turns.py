@@ -16,18 +16,18 @@ class VectorLock:
     """A context manager for non-blocking vector work. It does nothing until `begin` is called."""
 
     def __init__(self) -> None:
-        self._turn: AbstractContextManager[Any] = contextlib.nullcontext()
+        self._lock: AbstractContextManager[Any] = contextlib.nullcontext()
 
     def begin(self) -> None:
         """Enable the lock. Call this before starting any threads."""
-        self._turn = threading.RLock()
+        self._lock = threading.RLock()
 
     def __enter__(self) -> None:
-        self._turn.__enter__()
+        self._lock.__enter__()
 
     def __exit__(self, *error: object) -> None:
-        self._turn.__exit__(None, None, None)
+        self._lock.__exit__(None, None, None)
 
 
 # The instance for this process.
-TURNS = VectorLock()
+VECTOR_LOCK = VectorLock()

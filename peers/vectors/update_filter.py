@@ -37,14 +37,14 @@ KNOWN = 8
 FORGIVING = 20
 SPREADS = 6
 # With `gates_early`, the limit is this many times higher until there is a running median.
-EARLY = 5
+EARLY_LIMIT_FACTOR = 5
 # Ratios are clamped to this value.
-LARGEST_RATIO = 1e6
-MOST = float(np.finfo(np.float32).max)
+MAX_RATIO = 1e6
+FLOAT32_MAX = float(np.finfo(np.float32).max)
 
 
 class UpdateFilter:
-    """One worker's norm gate and violation counts. Only `note_refused` is thread-safe.
+    """One worker's norm gate and violation counts. Only `note_invalid` is thread-safe.
 
     Args:
         worker: this worker's number.
@@ -74,18 +74,18 @@ class UpdateFilter:
         self._worker = worker
         self._factor = factor
         self._most = most_offences
-        self._is_alike = is_alike
+        self._filters_identically = is_alike
         self._log = log
         self._windows: dict[Slice, deque[float]] = {}
         # The ratio, at least 1, between each accepted norm and the median norm of its round.
         self._ratios: deque[float] = deque(maxlen=WINDOW)
         # By part: each sender's latest norm. Used only if contributions arrive separately.
-        self._newest: dict[Slice, dict[int, float]] = {}
+        self._latest_norms: dict[Slice, dict[int, float]] = {}
         # By sender. A violation adds FORGIVING, and each accepted contribution subtracts one.
-        self._offences: Counter[int] = Counter()
+        self._violations: Counter[int] = Counter()
         self._incarnations: dict[int, str] = {}
-        self._refused: deque[tuple[int, str]] = deque()
-        # Like `_offences`, for invalid messages. Counted separately if all workers must decide identically.
+        self._pending_invalid: deque[tuple[int, str]] = deque()
+        # Like `_violations`, for invalid messages. Counted separately if all workers must decide identically.
         self._malformed: Counter[int] = Counter()
         # The current parts; empty until `reschedule`.
         self._parts: frozenset[Slice] = frozenset()
@@ -94,42 +94,48 @@ class UpdateFilter:
     def is_gating(self) -> bool:
         return self._factor > 0
 
-    def usable(self, part: Slice, terms: Sequence[PeerMessage], is_gated: bool = True) -> set[int]:
+    def usable(self, part: Slice, contributions: Sequence[PeerMessage], is_gated: bool = True) -> set[int]:
         """Return the senders whose contribution to a part is accepted.
 
         Args:
-            terms: at most one per sender, in worker order, with their norms measured.
+            contributions: at most one per sender, in worker order, with their norms measured.
             is_gated: whether to apply the norm gate; if false, the norms only have to be finite.
         """
-        self._take_refused()
+        self._process_invalid()
         norms: dict[int, float] = {}
-        for term in terms:
-            self._meet(term.sender, term.incarnation)
-            if self.is_banned(term.sender):
+        for contribution in contributions:
+            self._update_incarnation(contribution.sender, contribution.incarnation)
+            if self.is_banned(contribution.sender):
                 self.counts["banned"] += 1
-            elif not math.isfinite(term.norm):
+            elif not math.isfinite(contribution.norm):
                 self.counts["not_finite"] += 1
-                self._note_offence(term.sender)
+                self._record_violation(contribution.sender)
             else:
-                norms[term.sender] = term.norm
+                norms[contribution.sender] = contribution.norm
         if not is_gated or not self.is_gating:
             self._forgive(norms)
             return set(norms)
-        known = norms
-        if not self._is_alike:
-            known = self._newest.setdefault(part, {})
-            known.update(norms)
-        usual = self._usual(part)
-        allowance = self._allowance()
-        accepted = {sender for sender, norm in norms.items() if norm <= self._limit(usual, allowance, sender, known)}
-        middle = _lower_median([norm for sender, norm in known.items() if sender in accepted or sender not in norms])
+        latest_norms = norms
+        if not self._filters_identically:
+            latest_norms = self._latest_norms.setdefault(part, {})
+            latest_norms.update(norms)
+        running_median = self._running_median(part)
+        limit_factor = self._limit_factor()
+        accepted = {
+            sender
+            for sender, norm in norms.items()
+            if norm <= self._limit(running_median, limit_factor, sender, latest_norms)
+        }
+        round_median = _lower_median(
+            [norm for sender, norm in latest_norms.items() if sender in accepted or sender not in norms]
+        )
         for sender, norm in norms.items():
             if sender in accepted:
-                self._note(part, norm)
-                self._note_ratio(norm, middle)
+                self._record_norm(part, norm)
+                self._record_ratio(norm, round_median)
             else:
                 self.counts["gated"] += 1
-                self._note_offence(sender)
+                self._record_violation(sender)
         self._forgive(accepted)
         return accepted
 
@@ -137,89 +143,89 @@ class UpdateFilter:
         """Return the largest norm that the norm gate would now accept from this sender; infinite if it is disabled."""
         if not self.is_gating:
             return math.inf
-        return self._limit(self._usual(part), self._allowance(), sender, self._newest.get(part, {}))
+        return self._limit(self._running_median(part), self._limit_factor(), sender, self._latest_norms.get(part, {}))
 
     def note_own(self, part: Slice, norm: float) -> None:
         """Record the norm of this worker's own contribution, if it is not filtered along with the others."""
         if self.is_gating and math.isfinite(norm):
-            self._newest.setdefault(part, {})[self._worker] = norm
-            self._note(part, norm)
+            self._latest_norms.setdefault(part, {})[self._worker] = norm
+            self._record_norm(part, norm)
 
     def reschedule(self, schedule: Schedule) -> None:
         """Switch to new parts. The old parts' history is dropped, because a joining worker would lack it."""
         self._parts = frozenset(schedule.slices)
         self._windows = {part: window for part, window in self._windows.items() if part in self._parts}
 
-    def note_refused(self, sender: int, incarnation: str) -> None:
+    def note_invalid(self, sender: int, incarnation: str) -> None:
         """Record an invalid message from a sender. Thread-safe."""
-        self._refused.append((sender, incarnation))
+        self._pending_invalid.append((sender, incarnation))
 
-    def _usual(self, part: Slice) -> float:
+    def _running_median(self, part: Slice) -> float:
         """Return the running median of a part's accepted norms; 0 if too few are known."""
         window = sorted(self._windows.get(part, ()))
         return window[len(window) // 2] if len(window) >= KNOWN else 0.0
 
-    def _allowance(self) -> float:
+    def _limit_factor(self) -> float:
         """Return the norm limit as a multiple of the median norm."""
         ratios = sorted(self._ratios)
         return max(self._factor, ratios[len(ratios) // 2] ** SPREADS) if len(ratios) >= KNOWN else self._factor
 
-    def _limit(self, usual: float, allowance: float, sender: int, known: dict[int, float]) -> float:
-        others_median = _lower_median([norm for other, norm in known.items() if other != sender])
-        if self._gates_early and not usual and others_median and len(known) > 2:
-            return EARLY * allowance * others_median
+    def _limit(self, running_median: float, limit_factor: float, sender: int, latest_norms: dict[int, float]) -> float:
+        others_median = _lower_median([norm for other, norm in latest_norms.items() if other != sender])
+        if self._gates_early and not running_median and others_median and len(latest_norms) > 2:
+            return EARLY_LIMIT_FACTOR * limit_factor * others_median
         # A worker with only its own norm has no others to compare with.
-        if not usual or self._is_alike and not others_median:
+        if not running_median or self._filters_identically and not others_median:
             return math.inf
-        return allowance * max(usual, others_median)
+        return limit_factor * max(running_median, others_median)
 
-    def _note(self, part: Slice, norm: float) -> None:
+    def _record_norm(self, part: Slice, norm: float) -> None:
         # Round to float32, as `state` does, so that a worker that loads the state decides identically.
-        norm = float(np.float32(min(norm, MOST)))
+        norm = float(np.float32(min(norm, FLOAT32_MAX)))
         if norm > 0 and (not self._parts or part in self._parts):
             self._windows.setdefault(part, deque(maxlen=WINDOW)).append(norm)
 
-    def _note_ratio(self, norm: float, middle: float) -> None:
-        if norm > 0 and middle > 0:
-            ratio = max(norm / middle, middle / norm)
-            self._ratios.append(float(np.float32(min(ratio, LARGEST_RATIO))))
+    def _record_ratio(self, norm: float, round_median: float) -> None:
+        if norm > 0 and round_median > 0:
+            ratio = max(norm / round_median, round_median / norm)
+            self._ratios.append(float(np.float32(min(ratio, MAX_RATIO))))
 
     # --- violations ---------------------------------------------------------------------------
 
-    def _take_refused(self) -> None:
-        while self._refused:
-            sender, incarnation = self._refused.popleft()
-            self._meet(sender, incarnation)
-            if self._is_alike:
+    def _process_invalid(self) -> None:
+        while self._pending_invalid:
+            sender, incarnation = self._pending_invalid.popleft()
+            self._update_incarnation(sender, incarnation)
+            if self._filters_identically:
                 self._malformed[sender] += FORGIVING
             elif not self.is_banned(sender):
-                self._note_offence(sender)
+                self._record_violation(sender)
 
-    def _meet(self, sender: int, incarnation: str) -> None:
+    def _update_incarnation(self, sender: int, incarnation: str) -> None:
         """Record the sender's incarnation. A restart clears its violations."""
         if not incarnation:
             return
         if self._incarnations.get(sender, incarnation) != incarnation:
-            self._offences.pop(sender, None)
+            self._violations.pop(sender, None)
             self._malformed.pop(sender, None)
         self._incarnations[sender] = incarnation
 
     def is_banned(self, sender: int) -> bool:
         """Whether the sender's contributions are not used any more."""
-        return 0 < self._most <= math.ceil(self._offences[sender] / FORGIVING)
+        return 0 < self._most <= math.ceil(self._violations[sender] / FORGIVING)
 
     def _forgive(self, senders: Iterable[int]) -> None:
         """Credit each of these senders with an accepted contribution."""
         for sender in senders:
-            for counts in (self._offences, self._malformed):
+            for counts in (self._violations, self._malformed):
                 if counts[sender]:
                     counts[sender] -= 1
 
-    def _note_offence(self, sender: int) -> None:
-        self._offences[sender] += FORGIVING
+    def _record_violation(self, sender: int) -> None:
+        self._violations[sender] += FORGIVING
         if self.is_banned(sender):
-            for known in self._newest.values():
-                known.pop(sender, None)
+            for latest_norms in self._latest_norms.values():
+                latest_norms.pop(sender, None)
             who = "this worker" if sender == self._worker else f"worker {sender}"
             self._log(
                 f"{who} is banned: {self._most} of its contributions were too large, not finite or malformed; "
@@ -228,7 +234,7 @@ class UpdateFilter:
 
     def stats(self) -> dict[str, Any]:
         """Return the unforgiven violations by worker, and the banned workers, for stats.jsonl."""
-        offences = self._offences + self._malformed
+        offences = self._violations + self._malformed
         offenders = {sender: math.ceil(count / FORGIVING) for sender, count in sorted(offences.items())}
         banned = [sender for sender in offenders if self.is_banned(sender)]
         return {"offences": {str(sender): count for sender, count in offenders.items()}, "banned": banned}
@@ -251,7 +257,7 @@ class UpdateFilter:
             arrays["norm_ratios"][: len(self._ratios)] = self._ratios
         offences = [
             [sender, self._incarnations.get(sender, ""), count / FORGIVING]
-            for sender, count in sorted(self._offences.items())
+            for sender, count in sorted(self._violations.items())
             if count
         ]
         return arrays, offences
@@ -274,7 +280,7 @@ class UpdateFilter:
             for sender, incarnation, count in offences
             if int(sender) != self._worker
         }
-        self._offences = Counter({sender: count for sender, (_, count) in by_sender.items()})
+        self._violations = Counter({sender: count for sender, (_, count) in by_sender.items()})
         self._incarnations |= {sender: incarnation for sender, (incarnation, _) in by_sender.items() if incarnation}
 
 

@@ -28,10 +28,10 @@ class Assembler:
 
     def __init__(self, layout: Layout, buffers: BufferPool | None = None):
         self._layout = layout
-        self._kinds = layout.carried
+        self._kinds = layout.message_kinds
         self._buffers = buffers or BufferPool()
         self._partial: PeerMessage | None = None
-        self._pieces: list[Slice] = []
+        self._chunks: list[Slice] = []
         self._codec: Codec | None = None
         self._next = 0
 
@@ -51,7 +51,7 @@ class Assembler:
             raise
 
     def _feed(self, entry: StreamEntry) -> PeerMessage | None:
-        header = self._checked(entry)
+        header = self._parse_header(entry)
         if header.k in self._kinds.maps:
             self._partial = None
             fields = decode_fields(entry.payload)
@@ -70,24 +70,24 @@ class Assembler:
             raise MessageError(
                 "incomplete", f"chunk {header.i} of {header.k} {header.r} arrived without the preceding chunks"
             )
-        piece = self._pieces[header.i]
-        whole = partial.slice
+        piece = self._chunks[header.i]
+        span = partial.slice
         codec = codec.at(piece)
         if not codec.fits(len(entry.payload), piece.size):
             expected = codec.encoded_bytes(piece.size)
             raise MessageError(
                 "malformed", f"{codec.name} needs {expected} bytes, but the chunk has {len(entry.payload)}"
             )
-        chunk = partial.values[piece.start - whole.start : piece.stop - whole.start]
+        chunk = partial.values[piece.start - span.start : piece.stop - span.start]
         codec.decode(entry.payload, chunk)
         self._next += 1
-        if self._next < len(self._pieces):
+        if self._next < len(self._chunks):
             return None
         partial.last_sequence = entry.sequence
         self._partial = None
         return partial
 
-    def _checked(self, entry: StreamEntry) -> Header:
+    def _parse_header(self, entry: StreamEntry) -> Header:
         if len(entry.header) > MAX_HEADER_BYTES:
             raise MessageError(
                 "oversized", f"the header has {len(entry.header)} bytes; the limit is {MAX_HEADER_BYTES}"
@@ -110,17 +110,19 @@ class Assembler:
         return header
 
     def _begin(self, entry: StreamEntry, header: Header) -> None:
-        whole = Slice(header.a, header.b)
-        usual = self._kinds.vectors[header.k]
-        codec = next((codec for codec in usual if codec.name == header.c), None)
+        span = Slice(header.a, header.b)
+        allowed_codecs = self._kinds.vectors[header.k]
+        codec = next((codec for codec in allowed_codecs if codec.name == header.c), None)
         # The layout validates the slice before anything of that size is computed or allocated.
-        pieces = list(codec.pieces(whole)) if codec and self._layout.allows(header.k, header.r, whole) else []
-        if codec is None or not pieces or header.n != len(pieces):
-            came = f"{header.c[:32]} [{header.a}, {header.b}) in {header.n} chunks"
-            raise MessageError("layout", f"{header.k} {header.r} is {came}, which this run's layout does not allow")
+        chunks = list(codec.pieces(span)) if codec and self._layout.allows(header.k, header.r, span) else []
+        if codec is None or not chunks or header.n != len(chunks):
+            description = f"{header.c[:32]} [{header.a}, {header.b}) in {header.n} chunks"
+            raise MessageError(
+                "layout", f"{header.k} {header.r} is {description}, which this run's layout does not allow"
+            )
         if not all(math.isfinite(value) for value in header.x.values()):
             raise MessageError("malformed", "the header has a non-finite number")
-        self._pieces = pieces
+        self._chunks = chunks
         self._codec = codec
         self._next = 0
         self._partial = PeerMessage(
@@ -128,9 +130,9 @@ class Assembler:
             entry.sender,
             entry.incarnation,
             header.r,
-            whole,
-            self._buffers.take(whole.size),
+            span,
+            self._buffers.take(span.size),
             extras=header.x,
             # A codec other than the default means that the values are weights, not differences.
-            is_whole=codec.name != usual[0].name,
+            is_whole=codec.name != allowed_codecs[0].name,
         )

@@ -13,10 +13,10 @@ import numpy as np
 from peers.codecs.base import Codec
 from peers.types import Buffer, Slice
 from peers.wire.fields import pack_fields
-from peers.wire.header import SUM_BYTES, VERSION, Header, encode_header
+from peers.wire.header import CHECKSUM_BYTES, VERSION, Header, encode_header
 from peers.wire.layout import Layout, WholeVectors
 
-Write = Callable[[Slice, np.ndarray], Buffer]
+ChunkEncoder = Callable[[Slice, np.ndarray], Buffer]
 
 
 def encode_vector(
@@ -26,7 +26,7 @@ def encode_vector(
     whole: Slice,
     values: np.ndarray,
     codec: Codec | None = None,
-    write: Write | None = None,
+    write: ChunkEncoder | None = None,
     extras: dict[str, float] | None = None,
 ) -> Iterator[tuple[bytes, Buffer]]:
     """Yield the (header, payload) entries of a vector message.
@@ -38,23 +38,23 @@ def encode_vector(
         write: encodes one chunk, given its slice and values; for error feedback.
         extras: scalars for the first header.
     """
-    codec = codec or layout.carried.vectors[kind][0]
-    pieces = list(codec.pieces(whole))
-    for index, piece in enumerate(pieces):
-        part = values[piece.start - whole.start : piece.stop - whole.start]
-        payload = write(piece, part) if write else codec.at(piece).encode(part)
+    codec = codec or layout.message_kinds.vectors[kind][0]
+    chunks = list(codec.pieces(whole))
+    for index, chunk in enumerate(chunks):
+        part = values[chunk.start - whole.start : chunk.stop - whole.start]
+        payload = write(chunk, part) if write else codec.at(chunk).encode(part)
         header = Header(
             v=VERSION,
             k=kind,
             r=round,
             i=index,
-            n=len(pieces),
+            n=len(chunks),
             a=whole.start,
             b=whole.stop,
             f=layout.fingerprint,
             c=codec.name,
             x=extras if extras and index == 0 else {},
-            z=bytes(SUM_BYTES),
+            z=bytes(CHECKSUM_BYTES),
         )
         yield encode_header(header, payload), payload
 
@@ -66,15 +66,17 @@ def encode_fields(layout: Layout, kind: str, round: int, fields: dict[str, Any])
         ValueError: the map is larger than 64 KiB.
     """
     payload = pack_fields(kind, fields)
-    header = Header(v=VERSION, k=kind, r=round, i=0, n=1, a=0, b=0, f=layout.fingerprint, c="map", z=bytes(SUM_BYTES))
+    header = Header(
+        v=VERSION, k=kind, r=round, i=0, n=1, a=0, b=0, f=layout.fingerprint, c="map", z=bytes(CHECKSUM_BYTES)
+    )
     return [(encode_header(header, payload), payload)]
 
 
-def read_back(entries: list[tuple[bytes, Buffer]], codec: Codec, size: int) -> np.ndarray:
+def decode_own_entries(entries: list[tuple[bytes, Buffer]], codec: Codec, size: int) -> np.ndarray:
     """Decode this worker's own entries into float32 (size,), for rules in which all workers apply the same values."""
     decoded = np.empty(size, dtype=np.float32)
-    for piece, (_, payload) in zip(codec.pieces(Slice(0, size)), entries, strict=True):
-        codec.at(piece).decode(payload, decoded[piece.start : piece.stop])
+    for chunk, (_, payload) in zip(codec.pieces(Slice(0, size)), entries, strict=True):
+        codec.at(chunk).decode(payload, decoded[chunk.start : chunk.stop])
     return decoded
 
 
@@ -87,7 +89,7 @@ def encode_state(
         vectors: float32 vectors by name, with the layout's kinds and sizes.
         extras: scalars to send with them.
     """
-    more: dict[str, float] | None = dict(extras)
+    unsent_extras: dict[str, float] | None = dict(extras)
     for name, vector in vectors.items():
-        yield from encode_vector(layout, name, round, Slice(0, vector.size), vector, extras=more)
-        more = None
+        yield from encode_vector(layout, name, round, Slice(0, vector.size), vector, extras=unsent_extras)
+        unsent_extras = None

@@ -13,7 +13,7 @@ from peers.types import Buffer, StreamEntry
 VERSION = 5
 MAX_HEADER_BYTES = 4 * 1024
 MAX_ROUND = 2**48
-SUM_BYTES = 4
+CHECKSUM_BYTES = 4
 
 
 class Header(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True, kw_only=True):
@@ -50,8 +50,8 @@ decode_header = msgspec.msgpack.Decoder(Header).decode
 
 def encode_header(header: Header, payload: Buffer) -> bytes:
     """Serialise a header, with `z` set to the checksum of the header and the payload."""
-    body = _pack_header(header)[:-SUM_BYTES]
-    return body + checksum(payload, checksum(body)).to_bytes(SUM_BYTES, "big")
+    body = _pack_header(header)[:-CHECKSUM_BYTES]
+    return body + checksum(payload, checksum(body)).to_bytes(CHECKSUM_BYTES, "big")
 
 
 def is_chunk(entry: StreamEntry) -> bool:
@@ -65,10 +65,13 @@ def is_chunk(entry: StreamEntry) -> bool:
 def is_intact(entry: StreamEntry) -> bool:
     """Whether an entry matches its checksum, and so arrived intact, even if it is not a valid message."""
     packed = bytes(entry.header)
-    return checksum(entry.payload, checksum(packed[:-SUM_BYTES])).to_bytes(SUM_BYTES, "big") == packed[-SUM_BYTES:]
+    return (
+        checksum(entry.payload, checksum(packed[:-CHECKSUM_BYTES])).to_bytes(CHECKSUM_BYTES, "big")
+        == packed[-CHECKSUM_BYTES:]
+    )
 
 
 def has_valid_checksum(header: Header, packed: Buffer, payload: Buffer) -> bool:
     """Whether a decoded header's checksum matches its bytes and the payload."""
-    expected = checksum(payload, checksum(packed[:-SUM_BYTES])).to_bytes(SUM_BYTES, "big")
-    return header.z == expected == packed[-SUM_BYTES:]
+    expected = checksum(payload, checksum(packed[:-CHECKSUM_BYTES])).to_bytes(CHECKSUM_BYTES, "big")
+    return header.z == expected == packed[-CHECKSUM_BYTES:]

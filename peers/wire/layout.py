@@ -28,14 +28,14 @@ class Layout(Protocol):
         """An 8-byte hash of the vector layout and the settings that must agree."""
 
     @property
-    def carried(self) -> Kinds:
+    def message_kinds(self) -> Kinds:
         """The kinds of messages of this run."""
 
     def allows(self, kind: str, round: int, whole: Slice) -> bool:
         """Whether a vector of this kind and round may cover that slice."""
 
 
-def payloads_of(size: int, codec: Codec) -> list[int]:
+def payload_sizes(size: int, codec: Codec) -> list[int]:
     """Return the payload size of each entry of a vector with `size` values."""
     return [codec.at(piece).encoded_bytes(piece.size) for piece in codec.pieces(Slice(0, size))]
 
@@ -58,7 +58,7 @@ class WholeVectors:
     common_maps: ClassVar[frozenset[str]] = frozenset()
 
     @cached_property
-    def carried(self) -> Kinds:
+    def message_kinds(self) -> Kinds:
         return Kinds({kind: (codec,) for kind, (_, codec) in self.kinds.items()}, self.common_maps | self.maps)
 
     def allows(self, kind: str, round: int, whole: Slice) -> bool:
@@ -67,7 +67,7 @@ class WholeVectors:
 
     def entries(self, kind: str) -> int:
         """Return the number of entries in one message of this kind."""
-        return len(payloads_of(*self.kinds[kind]))
+        return len(payload_sizes(*self.kinds[kind]))
 
     def payload_bytes(self, kind: str) -> int:
         """Return the payload size of one message of this kind."""
@@ -75,8 +75,8 @@ class WholeVectors:
 
     @cached_property
     def _payloads(self) -> dict[str, int]:
-        return {kind: sum(payloads_of(size, codec)) for kind, (size, codec) in self.kinds.items()}
+        return {kind: sum(payload_sizes(size, codec)) for kind, (size, codec) in self.kinds.items()}
 
     def largest_payload_bytes(self) -> int:
         """The largest payload of any entry, for sizing reads."""
-        return max([MIN_PAYLOAD_BYTES, *(max(payloads_of(*kind)) for kind in self.kinds.values())])
+        return max([MIN_PAYLOAD_BYTES, *(max(payload_sizes(*kind)) for kind in self.kinds.values())])

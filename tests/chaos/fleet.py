@@ -22,7 +22,7 @@ import redis
 from safetensors.numpy import load_file
 
 from degan.storage.runs.lines import read_lines
-from peers.chaos.faults import VARIABLE, Fault, Faults
+from peers.chaos.faults import ENV_VARIABLE, Fault, Faults
 from tests.chaos.nodes import Node
 from tests.support.proxy import Link, Network
 from tests.support.workers import Worker, read_text, wait_for
@@ -187,7 +187,7 @@ class Fleet:
         if self._pace > 1 and not any(fault.action == "slow" and fault.step is None for fault in mine):
             kept.insert(0, f"w{number}:slow:{self._pace:g}")
         # With a thread for each core, torch's threads of several workers wait for each other most of the time.
-        environment = {VARIABLE: ", ".join(kept), "OMP_NUM_THREADS": "1"}
+        environment = {ENV_VARIABLE: ", ".join(kept), "OMP_NUM_THREADS": "1"}
         incarnation = Command(line, log, environment) if self._by_command else Worker(line, log, **environment)
         self.incarnations[number].append(incarnation)
         return incarnation

@@ -83,8 +83,8 @@ def values_of(test):
 def samples_at(home, root, is_chosen):
     """A site's samples, chosen by the history of a worker and the sample's digest."""
     inputs, labels = Site(root).tensors
-    record = history.of_home(home)
-    chosen = [is_chosen(record, history.hashed(one.numpy().tobytes())) for one in inputs]
+    record = history.load_for_worker(home)
+    chosen = [is_chosen(record, history.short_hash(one.numpy().tobytes())) for one in inputs]
     return inputs[chosen], labels[chosen]
 
 
@@ -107,7 +107,7 @@ def test_a_test_site_changes_nothing_and_tests_the_final_model_on_all_its_data(s
 
 
 def test_each_lone_model_is_tested_at_every_site(study):
-    found = model_tests.matrix({str(n): model_tests.read(study / f"w{n}") for n in range(3)})
+    found = model_tests.build_matrix({str(n): model_tests.read(study / f"w{n}") for n in range(3)})
     assert (found.owners, found.sites, found.conflicts, len(found.cells)) == (["0", "1"], ["0", "1", "2"], [], 6)
     for (owner, site), test in found.cells.items():
         root = ["1:80", "2:80", "3:30"][int(site)]
@@ -181,8 +181,8 @@ def test_a_new_sample_of_a_trained_patient_is_left_out(study, tmp_path):
         site.who[80:90] = np.arange(10)
         return site
 
-    used = history.of_home(study / "w0").used
-    is_used = [history.hashed(one.numpy().tobytes()) in used for one in Site("1:20").tensors[0][::2]]
+    used = history.load_for_worker(study / "w0").used
+    is_used = [history.short_hash(one.numpy().tobytes()) in used for one in Site("1:20").tensors[0][::2]]
     assert len(read_for(study, tmp_path / "run", "1:90", one_patient_more).read("test")) == 8 + is_used.count(False)
 
 
@@ -221,9 +221,9 @@ def test_a_grid_over_folds_gives_the_accuracy_of_the_pooled_predictions(tmp_path
     assert (row.cases, row.is_complete, row.mean) == (42, True, pytest.approx(right / 42))
 
     # More data would change the folds, but a resumed run keeps the part of each sample.
-    before = history.of_home(run / "w0")
+    before = history.load_for_worker(run / "w0")
     train(run, ["1:61"], resume=True, data={"folds": 2, "fold": 1}, mode={"name": "local"}, run={"steps": 5})
-    assert set(before.entries) < set(history.of_home(run / "w0").entries)
+    assert set(before.entries) < set(history.load_for_worker(run / "w0").entries)
 
 
 def of_study(run, **blocks):
@@ -234,7 +234,7 @@ def test_named_test_sites_come_last_and_send_no_weights():
     settings = of_study({"test_sites": ["b"], "cross_test": True})
     assert (settings.seats, settings.workers, settings.places) == (["a", "c", "d", "b"], 3, 4)
     assert degan.settings.changed(settings, peers=4).test_workers == [3]
-    sent = [{kind.names[0] for kind in outgoing.sent_in(settings.at_site(worker))} for worker in (0, 3)]
+    sent = [{kind.names[0] for kind in outgoing.allowed_kinds(settings.at_site(worker))} for worker in (0, 3)]
     assert {"result", "validation", "lone_model"} <= sent[0] - sent[1] and {"tests", "report"} <= sent[1]
     secure = of_study({"test_sites": ["b"]}, privacy={"secure_sum": 3})
     assert not any(outgoing.is_sent(secure.at_site(3), kind) for kind in ("tests", "metrics", "masked"))

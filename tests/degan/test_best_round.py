@@ -93,7 +93,7 @@ def test_patience_finishes_all_workers_at_one_step_and_a_resume_trains_no_more(m
     for resume in (False, True):
         run = trained(tmp_path / "run", ["3:4", "3:2"], mode, resume, patience=2, steps=50, baseline=True)
         assert [(level(run, worker, best=True), level(run, worker)) for worker in range(2)] == [(3, 5)] * 2
-        now = state.of_run(read_run(run.folder))
+        now = state.run_state(read_run(run.folder))
         assert (now.name, now.step, now.steps) == ("finished", 5, 5)
     assert "5 steps (ended early)" in text_of(run.folder)
     found = verdict.read(run.folder / "w1")

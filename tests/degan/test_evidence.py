@@ -26,7 +26,7 @@ from degan.metrics import utility
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.reports import study_table
 from degan.research.arena.cells import AVERAGED
-from degan.research.arena.claims import claims_of
+from degan.research.arena.claims import evaluate_claims
 from degan.research.arena.standings import Standings
 from degan.runtime.baseline import VerdictEvaluator
 from degan.storage.runs import choice, sites, verdict
@@ -300,7 +300,7 @@ def test_the_studys_mean_counts_each_site_with_the_studys_model_once():
     figures = np.array([[0.5, 0.9], [0.8, 0.6], [0.85, 0.8]])
     found = [site(worker, "finished", 10 ** (worker + 1), *pair) for worker, pair in enumerate(figures.tolist())]
     found.append(site(3, sites.OTHER_MODEL, 50, 0.2, 0.3))
-    table = study_table.of(sites.Study(found), Records(), degan.settings.load("smoke"))
+    table = study_table.build_table(sites.Study(found), Records(), degan.settings.load("smoke"))
     *rows, other, mean = csv.DictReader(io.StringIO(table.csv()))
 
     expected = np.vstack([figures, figures.mean(axis=0)])
@@ -318,7 +318,7 @@ def test_a_claim_holds_only_with_every_seed(ahead, outcome):
     theirs = [0.5, 0.6, 0.7]
     ours = [value + (0.2 if seed < ahead else -0.01) for seed, value in enumerate(theirs)]
     rows = [standing(name, [[one] for one in side], 10) for name, side in (("fedprox", ours), ("fedavg", theirs))]
-    (claim,) = claims_of(Standings(rows, AVERAGED, None))
+    (claim,) = evaluate_claims(Standings(rows, AVERAGED, None))
     assert claim.outcome == outcome and f"{ahead} of 3 seeds" in claim.sentence
 
 

@@ -17,7 +17,7 @@ from degan import user_code
 from degan.errors import DeviceMemoryError, UsageError
 from degan.models import custom
 from degan.training import device_memory
-from degan.training.moving import moved
+from degan.training.moving import move_to_device
 from degan.utils import backend_flags
 from degan.worker import __main__ as worker
 from tests.support import fake_device, tasks
@@ -127,7 +127,7 @@ def test_batches_of_any_structure_are_moved_and_keep_their_types(device):
     one = torch.ones(2)
     nested = Record([collections.UserDict(x=(one, 3))])
     mappings = Attributes(x=one), collections.defaultdict(list, x=one), types.MappingProxyType({"x": one})
-    record, namespace, *others = moved([nested, types.SimpleNamespace(x=one), *mappings], device)
+    record, namespace, *others = move_to_device([nested, types.SimpleNamespace(x=one), *mappings], device)
 
     assert record.inputs[0]["x"][0].device == namespace.x.device == device and record.inputs[0]["x"][1] == 3
     assert [(type(found), found["x"].device) for found in others] == [(type(given), device) for given in mappings]
@@ -172,7 +172,7 @@ def test_networks_that_do_not_fit_the_device_are_refused_in_one_line(device):
     if REAL:
         torch.get_device_module(device).set_per_process_memory_fraction(1e-6)
     fake_device.STATE.limit = 100
-    with pytest.raises(DeviceMemoryError, match=device_memory.BUILDING):
+    with pytest.raises(DeviceMemoryError, match=device_memory.BUILDING_HINT):
         tasks.set_up({"device": str(device)})
 
 
@@ -217,9 +217,9 @@ def set_flags(is_new, file):
 
 
 def take_flags(file):
-    backend_flags.take_over()
+    backend_flags.apply_inherited()
     assert torch.utils.deterministic.fill_uninitialized_memory is False
-    file.write_text(json.dumps(backend_flags.values()))
+    file.write_text(json.dumps(backend_flags.current_flags()))
 
 
 @pytest.mark.parametrize("is_new", [False, True])

@@ -80,7 +80,9 @@ def test_kept_runs_compare_as_they_did(tmp_path):
 
 def test_a_kept_run_is_evaluated(folder, capsys, monkeypatch):
     # An untrained classifier will do, because only the names of the metrics are compared.
-    monkeypatch.setattr(classifier, "obtain", lambda source: classifier.Classifier(source.sample_shape, 10).eval())
+    monkeypatch.setattr(
+        classifier, "load_or_train", lambda source: classifier.Classifier(source.sample_shape, 10).eval()
+    )
     assert evaluate.main([str(folder), "--samples", "64", "--json"]) == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     workers = config.load(folder / "experiment.yaml").workers

@@ -168,7 +168,7 @@ def test_a_local_step_waits_once_and_copies_its_batch_and_its_figures(device, na
     for one in ("cpu", device):
         setup = set_up(name, one)
         training = Training(setup.settings, setup.learner, print)
-        with setup.learner.passes.on_trial():
+        with setup.learner.passes.trial_mode():
             step(setup, training)
             with counted() as counts:
                 step(setup, training)

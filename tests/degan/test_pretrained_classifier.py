@@ -42,7 +42,7 @@ def images(tmp_path):
 
 @torch.no_grad()
 def features_of(resnet, images):
-    maps = resnet.maxpool(resnet.relu(resnet.bn1(resnet.conv1(pretrained.normalised(images)))))
+    maps = resnet.maxpool(resnet.relu(resnet.bn1(resnet.conv1(pretrained.normalise(images)))))
     stages = resnet.layer1, resnet.layer2, resnet.layer3, resnet.layer4
     return torch.cat([(maps := stage(maps)).mean(dim=(2, 3)) for stage in stages], dim=1).double().numpy()
 

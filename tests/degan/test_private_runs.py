@@ -104,8 +104,8 @@ def test_what_cannot_be_accounted_for_is_refused_by_name(change, named):
 def test_a_site_is_told_the_few_kinds_that_leave_and_keeps_its_own_budget():
     settings = config.build(experiment(budget=8))
     assert for_sites(settings).privacy.budget is None
-    assert not outgoing.without_noise(settings)
-    assert {kind.names[0] for kind in outgoing.sent_in(settings)} == {
+    assert not outgoing.describe_unnoised(settings)
+    assert {kind.names[0] for kind in outgoing.allowed_kinds(settings)} == {
         *("result", "model", "final", "progress", "hello", "lease", "round_start", "goodbye", "notice", "connection")
     }
     page = protection.page(settings)
@@ -328,8 +328,8 @@ def test_a_private_dataset_has_a_guarantee_which_a_gan_on_it_alone_inherits(site
 
 @pytest.mark.slow
 def test_sites_share_the_noise_under_a_secure_sum(sites, ledger, tmp_path, monkeypatch):
-    third, deviations, real = make(tmp_path / "site2", "dark/a.png", "dark/b.png", size=16), [], noisy_sum.deviation_of
-    monkeypatch.setattr(noisy_sum, "deviation_of", lambda *given: deviations.append(real(*given)) or deviations[-1])
+    third, deviations, real = make(tmp_path / "site2", "dark/a.png", "dark/b.png", size=16), [], noisy_sum.noise_std
+    monkeypatch.setattr(noisy_sum, "noise_std", lambda *given: deviations.append(real(*given)) or deviations[-1])
     settings = experiment([*sites, third], GENERATOR, epsilon=200, secure_sum="all", colluders=1)
     settings["run"] |= {"steps": 5, "checkpoint_every": 0}
     run = degan.train(settings, out=tmp_path / "run", processes=False)

@@ -52,7 +52,9 @@ def test_a_run_of_an_earlier_version_is_drawn_exported_and_reported(run, tmp_pat
 
 def test_a_run_of_an_earlier_version_is_measured_and_its_settings_are_known(run, monkeypatch, capsys):
     # An untrained classifier will do, because no figure is compared.
-    monkeypatch.setattr(classifier, "obtain", lambda source: classifier.Classifier(source.sample_shape, 10).eval())
+    monkeypatch.setattr(
+        classifier, "load_or_train", lambda source: classifier.Classifier(source.sample_shape, 10).eval()
+    )
     assert evaluate.main([str(run), "--worker", "0", "--samples", "64", *code_of(run)]) == 0
     assert len(capsys.readouterr().out.splitlines()) >= 3
     assert read_run(run).experiment is not None

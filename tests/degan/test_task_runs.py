@@ -142,7 +142,7 @@ def test_model_is_the_network_only_where_there_is_no_other(text, expected, tmp_p
     (code := tmp_path / "my.py").write_text(text)
     user_code.use(str(code))
     assert code_option.overrides(str(code))[0] == expected
-    assert (user_code.optional("model") is not None) == expected.endswith("task")
+    assert (user_code.optional_part("model") is not None) == expected.endswith("task")
 
 
 def test_model_beside_a_classifier_is_refused(tmp_path):

@@ -126,7 +126,7 @@ def test_a_file_imports_its_neighbours_also_those_with_the_names_of_our_packages
     (tmp_path / "late.py").write_text("X = 3\n")
     user_code.use(str(tmp_path / "mine.py"))
     assert user_code.part("dataset", "")() == [[7, 8, 3]]
-    assert sys.modules["config"].LATENT == 7 and user_code.facts()["code (sha256)"]
+    assert sys.modules["config"].LATENT == 7 and user_code.code_metadata()["code (sha256)"]
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def test_the_parts_read_from_a_file_are_those_that_it_has(code, tmp_path):
     (tmp_path / "inner" / "last.py").write_text("dataset = 5")
     (tmp_path / "mine.py").write_text(code)
     user_code.use(str(tmp_path / "mine.py"))
-    assert code_option.names_in(str(tmp_path / "mine.py")) == user_code._Process.code.parts.keys()
+    assert code_option.hooks_in(str(tmp_path / "mine.py")) == user_code._Process.code.parts.keys()
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ def live(settings: config.Experiment, out: Path, resumes: bool = False) -> None:
         folder = out / f"w{worker}"
         folder.mkdir(parents=True, exist_ok=True)
         checkpoints = Checkpoints(folder / "checkpoints", settings.run.keep_checkpoints)
-        steps = checkpoints.whole_steps() if resumes else []
+        steps = checkpoints.intact_steps() if resumes else []
         Loop(all_setups[worker], modes[worker], out, checkpoints, steps, Signals(), silent).run()
 
     try:

@@ -54,14 +54,14 @@ def test_a_command_has_the_same_help_under_both_names(name, capsys):
 
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_the_function_of_a_command_takes_its_options(name):
-    given = {action.dest for action in commands.parsers()[1][name]._actions} - {"help", "quiet", "log_json"}
-    signature = inspect.signature(commands.function_of(name))
+    given = {action.dest for action in commands.build_parsers()[1][name]._actions} - {"help", "quiet", "log_json"}
+    signature = inspect.signature(commands.import_command(name))
     signature.bind(**dict.fromkeys(given | {"log", "command_line"} & signature.parameters.keys()))
 
 
 @pytest.mark.parametrize("name", ["compare", "doctor"])
 def test_a_module_takes_the_options_that_the_table_lists(name, capsys):
-    listed = set(re.findall(r"--[a-z-]+", commands.parsers()[1][name].format_usage()))
+    listed = set(re.findall(r"--[a-z-]+", commands.build_parsers()[1][name].format_usage()))
     assert len(listed) > 2 and listed <= set(re.findall(r"--[a-z-]+", help_of(launch, name, capsys)))
 
 

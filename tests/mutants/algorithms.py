@@ -9,8 +9,8 @@ MUTANTS = (
     Mutant(
         "the library's algorithm takes the place of an own one",
         "degan/settings/algorithms.py",
-        "for tag in (*in_library(), *BY_TAG, *own)}",
-        "for tag in (*own, *in_library(), *BY_TAG)}",
+        "for tag in (*library_names(), *BY_TAG, *own)}",
+        "for tag in (*own, *library_names(), *BY_TAG)}",
         f"{SETTINGS}test_an_own_algorithm_takes_the_place_of_one_of_the_library",
     ),
     Mutant(
@@ -23,15 +23,15 @@ MUTANTS = (
     Mutant(
         "an imported base is one of the file's algorithms",
         "degan/settings/algorithms.py",
-        "if one.file == path or one not in bases else None",
+        "if source.file == path or source not in bases else None",
         "if True else None",
         f"{CODE}test_an_algorithm_trains_unless_another_one_is_named",
     ),
     Mutant(
         "another default is not checked",
         "degan/settings/algorithm_fields.py",
-        "default = getattr(converted({name: given}, alone), name)",
-        "default = given",
+        "default = getattr(to_struct({name: literal}, single_field_struct), name)",
+        "default = literal",
         f"{SETTINGS}test_a_setting_that_does_not_fit_is_one_line_with_its_place",
     ),
     Mutant(
@@ -44,8 +44,8 @@ MUTANTS = (
     Mutant(
         "a class with an unknown base has no unseen attributes",
         "degan/settings/algorithm_checks.py",
-        "if None in family or read & UNSEEN:",
-        "if read & UNSEEN:",
+        "if None in hierarchy or read & DYNAMIC_ATTRIBUTE_NAMES:",
+        "if read & DYNAMIC_ATTRIBUTE_NAMES:",
         f"{SETTINGS}test_there_are_no_false_alarms",
     ),
     Mutant(

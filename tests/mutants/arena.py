@@ -25,7 +25,7 @@ MUTANTS = (
     Mutant(
         "a copy with other defaults meets no control",
         f"{ARENA}/contest.py",
-        "choice.with_values(variants.borrowed(ours, theirs))",
+        "choice.with_values(variants.control_settings(ours, theirs))",
         "choice",
         f"{TESTS}/test_fairness.py::test_a_renamed_copy_with_other_defaults_earns_no_claim",
     ),

@@ -10,7 +10,7 @@ MUTANTS = (
     Mutant(
         "a tensor with two names travels twice",
         TENSORS,
-        "tensor.is_floating_point() and id(tensor) not in known",
+        "tensor.is_floating_point() and id(tensor) not in seen_ids",
         "tensor.is_floating_point()",
         f"{OF_TENSORS}test_shared_weights_travel_once",
     ),
@@ -45,7 +45,7 @@ MUTANTS = (
     Mutant(
         "a worker has its newest checkpoint alone",
         AVERAGING,
-        "[*self._saved, self.round][-SAVED:]",
+        "[*self._saved_rounds, self.round][-MAX_SAVED_ROUNDS:]",
         "[self.round]",
         f"{TESTS}test_all_workers_go_on_from_their_own_checkpoints",
     ),

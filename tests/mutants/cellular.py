@@ -22,8 +22,8 @@ MUTANTS = (
     Mutant(
         "a child replaces an equally fit parent",
         POPULATION,
-        "child if its < mine else old",
-        "child if its <= mine else old",
+        "child if child_loss < old_loss else old",
+        "child if child_loss <= old_loss else old",
         f"{OF_POPULATION}test_replacement "
         f"{OF_CELLS}test_of_equally_fit_individuals_the_old_one_stays_and_a_lone_cell_has_its_tournament",
     ),
@@ -51,14 +51,14 @@ MUTANTS = (
     Mutant(
         "a worse mixture takes the place of a better one",
         MIXTURE,
-        "if found < best or math.isnan(best):",
-        "if found > best or math.isnan(best):",
+        "if new_score < best or math.isnan(best):",
+        "if new_score > best or math.isnan(best):",
         f"{OF_MIXTURE}test_evolution_finds_the_weights_and_never_gets_worse",
     ),
     Mutant(
         "the samples of a mixture do not add up",
         MIXTURE,
-        "[: total - found.sum()]",
+        "[: total - rounded.sum()]",
         "[: 0]",
         f"{OF_MIXTURE}test_counts_by_largest_remainder",
     ),

@@ -10,8 +10,8 @@ MUTANTS = (
     Mutant(
         "a generator that takes labels gets another class",
         "degan/models/conditional.py",
-        "encoded(self.encoding, labels, self.classes, latents)",
-        "encoded(self.encoding, labels * 0, self.classes, latents)",
+        "encode_labels(self.encoding, labels, self.classes, latents)",
+        "encode_labels(self.encoding, labels * 0, self.classes, latents)",
         f"{FORMS}::test_networks_that_take_labels_get_them_and_no_more_parameters",
     ),
     Mutant(

@@ -36,8 +36,8 @@ MUTANTS = (
     Mutant(
         "every epoch has the same order",
         "degan/data/shard.py",
-        "[self._seed, self._worker, epoch, _PURPOSE]",
-        "[self._seed, self._worker, 0, _PURPOSE]",
+        "[self._seed, self._worker, epoch, _RNG_STREAM]",
+        "[self._seed, self._worker, 0, _RNG_STREAM]",
         "tests/degan/data/test_training_data.py::test_every_epoch_every_worker_and_every_seed_has_an_order_of_its_own",
     ),
     Mutant(
@@ -50,8 +50,8 @@ MUTANTS = (
     Mutant(
         "what a folder holds out is trained on as well",
         "degan/data/folder/parts.py",
-        "if its == is_test]",
-        "if its or not is_test]",
+        "if in_test == is_test]",
+        "if in_test or not is_test]",
         "tests/degan/data/test_parts.py::test_of_an_undivided_folder_the_smallest_hashes_of_each_class_are_held_out",
     ),
     Mutant(
@@ -71,8 +71,8 @@ MUTANTS = (
     Mutant(
         "equal samples are apart by a rounding",
         "degan/metrics/kid_precision_recall.py",
-        "ROUNDING = 1e-13",
-        "ROUNDING = 0",
+        "ROUNDING_TOLERANCE = 1e-13",
+        "ROUNDING_TOLERANCE = 0",
         f"{ODD}::test_a_sample_that_is_there_many_times_is_near_its_equals",
     ),
     Mutant(
@@ -85,28 +85,28 @@ MUTANTS = (
     Mutant(
         "the classifier learns from the test part",
         EVALUATE,
-        "classifier.obtain(train)",
-        "classifier.obtain(test)",
+        "classifier.load_or_train(train)",
+        "classifier.load_or_train(test)",
         "tests/degan/metrics/test_evaluator.py::test_the_classifier_learns_from_the_training_part_and_only_that",
     ),
     Mutant(
         "generate shows the raw generator",
         SAVED,
-        'below("ema.",',
-        'below("generator.",',
+        'strip_prefix("ema.",',
+        'strip_prefix("generator.",',
         GENERATED,
     ),
     Mutant(
         "a rest of a few latents is a draw of its own",
         SAVED,
-        "count < _BATCH + 16",
-        "count <= _BATCH",
+        "count < _BATCH_SIZE + 16",
+        "count <= _BATCH_SIZE",
         "tests/degan/storage/artifacts/test_samples.py::test_batches_are_one_draw_of_all_latents",
     ),
     Mutant(
         "pictures that were moved before an interrupt stay",
         "degan/storage/artifacts/samples.py",
-        "            _undo_moves(Path(hidden), path, names())\n",
+        "            _undo_moves(Path(staging), path, names())\n",
         "",
         "tests/degan/storage/artifacts/test_samples.py::test_an_interrupt_while_pictures_are_moved_takes_all_back",
     ),

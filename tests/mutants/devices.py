@@ -18,7 +18,7 @@ MUTANTS = (
     Mutant(
         "accumulated gradients are summed",
         "degan/training/accumulation.py",
-        "torch.div(total, len(found), out=gradient)",
+        "torch.div(total, len(batch_metrics), out=gradient)",
         "gradient.copy_(total)",
         f"{PASSES}test_accumulated_batches_are_one_large_batch",
     ),

@@ -38,8 +38,8 @@ MUTANTS = (
     Mutant(
         "a masked batch has the classes of all",
         MAKERS,
-        "first.classes if isinstance(self._who, Cycle) and self._who.mask else self._known",
-        "self._known",
+        "first.classes if is_masked else self._known_classes",
+        "self._known_classes",
         f"{OF_STAGES}test_a_masked_batch_has_the_classes_of_its_teacher",
     ),
     Mutant(
@@ -59,15 +59,15 @@ MUTANTS = (
     Mutant(
         "a worker keeps its own weights as they were before the codec",
         BUNDLES,
-        "parts[name] = round_off(self._codec, parts[name])",
+        "parts[name] = round_trip(self._codec, parts[name])",
         "pass",
         f"{OF_MODE}test_every_student_has_the_same_bundles_and_becomes_the_same",
     ),
     Mutant(
         "a student waits for dead workers until the deadline",
         BUNDLES,
-        "(is_over or are_gone) and there >= enough",
-        "is_over and there >= enough",
+        "(is_overdue or are_gone) and arrived >= quorum",
+        "is_overdue and arrived >= quorum",
         f"{OF_MODE}test_a_worker_that_dies_while_it_teaches_is_not_awaited_for_ever",
     ),
     Mutant(

@@ -18,7 +18,7 @@ MUTANTS = (
     Mutant(
         "batches of one case pass for a mean over cases",
         WHOLE,
-        "if self._holds_for_pairs(key, values, stream)}",
+        "if self._holds_for_pairs(key, values, batches)}",
         "if len(values)}",
         ALL_CASES,
     ),
@@ -74,8 +74,8 @@ MUTANTS = (
     Mutant(
         "a round wins because a hard site is absent",
         CHOICE,
-        "[one for one in some if one.worker in common]",
-        "some",
+        "[one for one in group if one.worker in common]",
+        "group",
         ABSENT,
     ),
     Mutant("the patience lasts one round longer", CHOICE, "stale >= patience", "stale > patience", ABSENT),
@@ -89,15 +89,15 @@ MUTANTS = (
     Mutant(
         "the validation part is also trained on",
         VALIDATION,
-        "rest = train.subset(np.flatnonzero(~is_valid))",
-        "rest = train",
+        "train_subset = train.subset(np.flatnonzero(~is_valid))",
+        "train_subset = train",
         f"{V}a_share_is_held_out_by_patient_and_the_test_part_stays",
     ),
     Mutant(
         "a warm start validates on what it was trained on",
         VALIDATION,
-        "history.of_run(data) or history.of_ancestor(data)",
-        "history.of_run(data)",
+        "history.load_for_run(data) or history.load_for_ancestor(data)",
+        "history.load_for_run(data)",
         f"{V}a_warm_start_validates_on_nothing_that_was_trained_on",
     ),
 )

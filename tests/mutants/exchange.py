@@ -20,7 +20,7 @@ MUTANTS = (
     Mutant(
         "an attacker keeps its runaway weights",
         "degan/runtime/on_all/runner.py",
-        "np.copyto(together, honest, where=~(np.abs(together) < RUNAWAY))",
+        "np.copyto(combined, honest, where=~(np.abs(combined) < MAX_HONEST_WEIGHT))",
         "pass",
         f"{RUNNER_TEST}an_attacker_sends_the_attack_in_place_of_its_step_and_does_not_run_away",
     ),
@@ -34,8 +34,8 @@ MUTANTS = (
     Mutant(
         "own delayed: the mean is over n - 1",
         GRADIENTS,
-        "share = np.float32(1 / max(1, len(terms)) if self._is_mean else 1)",
-        "share = np.float32(1 / max(1, len(terms) - 1) if self._is_mean else 1)",
+        "scale = np.float32(1 / max(1, len(terms)) if self._is_mean else 1)",
+        "scale = np.float32(1 / max(1, len(terms) - 1) if self._is_mean else 1)",
         f"{RULE}::test_with_own_delayed_everyone_gets_the_rounds_of_slack_rounds_ago",
     ),
     Mutant(
@@ -48,29 +48,29 @@ MUTANTS = (
     Mutant(
         "references that differ are counted and never made alike",
         PARAMETERS,
-        "                self._broken.add(part)\n",
+        "                self._diverged.add(part)\n",
         "",
         f"{WEIGHTS_INCARNATIONS}::test_references_that_differ_are_seen_and_made_alike",
     ),
     Mutant(
         "without a bound a difference of weights is shared among n - 1",
         PARAMETERS,
-        "/ np.float32(1 + max(1, sharers))",
-        "/ np.float32(max(1, sharers))",
+        "/ np.float32(1 + max(1, peer_count))",
+        "/ np.float32(max(1, peer_count))",
         f"{WEIGHTS}::test_without_a_bound_each_difference_is_shared_among_all",
     ),
     Mutant(
         "weights whose sum overflows become infinite",
         PARAMETERS,
-        "if average is None or longest * len(terms) > HUGE and not is_finite(average):",
+        "if average is None or max_norm * len(terms) > MAX_SAFE_NORM and not is_finite(average):",
         "if average is None:",
         f"{WEIGHTS_INCARNATIONS}::test_weights_whose_sum_overflows_stay_unchanged",
     ),
     Mutant(
         "a round that a cursor covers is applied once more",
         INBOX,
-        "        if received.round <= newest:\n",
-        "        if received.round < newest:\n",
+        "        if message.round <= newest:\n",
+        "        if message.round < newest:\n",
         "tests/peers/exchange/test_inbox.py::test_after_a_cursor_covered_rounds_are_replayed_and_missing_ones_counted",
     ),
     Mutant(
@@ -97,7 +97,7 @@ MUTANTS = (
     Mutant(
         "a peer dropped while a checkpoint waits shares its mean",
         EXCHANGE,
-        "            sharers = self.bound.wait(round, slack=0)\n",
+        "            contributors = self.bound.wait(round, slack=0)\n",
         "            self.bound.wait(round, slack=0)\n",
         f"{INCARNATIONS}::test_a_peer_dropped_while_a_checkpoint_awaits_it_shares_nothing",
     ),

@@ -15,32 +15,32 @@ MUTANTS = (
     Mutant(
         "samples at the floor are copies",
         "degan/storage/runs/symptoms.py",
-        "share > TIMES_FLOOR",
-        "share >= TIMES_FLOOR",
+        "share > MAX_COPY_RATIO",
+        "share >= MAX_COPY_RATIO",
         "tests/degan/storage/runs/test_symptoms.py::test_copies_are_above_twice_the_floor",
     ),
     Mutant(
         "an untrained generator has collapsed",
         "degan/storage/runs/symptoms.py",
-        ">= BEGINNING_BATCHES",
+        ">= WARMUP_BATCHES",
         ">= 0",
         "tests/degan/storage/runs/test_symptoms.py::test_classes_collapse_after_the_beginning",
     ),
     Mutant(
         "a symptom is logged again and again",
         "degan/worker/progress.py",
-        "self._reported |= {each.what for each in new}",
+        "self._reported |= {symptom.what for symptom in new}",
         "pass",
         "tests/degan/worker/test_progress.py::test_each_symptom_is_one_warning",
     ),
     Mutant(
         "the old files of a mixture go before the new list is there",
         "degan/storage/artifacts/mixture.py",
-        "        listed.append(",
-        """        for old in (folder / FOLDER).glob("[0-9]*.safetensors"):
-            if old.name != Path(name).name:
-                old.unlink()
-        listed.append(""",
+        "        entries.append(",
+        '        for old in (folder / FOLDER).glob("[0-9]*.safetensors"):\n'
+        "            if old.name != Path(name).name:\n"
+        "                old.unlink()\n"
+        "        entries.append(",
         DEATHS + "test_a_mixture_is_the_old_or_the_new_one",
     ),
     Mutant(
@@ -67,8 +67,8 @@ MUTANTS = (
     Mutant(
         "lines of a worker that went back are sorted",
         "launch/hosts/collect.py",
-        "heapq.merge(*taken, key=lambda pair: pair[0])",
-        "sorted((pair for lines in taken for pair in reversed(lines)), key=lambda pair: pair[0])",
+        "heapq.merge(*streams, key=lambda pair: pair[0])",
+        "sorted((pair for lines in streams for pair in reversed(lines)), key=lambda pair: pair[0])",
         COLLECT + "test_lines_of_a_worker_that_went_back_stay_in_their_order",
     ),
     Mutant(
@@ -116,15 +116,15 @@ MUTANTS = (
     Mutant(
         "a record has passwords",
         "degan/storage/runs/environment.py",
-        "return without_passwords(json.dumps(found, indent=2)) + ",
-        "return json.dumps(found, indent=2) + ",
+        "return without_passwords(json.dumps(info, indent=2)) + ",
+        "return json.dumps(info, indent=2) + ",
         "tests/degan/storage/runs/test_environment.py::test_no_record_has_a_password",
     ),
     Mutant(
         "a new experiment file explains other defaults",
         "launch/new.py",
-        "value = given[field.name] if is_given else _default(field)",
-        'value = given[field.name] if is_given else 1 if field.name == "slack" else _default(field)',
+        "value = values[field.name] if is_given else _default(field)",
+        'value = values[field.name] if is_given else 1 if field.name == "slack" else _default(field)',
         NEW + "test_every_commented_line_may_be_made_active",
     ),
     Mutant(
@@ -137,8 +137,8 @@ MUTANTS = (
     Mutant(
         "sums are those of the kept lines",
         "degan/storage/runs/records.py",
-        "_summed(self.lines, self._left_out)",
-        "_summed(self.lines, {})",
+        "_add_sums(self.lines, self._left_out)",
+        "_add_sums(self.lines, {})",
         LONG + "test_a_thinned_record_has_the_figures_of_all_lines",
     ),
 )

@@ -22,15 +22,15 @@ MUTANTS = (
     Mutant(
         "chebyshev has one weight for all rounds",
         RUNNER,
-        "return 2 / (2 - rho**2) if turn == 1 else 1 / (1 - rho**2 * weight / 4)",
+        "return 2 / (2 - rho**2) if iteration == 1 else 1 / (1 - rho**2 * weight / 4)",
         "return 2 / (2 - rho**2)",
         f"{TESTS}test_chebyshev_is_the_polynomial_of_the_graphs_weights",
     ),
     Mutant(
         "the noise of a seed is the same in each step",
         RELEASE,
-        '(spawn_seed(seed, "noise", self._worker, *more), step)',
-        '(spawn_seed(seed, "noise", self._worker, *more), 1)',
+        '(spawn_seed(seed, "noise", self._worker, *extra_keys), step)',
+        '(spawn_seed(seed, "noise", self._worker, *extra_keys), 1)',
         "tests/degan/test_golden.py::test_a_kept_run_goes_on_to_the_weights_of_the_undisturbed_one",
     ),
     Mutant(
@@ -50,7 +50,7 @@ MUTANTS = (
     Mutant(
         "running statistics stay with their worker",
         CHANNEL,
-        "return VectorParts(mixed, states.mix(taken, own.statistics, self._statistics))",
+        "return VectorParts(mixed, states.mix(accepted, own.statistics, self._statistics))",
         "return VectorParts(mixed, own.statistics)",
         f"{TESTS}test_running_statistics_are_averaged_with_the_weights",
     ),
@@ -99,14 +99,14 @@ MUTANTS = (
     Mutant(
         "all rounds of a step are compared with each other",
         "peers/neighbours/weighing.py",
-        "place = round % self._rounds_per_step",
-        "place = 0",
+        "round_in_step = round % self._rounds_per_step",
+        "round_in_step = 0",
         f"{TESTS}test_a_worker_with_one_neighbour_takes_its_state_in_every_round",
     ),
     Mutant(
         "a neighbour that was away may come back with any state",
         "peers/neighbours/weighing.py",
-        "norm <= steps_away * self._screen.limit(part, peer)",
+        "norm <= steps_away * self._update_filter.limit(part, peer)",
         "norm < 1e30",
         f"{RETURNS}test_a_neighbour_whose_state_is_far_too_far_away_is_banned",
     ),

@@ -10,22 +10,22 @@ MUTANTS = (
     Mutant(
         "an absent neighbour's weight is lost",
         "peers/vectors/graph.py",
-        "rest = np.where(neighbours, share - found, 0.0).sum(axis=1)",
-        "rest = np.where(neighbours & (found > 0), share - found, 0.0).sum(axis=1)",
+        "rest = np.where(neighbours, share - matrix, 0.0).sum(axis=1)",
+        "rest = np.where(neighbours & (matrix > 0), share - matrix, 0.0).sum(axis=1)",
         f"{GRAPH}test_where_two_workers_miss_each_other_the_sum_over_all_stays",
     ),
     Mutant(
         "Metropolis weights look at the smaller degree",
         "peers/vectors/graph.py",
-        "np.maximum(own, at.degrees)",
-        "np.minimum(own, at.degrees)",
+        "np.maximum(own_degrees, round_edges.degrees)",
+        "np.minimum(own_degrees, round_edges.degrees)",
         f"{GRAPH}test_metropolis_weights_of_a_star",
     ),
     Mutant(
         "readers and neighbours of a directed graph are exchanged",
         "peers/vectors/edges.py",
-        "(own + np.fromiter(",
-        "(own - np.fromiter(",
+        "(ids + np.fromiter(",
+        "(ids - np.fromiter(",
         f"{GRAPH}test_one_peer_a_round_at_growing_distances",
     ),
     Mutant(
@@ -45,15 +45,15 @@ MUTANTS = (
     Mutant(
         "a graph in pieces is taken",
         "peers/vectors/graph.py",
-        "        found = draw(random)\n        if len(edges.pieces(found)) == 1:\n",
-        "        found = draw(random)\n        if len(found):\n",
+        "        graph_edges = draw(random)\n        if len(edges.connected_components(graph_edges)) == 1:\n",
+        "        graph_edges = draw(random)\n        if len(graph_edges):\n",
         f"{GRAPH}test_a_draw_in_pieces_is_drawn_again",
     ),
     Mutant(
         "every round draws the same edges",
         "peers/vectors/graph.py",
-        "SeedSequence([seed, round, _PURPOSE])",
-        "SeedSequence([seed, 0, _PURPOSE])",
+        "SeedSequence([seed, round, _SEED_SALT])",
+        "SeedSequence([seed, 0, _SEED_SALT])",
         f"{GRAPH}test_every_worker_computes_the_same_rounds_in_any_order",
     ),
     Mutant(
@@ -66,8 +66,8 @@ MUTANTS = (
     Mutant(
         "a message passes two workers in a round",
         "peers/vectors/graph.py",
-        "            passed += 1\n        return passed\n",
-        "            passed += 1\n        return (passed + 1) // 2\n",
+        "            rounds += 1\n        return rounds\n",
+        "            rounds += 1\n        return (rounds + 1) // 2\n",
         f"{GRAPH}test_the_diameter_is_the_longest_way_of_a_message",
     ),
     Mutant(
@@ -94,8 +94,8 @@ MUTANTS = (
     Mutant(
         "a file without some workers is a graph",
         "peers/vectors/graph_file.py",
-        "    if not is_there.all():\n",
-        "    if not is_there.any():\n",
+        "    if not is_listed.all():\n",
+        "    if not is_listed.any():\n",
         f"{GRAPH}test_a_file_that_is_no_graph_is_refused_with_one_line",
     ),
 )

@@ -9,7 +9,7 @@ MUTANTS = (
     Mutant(
         "a class of photos is taken for masks",
         MASKS,
-        "kept.append(pattern)",
+        "image_patterns.append(pattern)",
         "pass",
         GUESSES + "test_ordinary_images_with_the_names_of_masks_are_samples",
     ),
@@ -37,8 +37,8 @@ MUTANTS = (
     Mutant(
         "a warm start forgets the runs before the last one",
         "degan/data/history.py",
-        "own.union(self.inherited, ",
-        "own.union(",
+        "digests.union(self.inherited, ",
+        "digests.union(",
         OVERLAP + "test_what_any_earlier_run_of_a_chain_has_trained_on_is_not_held_out",
     ),
     Mutant(

@@ -14,8 +14,8 @@ MUTANTS = (
     Mutant(
         "characters of a log are counted for its bytes",
         "launch/hosts/fleet.py",
-        'new["start"] + len(data)',
-        'new["start"] + len(data.decode("utf-8", "replace"))',
+        'chunk["start"] + len(data)',
+        'chunk["start"] + len(data.decode("utf-8", "replace"))',
         FLEET + "test_all_bytes_of_a_log_come_also_those_of_a_character_in_two_parts",
     ),
     Mutant(
@@ -28,8 +28,8 @@ MUTANTS = (
     Mutant(
         "the end of a worker's log hides the reason of its end",
         "launch/hosts/fleet.py",
-        "return self._said or super().last_lines()",
-        "return super().last_lines() or self._said",
+        "return self._last_output or super().last_lines()",
+        "return super().last_lines() or self._last_output",
         FLEET + "test_the_reason_of_a_worker_is_in_its_last_words",
     ),
     Mutant(
@@ -42,7 +42,7 @@ MUTANTS = (
     Mutant(
         "another package of the host's user stands in for one of degan's",
         "launch/hosts/boot.py",
-        "if not holds_others(folder)]",
+        "if not shadows_degan(folder)]",
         "if folder]",
         SHELLS + "test_other_packages_with_the_names_of_ours",
     ),
@@ -56,8 +56,8 @@ MUTANTS = (
     Mutant(
         "a Redis stays on its host",
         "launch/hosts/agent.py",
-        'held, deadline = [home / "redis" / "pid", *home.glob("w*.session")]',
-        'held, deadline = [*home.glob("w*.session")]',
+        'pid_files = [home / "redis" / "pid", *home.glob("w*.session")]',
+        'pid_files = [*home.glob("w*.session")]',
         RUN + "test_a_run_comes_whole_and_leaves_nothing",
     ),
 )

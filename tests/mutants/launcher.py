@@ -20,7 +20,7 @@ MUTANTS = (
     Mutant(
         "the process because of which a worker was refused is stopped",
         "launch/local/fleet.py",
-        "if self.code not in (None, FIX) else None",
+        "if self.code not in (None, USAGE_ERROR) else None",
         "if self.code is not None else None",
         "tests/launch/local/test_fleet.py::test_a_process_because_of_which_a_worker_was_refused_is_left_alone",
     ),
@@ -41,15 +41,16 @@ MUTANTS = (
     Mutant(
         "the Redis of a task ends before the other workers",
         "launch/cluster/batch.py",
-        '        _await([meeting / f"{other}.ended" for other in range(settings.places)], PART_S)\n',
+        '        _wait_for_files([rendezvous / f"{other}.ended" for other in range(settings.places)], '
+        "PEERS_EXIT_TIMEOUT_S)\n",
         "",
         "tests/launch/cluster/test_batch.py::test_the_redis_of_a_task_stays_until_the_others_have_ended",
     ),
     Mutant(
         "the launcher shows a consequence before its cause",
         "launch/local/supervise.py",
-        "(worker.code != FIX, worker.number)",
-        "(worker.code == FIX, worker.number)",
+        "(worker.code != USAGE_ERROR, worker.number)",
+        "(worker.code == USAGE_ERROR, worker.number)",
         "tests/launch/local/test_supervise.py::test_the_cause_is_shown_of_several_errors_in_one_look",
     ),
     Mutant(

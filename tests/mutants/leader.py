@@ -26,15 +26,15 @@ MUTANTS = (
     Mutant(
         "the moving average takes a round as one step",
         SHARED,
-        "self._learner.average((0, self._learner.size), more)",
+        "self._learner.average((0, self._learner.size), new_steps)",
         "self._learner.average((0, self._learner.size))",
         f"{BY_HAND}rounds_are_the_weighted_mean_of_plain_adam_steps",
     ),
     Mutant(
         "a worker outside of a cohort goes on with its own count of Adam's steps",
         SHARED,
-        "more, self.steps = max(0, steps - self.steps), steps",
-        "more = self._training.steps\n        self.steps += more",
+        "new_steps, self.steps = max(0, steps - self.steps), steps",
+        "new_steps = self._training.steps\n        self.steps += new_steps",
         f"{BY_HAND}a_worker_outside_the_cohort_goes_on_where_the_model_is",
     ),
     Mutant(
@@ -68,8 +68,8 @@ MUTANTS = (
     Mutant(
         "a slow worker finds no model of the round before",
         LAYOUT,
-        'KEPT = {"round_start": 2,',
-        'KEPT = {"round_start": 1,',
+        'KEPT_ROUNDS = {"round_start": 2,',
+        'KEPT_ROUNDS = {"round_start": 1,',
         f"{PARTS}models_are_kept_as_long_as_somebody_may_read_them",
     ),
     # --- both modes ---
@@ -97,7 +97,7 @@ MUTANTS = (
     Mutant(
         "the claims of a peer count unchecked",
         COHORT,
-        "self._peer_infos[peer] = plain_peer_info(peer_info)",
+        "self._peer_infos[peer] = valid_peer_info(peer_info)",
         "self._peer_infos[peer] = peer_info",
         f"{PARTS}the_claims_of_a_peer_are_checked_before_they_count",
     ),
@@ -111,8 +111,8 @@ MUTANTS = (
     Mutant(
         "an answer to an earlier term counts",
         "peers/rounds/rounds.py",
-        'said.get("term", term) == term',
-        'said.get("term", term) <= term',
+        'values.get("term", term) == term',
+        'values.get("term", term) <= term',
         "tests/peers/rounds/test_gathers.py::test_an_answer_that_names_another_term_is_none",
     ),
     Mutant(
@@ -133,15 +133,15 @@ MUTANTS = (
     Mutant(
         "D learns from the batch of its feedback",
         DISCRIMINATORS,
-        "fakes[(place + 1) % self.k]",
-        "fakes[place % self.k]",
+        "fakes[(position + 1) % self.k]",
+        "fakes[position % self.k]",
         f"{MD_BY_HAND}the_generator_follows_the_mean_over_those_that_answered",
     ),
     Mutant(
         "feedbacks are divided by all that were asked",
         DISCRIMINATORS,
-        "/ np.float32(len(answers)) for batch",
-        "/ np.float32(len(self.cohort)) for batch",
+        "/ np.float32(len(answers))",
+        "/ np.float32(len(self.cohort))",
         f"{MD_BY_HAND}the_generator_follows_the_mean_over_those_that_answered",
     ),
     Mutant(
@@ -154,8 +154,8 @@ MUTANTS = (
     Mutant(
         "a state of G is put one round late",
         SHARED,
-        "self._standby) == 0:\n            self._post_for_later()",
-        "self._standby) == 1:\n            self._post_for_later()",
+        "self._standby) == 0:\n            self._post_for_successors()",
+        "self._standby) == 1:\n            self._post_for_successors()",
         f"{MD_BY_HAND}the_next_leader_goes_on_from_the_newest_state_of_the_generator",
     ),
 )

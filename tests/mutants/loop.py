@@ -128,15 +128,15 @@ MUTANTS = (
     Mutant(
         "two signals of a dropped connection end the step",
         "degan/worker/process/signals.py",
-        "HANGUP_S = 1.0",
-        "HANGUP_S = 0.0",
+        "HANGUP_WINDOW_S = 1.0",
+        "HANGUP_WINDOW_S = 0.0",
         "tests/degan/worker/test_worker_incarnations.py::test_a_dropped_connection_hangs_up_more_than_once",
     ),
     Mutant(
         "a quiet worker's log is quiet too",
         "degan/utils/logs.py",
         "        self._logger.addHandler(self._file)\n",
-        "        self._logger.addHandler(self._file)\n        self._file.setLevel(self._screen.level)\n",
+        "        self._logger.addHandler(self._file)\n        self._file.setLevel(self._terminal.level)\n",
         "tests/degan/worker/test_console.py::test_quiet_leaves_out_stages_and_progress_and_the_log_has_them",
     ),
     Mutant(
@@ -156,8 +156,8 @@ MUTANTS = (
     Mutant(
         "a comparison shows the best worker's distance",
         "degan/storage/runs/facts.py",
-        "worst, lost = (max, math.inf)",
-        "worst, lost = (min, math.inf)",
+        "worst, diverged = (max, math.inf)",
+        "worst, diverged = (min, math.inf)",
         COMPARE + "test_the_row_of_a_run",
     ),
     Mutant(

@@ -20,7 +20,7 @@ MUTANTS = (
     Mutant(
         "a round without one of its entries is whole",
         BOARD,
-        " or number not in (len(entries) + 1, END + len(entries)):",
+        " or number not in (len(entries) + 1, END_MARKER + len(entries)):",
         ":",
         f"{OF_BOARDS}test_a_round_that_has_lost_an_entry_is_none",
     ),
@@ -34,8 +34,8 @@ MUTANTS = (
     Mutant(
         "a board keeps one round more than it should",
         "peers/bus/redis/writer.py",
-        "if number <= round - kept]",
-        "if number < round - kept]",
+        "if number <= round - kept_rounds]",
+        "if number < round - kept_rounds]",
         f"{OF_BOARDS}test_only_the_last_rounds_are_kept",
     ),
     Mutant(
@@ -56,14 +56,14 @@ MUTANTS = (
     Mutant(
         "who is gone is looked for again while the rest of it is read",
         READER,
-        "while self._look(SHORT_S):",
-        "while self._read(SHORT_S):",
+        "while self._read_boards(SHORT_READ_TIMEOUT_S):",
+        "while self._read(SHORT_READ_TIMEOUT_S):",
         f"{FLEET}test_workers_die_on_a_graph_that_changes_and_the_mean_of_the_others_stays",
     ),
     Mutant(
         "a worker that has ended is silent",
         "peers/neighbours/reachability.py",
-        "time_s < ENDED and ",
+        "time_s < EXIT_HEARTBEAT and ",
         "",
         "tests/peers/neighbours/test_reachability.py::test_a_worker_that_has_ended_or_never_came_is_not_silent",
     ),

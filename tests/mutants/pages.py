@@ -9,14 +9,14 @@ MUTANTS = (
     Mutant(
         "a run that has become worse is not told so",
         "degan/reports/assessment.py",
-        "if good[-1] is not last:",
+        "if near_best[-1] is not last:",
         "if False:",
         FIRST + "test_the_assessment_of_a_curve",
     ),
     Mutant(
         "a fault does not unfold the network",
         "degan/reports/sections/network.py",
-        "is_open=any(faults.of_the_workers(run))",
+        "is_open=any(faults.fault_sentences(run))",
         "is_open=False",
         FIRST + "test_a_lost_worker_unfolds_the_network_and_a_slow_one_does_not",
     ),

@@ -22,15 +22,15 @@ MUTANTS = (
     Mutant(
         "a doubtful pair is two classes",
         LAYOUT,
-        "    _refuse_doubtful(folder)\n",
+        "    _refuse_ambiguous_names(folder)\n",
         "",
         f"{TESTS}/test_layout.py::test_folders_that_could_be_a_pair_of_parts_stop",
     ),
     Mutant(
         "the validation part measures although there is a test part",
         LAYOUT,
-        "for its_role, part in tests.items() if part.filled",
-        "for its_role, part in reversed(tests.items()) if part.filled",
+        "for part_role, part in tests.items() if part.filled",
+        "for part_role, part in reversed(tests.items()) if part.filled",
         f"{TESTS}/test_layout.py::test_of_three_parts_the_third_is_for_validation",
     ),
     Mutant(
@@ -64,7 +64,7 @@ MUTANTS = (
     Mutant(
         "a file that was cut off is not decoded",
         CHECK,
-        "if must_decode or is_cut or",
+        "if must_decode or may_be_cut or",
         "if must_decode or",
         f"{TESTS}/test_check.py::test_a_damaged_picture_of_either_part_is_found_before_any_step",
     ),
@@ -78,7 +78,7 @@ MUTANTS = (
     Mutant(
         "own pictures are not turned upright",
         "degan/data/custom/sample.py",
-        "return ParsedSample(kind_of(given.mode), upright(given))",
+        "return ParsedSample(kind_of(given.mode), make_upright(given))",
         "return ParsedSample(kind_of(given.mode), given)",
         f"{TESTS}/test_own_samples.py::test_a_photograph_is_turned_as_in_a_folder",
     ),
@@ -92,8 +92,8 @@ MUTANTS = (
     Mutant(
         "the names of own classes are in the order of a map",
         "degan/data/custom/classes.py",
-        "return tuple(str(numbers[str(number)]) for number in range(len(names)))",
-        "return tuple(map(str, numbers.values()))",
+        "return tuple(str(by_index[str(number)]) for number in range(len(names)))",
+        "return tuple(map(str, by_index.values()))",
         f"{TESTS}/test_own_forms.py::test_names_of_classes_of_any_type",
     ),
     Mutant(

@@ -22,8 +22,8 @@ MUTANTS = (
     Mutant(
         "a formula reaches the spreadsheet",
         "degan/prediction/output.py",
-        "[_quoted(as_text(name)), cells",
-        "[_quoted(name), cells",
+        "[_quote(escape_cell(name)), cells",
+        "[_quote(name), cells",
         TESTS + "test_predict.py::test_cells_stay_text",
     ),
 )

@@ -45,37 +45,37 @@ MUTANTS = (
     Mutant(
         "delta without its second half",
         GAUSSIAN,
-        "found = above - height * erfcx(far / math.sqrt(2))",
-        "found = above",
+        "delta = above - height * erfcx(far / math.sqrt(2))",
+        "delta = above",
         f"{OF_GAUSSIAN}test_delta_is_the_part_of_one_density_above_the_other_one_times_e_to_the_epsilon",
     ),
     Mutant(
         "attackers forget what they have seen",
         EXPOSURE,
-        "unsure = carried @ now.keeps.T + now.drift - gain @ gain.T",
-        "unsure = carried @ now.keeps.T + now.drift",
+        "covariance = carried @ current.keeps.T + current.drift - gain @ gain.T",
+        "covariance = carried @ current.keeps.T + current.drift",
         f"{OF_EXPOSURE}test_the_filter_finds_what_the_dense_matrices_give",
     ),
     Mutant(
         "an absent worker averages all the same",
         VIEW,
-        "        weights = without(self.weights, absent)\n",
+        "        weights = disconnect(self.weights, absent)\n",
         "        weights = self.weights\n",
         f"{OF_EXPOSURE}test_the_filter_knows_who_was_absent",
     ),
     Mutant(
         "one lucky attack proves an epsilon",
         PROVEN,
-        "true = lower_limit(counts.found, counts.members, risk / 2) - delta",
-        "true = counts.found / counts.members - delta",
+        "tpr = lower_limit(counts.found, counts.members, risk / 2) - delta",
+        "tpr = counts.found / counts.members - delta",
         f"{OF_PROOFS}test_attacks_without_a_leak_prove_nothing",
     ),
     # --- what leaves a worker -----------------------------------------------------------------------
     Mutant(
         "losses leave beside the noise",
         "degan/runtime/gate.py",
-        "outgoing_fields.news_of(self._news, self._allowed)",
-        "self._news",
+        "outgoing_fields.filter_status(self._status, self._allowed)",
+        "self._status",
         f"{OF_CAPTURE}test_only_noised_vectors_differ",
     ),
     Mutant(
@@ -118,8 +118,8 @@ MUTANTS = (
     Mutant(
         "topk sends what is largest and not what has changed",
         SHARING,
-        "positions = chosen.choose(self._public - self._travelled)",
-        "positions = chosen.choose(self._public)",
+        "positions = sparse_codec.choose(self._public - self._last_sent)",
+        "positions = sparse_codec.choose(self._public)",
         f"{OF_SHARING}test_with_a_part_of_the_values_the_workers_come_together",
     ),
     Mutant(
@@ -139,7 +139,7 @@ MUTANTS = (
     Mutant(
         "choco's own copy is what it meant to send",
         SHARING,
-        "self._add(self._own, round_off(self._chosen, sent.copy()))",
+        "self._add(self._own, round_trip(self._sparse_codec, sent.copy()))",
         "self._add(self._own, difference)",
         f"{OF_SHARING}test_choco_never_moves_the_mean",
     ),

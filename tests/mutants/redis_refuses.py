@@ -32,7 +32,7 @@ MUTANTS = (
     Mutant(
         "the clients of this run count as others",
         "peers/doctor/checks.py",
-        ' and not one["name"].startswith(ours)',
+        ' and not one["name"].startswith(run_prefix)',
         "",
         "tests/peers/doctor/test_checkup.py::test_the_clients_of_others_count_and_those_of_the_run_do_not",
     ),

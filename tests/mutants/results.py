@@ -15,8 +15,8 @@ MUTANTS = (
     Mutant(
         "the study's batch size is no part of the experiment",
         "degan/storage/runs/provenance.py",
-        "digest_of([decisive, settings.security.inputs])",
-        "digest_of([decisive])",
+        "digest_of([relevant, settings.security.inputs])",
+        "digest_of([relevant])",
         RESULTS + "test_a_second_experiment_moves_the_first_aside",
     ),
     Mutant(

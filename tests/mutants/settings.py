@@ -20,15 +20,15 @@ MUTANTS = (
     Mutant(
         "a full Redis keeps the entries of a replay as if all workers needed them",
         "peers/exchange/layout.py",
-        "states(options.keep_rounds), entries(least)",
+        "states(options.keep_rounds), entries(min_rounds)",
         "states(options.keep_rounds), entries(options.keep_rounds)",
         "tests/peers/exchange/test_rules.py::test_how_many_entries_an_outbox_keeps",
     ),
     Mutant(
         "a peer that is as far ahead as the bound allows is taken for one that has lost us",
         "peers/exchange/exchange.py",
-        "options.slack + 2 + most_parts",
-        "options.slack + most_parts",
+        "options.slack + 2 + max_parts",
+        "options.slack + max_parts",
         "tests/peers/exchange/test_rules.py::test_how_far_a_peer_may_be_ahead",
     ),
     Mutant(
@@ -41,8 +41,8 @@ MUTANTS = (
     Mutant(
         "the codec need not be the same",
         "degan/settings/loading.py",
-        "PRIVATE = tuple(marked(Private))",
-        'PRIVATE = (*marked(Private), "mode.codec")',
+        "PRIVATE = tuple(marked_settings(Private))",
+        'PRIVATE = (*marked_settings(Private), "mode.codec")',
         AGREED,
     ),
     Mutant(
@@ -62,8 +62,8 @@ MUTANTS = (
     Mutant(
         "a message shows the password of a URL",
         "degan/errors.py",
-        "text = as_called(without_passwords(super().__str__()))",
-        "text = as_called(super().__str__())",
+        "text = rewrite_commands(without_passwords(super().__str__()))",
+        "text = rewrite_commands(super().__str__())",
         "tests/degan/settings/test_redis_urls.py::test_no_message_has_the_password_of_a_url",
     ),
     Mutant(
@@ -111,8 +111,8 @@ MUTANTS = (
     Mutant(
         "a site gets the fixes of an administrator",
         "peers/wording.py",
-        "_in_use[-1].fixes.get(code) or filled(template)",
-        "filled(template)",
+        "_wording_stack[-1].fixes.get(code) or fill_template(template)",
+        "fill_template(template)",
         "tests/degan/settings/test_peers_wording.py::test_an_error_has_one_code_and_the_words_of_its_reader",
     ),
     Mutant(
@@ -125,7 +125,7 @@ MUTANTS = (
     Mutant(
         "a refused worker records its error in the folder of the one that runs",
         "degan/worker/console.py",
-        "if _is_same(folder / LOG, self._stderr.stream):",
+        "if _is_same_file(folder / LOG, self._stderr.stream):",
         "if folder.is_dir():",
         "tests/degan/storage/runs/test_state.py::test_an_early_error_is_recorded_only_under_a_launcher",
     ),

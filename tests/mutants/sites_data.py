@@ -25,7 +25,7 @@ MUTANTS = (
     Mutant(
         "the hold-out ignores patients",
         PARTS,
-        '[("patient", parts.of_patients)]',
+        '[("patient", parts.group_names)]',
         '[("patient", files)]',
         HOLDOUT + "test_no_patient_is_in_both_parts",
     ),
@@ -46,15 +46,15 @@ MUTANTS = (
     Mutant(
         "the initial weights are not loaded",
         "degan/training/initial_weights.py",
-        "module.load_state_dict(fitting, strict=False)",
+        "module.load_state_dict(compatible, strict=False)",
         "pass",
         GROWTH + "test_a_new_run_starts_from_earlier_weights",
     ),
     Mutant(
         "a column that numbers the rows names the images",
         "degan/data/folder/released_rules.py",
-        '_VAGUE_FILES = ("id", "name")',
-        "_VAGUE_FILES = ()",
+        '_VAGUE_FILE_HEADERS = ("id", "name")',
+        "_VAGUE_FILE_HEADERS = ()",
         HOLDOUT + "test_lists_of_other_programs_give_each_image_its_label",
     ),
     Mutant(

@@ -24,14 +24,22 @@ FROZEN = """        self.discriminator.freeze(True)
 
 MUTANTS = (
     Mutant("D's labels are swapped", PAIR, "network(real), on_fakes(fake))", "network(fake), on_fakes(real))", STEP),
-    Mutant("D is not frozen in G's pass", PAIR, FROZEN, FROZEN.partition("\n")[2], STEP),
+    Mutant(
+        "D is not frozen in G's pass",
+        PAIR,
+        "        self.discriminator.freeze(True)\n"
+        "        try:\n"
+        "            fake_logits = self.logits(opponent or self.discriminator, fake, labels)\n",
+        "        try:\n            fake_logits = self.logits(opponent or self.discriminator, fake, labels)\n",
+        STEP,
+    ),
     Mutant("the rates are swapped", PAIR, RATES, SWAPPED, STEP),
     Mutant("a loaded count of steps is lost", OPTIMISERS, "self._step.fill_(steps)", "pass", RESUMED),
     Mutant(
         "a schedule leaves the user's optimiser alone",
         "degan/training/custom_optimiser.py",
-        "group[RATE] = rate * share",
-        "group[RATE] = rate",
+        "group[LR_KEY] = rate * lr_factor",
+        "group[LR_KEY] = rate",
         "tests/degan/training/test_task.py::test_a_schedule_scales_the_rate_of_each_group",
     ),
     Mutant(
@@ -73,8 +81,8 @@ MUTANTS = (
     Mutant(
         "a saved run shows the generator itself",
         "degan/storage/artifacts/saved.py",
-        'below("ema.",',
-        'below("generator.",',
+        'strip_prefix("ema.",',
+        'strip_prefix("generator.",',
         "tests/degan/storage/artifacts/test_shown_network.py::test_a_run_measures_draws_and_saves_the_average",
     ),
     Mutant(
@@ -87,7 +95,7 @@ MUTANTS = (
     Mutant(
         "a settled exchange keeps its own statistics",
         "degan/runtime/on_all/runner.py",
-        "self._learner.load_statistics(self._shown)",
+        "self._learner.load_statistics(self._mean_statistics)",
         "self._learner.load_statistics(own)",
         "tests/degan/training/test_step.py::test_a_synchronous_exchange_is_plain_torch_on_the_mean",
     ),
@@ -145,7 +153,7 @@ MUTANTS = (
     Mutant(
         "a replaced parameter is left alone",
         FLAT,
-        "        outputs = function(self.module, *arguments)\n        self.take_back()\n",
+        "        outputs = function(self.module, *arguments)\n        self.rebind_parameters()\n",
         "        outputs = function(self.module, *arguments)\n",
         "tests/degan/training/test_flat.py::test_a_parameter_that_forward_replaces_is_trained_as_in_plain_torch",
     ),

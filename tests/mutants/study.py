@@ -19,8 +19,8 @@ MUTANTS = (
     Mutant(
         "one wrong worker that waits ends a right one",
         "peers/session/rendezvous.py",
-        "is_over = is_late and self._begin_with is None",
-        "is_over = is_late",
+        "is_over = is_timed_out and self._begin_with is None",
+        "is_over = is_timed_out",
         SEATS + "test_wrong_workers_do_not_end_a_right_one_that_waits",
     ),
     Mutant(
@@ -40,15 +40,15 @@ MUTANTS = (
     Mutant(
         "a site runs the study's code unread",
         "launch/study/join.py",
-        "            raise UsageError(unread)\n",
+        "            raise UsageError(review_hint)\n",
         "            pass\n",
         "tests/launch/study/test_join.py::test_a_site_sees_the_code_and_names_it_before_it_runs",
     ),
     Mutant(
         "a site takes any initial weights",
         "launch/study/join.py",
-        "weights_sha256(given)) != expected:",
-        "weights_sha256(given)) == '':",
+        "weights_sha256(init_from)) != expected:",
+        "weights_sha256(init_from)) == '':",
         "tests/launch/study/test_join.py::test_a_site_needs_the_initial_weights_of_the_invitation",
     ),
     Mutant(
@@ -61,7 +61,7 @@ MUTANTS = (
     Mutant(
         "a new study takes an unmarked model",
         "degan/worker/unmarked_result.py",
-        '(setup.settings.security.study or "").startswith(STORED_STUDY)',
+        '(setup.settings.security.study or "").startswith(LEGACY_STUDY_PREFIX)',
         "setup.settings.security.study",
         "tests/degan/worker/test_unmarked_result.py::test_only_a_stored_study_with_the_same_settings_takes_it",
     ),

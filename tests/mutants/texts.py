@@ -20,14 +20,14 @@ MUTANTS = (
         "a weight of an edge is a neighbour",
         "peers/vectors/graph_file.py",
         "        return FileEdges(edges, True)\n",
-        "        return FileEdges(_edges(rows, workers, name), False)\n",
+        "        return FileEdges(_parse_adjacency(rows, workers, name), False)\n",
         GRAPH + "test_the_weights_of_edges_are_no_neighbours",
     ),
     Mutant(
         "the names of columns are read, and their places are not",
         "degan/data/movielens.py",
-        "places = named or [0, 1, 2]",
-        "places = [0, 1, 2]",
+        "columns = header or [0, 1, 2]",
+        "columns = [0, 1, 2]",
         "tests/degan/data/test_movielens.py::test_the_ratings_of_every_data_set_and_as_people_save_them",
     ),
     Mutant(

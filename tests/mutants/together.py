@@ -38,8 +38,8 @@ MUTANTS = (
     Mutant(
         "every class is calibrated on the batch of the first",
         "degan/models/class_statistics.py",
-        "_batch_of(row) for row in mix",
-        "_batch_of(mix[0]) for row in mix",
+        "_labels_for_mix(row) for row in mix",
+        "_labels_for_mix(mix[0]) for row in mix",
         f"{UNEQUAL}::test_each_class_is_drawn_as_its_site_has_trained_it",
     ),
     Mutant(

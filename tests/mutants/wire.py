@@ -35,8 +35,8 @@ MUTANTS = (
     Mutant(
         "an answer of Redis is accepted by its prefix",
         "peers/bus/redis/resp.py",
-        "            if here == len(text):\n",
-        "            if here:\n",
+        "            if available == len(text):\n",
+        "            if available:\n",
         f"{RESP}test_a_prefix_of_an_expected_reply_is_no_answer "
         f"{RESP}test_a_reply_that_only_begins_as_expected_is_read_as_any_other",
     ),
@@ -71,8 +71,8 @@ MUTANTS = (
     Mutant(
         "a trimmed mean trims one side",
         "peers/vectors/reduce.py",
-        "mean(list(rows[cut : len(vectors) - cut]))",
-        "mean(list(rows[cut:]))",
+        "mean(list(rows[trimmed : len(vectors) - trimmed]))",
+        "mean(list(rows[trimmed:]))",
         f"{ROBUST}test_a_trimmed_mean_leaves_as_many_out_at_either_end",
     ),
     Mutant(
@@ -99,29 +99,29 @@ MUTANTS = (
     Mutant(
         "a joiner takes the state of the peer that is furthest behind",
         "peers/session/rendezvous.py",
-        "helper = max(strangers, key=lambda peer: (strangers[peer].step, -peer))",
-        "helper = min(strangers, key=lambda peer: (strangers[peer].step, -peer))",
+        "helper = max(training_peers, key=lambda peer: (training_peers[peer].step, -peer))",
+        "helper = min(training_peers, key=lambda peer: (training_peers[peer].step, -peer))",
         f"{LEASES}test_the_helper_is_the_furthest_peer",
     ),
     Mutant(
         "a board lives for an hour, whatever is asked",
         "peers/bus/redis/writer.py",
-        "return every | self._lifetimes",
-        "return every",
+        "return default_ttls_s | self._custom_ttls_s",
+        "return default_ttls_s",
         "tests/peers/bus/test_redis_bus.py::test_a_board_stays_for_as_long_as_a_worker_asks",
     ),
     Mutant(
         "a question for an unfinished round brings its payload",
         "peers/bus/redis/board.py",
-        'low, last = b"%d-%d" % (sought.low, END),',
+        'low, last = b"%d-%d" % (sought.low, END_MARKER),',
         'low, last = b"%d" % sought.low,',
         f"{BOARDS}test_a_question_for_a_round_that_is_still_written_costs_no_payload",
     ),
     Mutant(
         "a fetched round may have any size",
         "peers/bus/redis/fetch.py",
-        "RoundLimits(MAX_ENTRIES, most_bytes, most_bytes)",
-        "RoundLimits(MAX_ENTRIES, most_bytes)",
+        "RoundLimits(MAX_ENTRIES, max_bytes, max_bytes)",
+        "RoundLimits(MAX_ENTRIES, max_bytes)",
         f"{BOARDS}test_a_fetched_round_has_at_most_as_many_bytes_as_the_reader_allows",
     ),
     Mutant(

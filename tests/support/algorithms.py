@@ -15,7 +15,7 @@ def experiment_of(algorithm: type, workers: int = 2, more: dict[str, Any] | None
 
     A process knows one own class at a time, as with `degan.train`.
     """
-    known = algorithms.of_class(algorithm)
+    known = algorithms.class_settings(algorithm)
     user_code.give({}, classes={algorithm.__name__: algorithm})
     values = {
         "name": "own",

@@ -31,13 +31,13 @@ def vector(worker: int, size: int = SIZE) -> np.ndarray:
 
 
 def memory_bus(hub: MemoryHub, graph: Graph, worker: int, incarnation: str = "a") -> Bus:
-    peers = sorted({*graph.acquaintances(worker), *graph.ever(worker)})
+    peers = sorted({*graph.rendezvous_peers(worker), *graph.all_neighbours(worker)})
     return hub.bus(worker, tuple(peers), f"{incarnation}{worker}")
 
 
 def redis_bus(run: str, urls: list[str], graph: Graph, worker: int, incarnation: str = "a", **more) -> Bus:
-    near = graph.acquaintances(worker)
-    later = [peer for peer in graph.ever(worker) if peer not in near]
+    near = graph.rendezvous_peers(worker)
+    later = [peer for peer in graph.all_neighbours(worker) if peer not in near]
     return RedisBus(run, worker, urls, f"{incarnation}{worker}", near, 10, 10, later=later, **more)
 
 
@@ -70,7 +70,7 @@ class Member:
         self.meeting = Rendezvous(
             *(bus, {"graph": graph.digest}, self.options, self.lines.append, self._fail),
             workers=graph.workers,
-            peers=graph.acquaintances(bus.worker),
+            peers=graph.rendezvous_peers(bus.worker),
         )
         self.states: Neighbours | None = None
         self.values = vector(bus.worker, size)

@@ -9,9 +9,9 @@ import config
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.data.splits import split
-from degan.metrics.evaluators import evaluator_of
+from degan.metrics.evaluators import create_evaluator
 from degan.research.one_shot.bundle import Bundle
-from degan.research.one_shot.parts import pair_of
+from degan.research.one_shot.parts import build_gan
 from degan.research.one_shot.stages import Stages
 from degan.research.one_shot.teachers import Teacher
 from degan.training.build import build
@@ -51,7 +51,7 @@ class World:
         source = load(settings.data, 8, "train")
         parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
         self.shards = [Shard(source, part, 1, worker, 16) for worker, part in enumerate(parts)]
-        self.evaluator = evaluator_of(settings, None, CPU, source)
+        self.evaluator = create_evaluator(settings, None, CPU, source)
         self.bundles = [self._bundle(worker, source.labels[part], steps) for worker, part in enumerate(parts)]
 
     def _bundle(self, worker, labels, steps):
@@ -60,7 +60,7 @@ class World:
             whole = (0, learner.size)
             learner.apply(whole, learner.gradients(whole, self.shards[worker].next_batch())[0])
         vectors = learner.state(["classifier", "classifier.buffers"])[0]
-        pair = pair_of(self.settings, learner, worker)
+        pair = build_gan(self.settings, learner, worker)
         if pair is not None:
             vectors |= pair.state(["ema", "ema.buffers"])[0]
         counts = tuple(np.bincount(labels, minlength=CLASSES).astype(float))

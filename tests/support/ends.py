@@ -5,7 +5,7 @@ from __future__ import annotations
 from degan.research.one_shot.bundle import FOLDER
 from degan.runtime import dispatch
 from degan.runtime.context import Context
-from degan.runtime.on_end.bundles import RECORD
+from degan.runtime.on_end.bundles import RECORD_FILE
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.lines import read_object
 from degan.worker.loop import Loop
@@ -36,14 +36,14 @@ def live(settings, out, workers=None, change=lambda worker, mode: None, tell=lam
         )
         others = tuple(other for other in range(settings.workers) if other != worker)
         modes[worker] = dispatch.runner_of(settings.mode)(
-            context, hub.bus(worker, others, f"{incarnation}-{worker}"), read_object(home / FOLDER / RECORD)
+            context, hub.bus(worker, others, f"{incarnation}-{worker}"), read_object(home / FOLDER / RECORD_FILE)
         )
         change(worker, modes[worker])
 
     def one(worker):
         checkpoints = Checkpoints(out / f"w{worker}" / "checkpoints", 2)
         try:
-            Loop(setups[worker], modes[worker], out, checkpoints, checkpoints.whole_steps(), Signals(), print).run()
+            Loop(setups[worker], modes[worker], out, checkpoints, checkpoints.intact_steps(), Signals(), print).run()
         except Killed:
             # Its lease ends.
             modes[worker].close()

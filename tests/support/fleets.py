@@ -12,7 +12,7 @@ import numpy as np
 from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus
 from peers.codecs.registry import CODECS
-from peers.exchange.auto import CHOICES, FIRST
+from peers.exchange.auto import INITIAL_PARTS, PART_COUNTS
 from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
@@ -79,8 +79,10 @@ def make_layout(
     may_be_whole: bool = False,
 ) -> ExchangeLayout:
     is_auto = parts == "auto"
-    schedule = Schedule(size, FIRST if is_auto else parts)
-    return ExchangeLayout(schedule, CODECS[codec], state_size, b"testtest", CHOICES if is_auto else (), may_be_whole)
+    schedule = Schedule(size, INITIAL_PARTS if is_auto else parts)
+    return ExchangeLayout(
+        schedule, CODECS[codec], state_size, b"testtest", PART_COUNTS if is_auto else (), may_be_whole
+    )
 
 
 def contribution(

@@ -26,7 +26,7 @@ def vectors_of(learner: Learner) -> dict[str, np.ndarray]:
 
 
 def counters_of(learner: Learner, network: str | None = None) -> Counters:
-    return learner.state(None if network is None else names.of_network(learner.sizes, network))[1]
+    return learner.state(None if network is None else names.network_vectors(learner.sizes, network))[1]
 
 
 def fill(flat: Flat, value: float, count: int | None = None) -> None:
@@ -38,22 +38,24 @@ def fill(flat: Flat, value: float, count: int | None = None) -> None:
 
 def model_of(learner: Learner, has_moments: bool = False) -> np.ndarray:
     """The vector that federated rounds send."""
-    return names.joined(learner.state(names.of_model(learner.sizes, has_moments))[0])
+    return names.concatenate(learner.state(names.model_vectors(learner.sizes, has_moments))[0])
 
 
 def load_model(learner: Learner, values: np.ndarray, has_moments: bool = False, counters: Counters | None = None):
-    learner.load(names.split(values, learner.sizes, names.of_model(learner.sizes, has_moments)), counters or {})
+    learner.load(names.split(values, learner.sizes, names.model_vectors(learner.sizes, has_moments)), counters or {})
 
 
 def network_of(learner: Learner, network: str, has_moments: bool = True) -> np.ndarray:
     """The vector that a swap of discriminators sends."""
-    return names.joined(learner.state(names.of_network(learner.sizes, network, has_moments))[0])
+    return names.concatenate(learner.state(names.network_vectors(learner.sizes, network, has_moments))[0])
 
 
 def load_network(learner: Learner, network: str, values: np.ndarray, counters: Counters, has_moments: bool = True):
-    learner.load(names.split(values, learner.sizes, names.of_network(learner.sizes, network, has_moments)), counters)
+    learner.load(
+        names.split(values, learner.sizes, names.network_vectors(learner.sizes, network, has_moments)), counters
+    )
 
 
 def average_of(learner: Learner) -> np.ndarray:
     """The moving average."""
-    return names.joined(learner.state(names.of_average(learner.sizes))[0])
+    return names.concatenate(learner.state(names.ema_vectors(learner.sizes))[0])

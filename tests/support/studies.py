@@ -183,7 +183,7 @@ class RealStudy(Study):
 
     def _at_relay(self) -> dict[str, bytes]:
         home = self.folder / "study.study"
-        access = study_folder._access(home, "marks", study_folder.read_passwords(home, "")[study_folder.MARKS])
+        access = study_folder._access(home, "marks", study_folder.read_passwords(home, "")[study_folder.MARKS_ENTRY])
         with contextlib.closing(make_client(self.url, access)) as client:
             keys = client.keys(finish_marks.PATTERN)
             found = dict(zip(map(bytes.decode, keys), client.mget(keys) if keys else [], strict=True))
@@ -268,7 +268,7 @@ class Site:
             if final_model.take(bus, self.settings, self.setup.learner, self.setup.facts) is None:
                 return None
             weights = float(self.setup.learner.parameters((0, 1))[0])
-            final_model.mark_taken(bus, self.settings, self.setup.facts, self.hold(weights))
+            final_model.mark_fetched(bus, self.settings, self.setup.facts, self.hold(weights))
             self._report(bus, round(weights), STEPS)
         return weights
 

@@ -183,7 +183,7 @@ def _act(what: str) -> None:
     elif what == "tear":
         from degan.utils import atomic
 
-        atomic._sync = lambda path: os.kill(os.getpid(), signal.SIGKILL)
+        atomic._fsync = lambda path: os.kill(os.getpid(), signal.SIGKILL)
     elif what == "term":
         os.kill(os.getpid(), signal.SIGTERM)
     elif what == "usr2":

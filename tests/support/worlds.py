@@ -131,7 +131,7 @@ FUNCTIONS_WATCHED = (
         selection.cohort_size,
         selection.weights,
     ),
-    *(lattice, mixture.evolve, population.fitness, population.tournament, population.replace, population.mutated_rate),
+    *(lattice, mixture.evolve, population.fitness, population.tournament, population.replace, population.mutate_rate),
     *(losses.discriminator_loss, losses.generator_loss, degan.settings.security.read_secrets, wire.fingerprint),
 )
 
@@ -245,7 +245,7 @@ class World:
         read = calls.noted(make_source, "read")
         calls.stand_in(sources.dataset, "dataset", lambda data: DataSet(read, "two parts", "8 bits"))
         calls.stand_in(setup.pick_device, "pick_device", lambda name, place: DEVICE)
-        calls.stand_in(classifier.obtain, "obtain", lambda train: FeatureNetwork())
+        calls.stand_in(classifier.load_or_train, "obtain", lambda train: FeatureNetwork())
         # Threads may not install signal handlers.
         patch.setattr(Signals, "install", lambda signals, is_site: None)
         keep_in_step(patch, workers)

@@ -34,21 +34,23 @@ class PartAssignment(NamedTuple):
     warnings: list[str]
 
 
-def of_given_parts(is_test: Sequence[bool], contents: Sequence[str], data: Data) -> PartAssignment:
+def assign_provided_parts(is_test: Sequence[bool], contents: Sequence[str], data: Data) -> PartAssignment:
     """Assign the samples of user-provided splits. Raises DataError if a history is damaged."""
-    before = history.of_run(data)
+    before = history.load_for_run(data)
     rules, inherited = _rules(data, before)
-    are_known = overlap.copies(contents, is_test, set(inherited))
-    left_out = [
+    are_known = overlap.mark_copies(contents, is_test, set(inherited))
+    drop_warnings = [
         f"init_from: {sum(are_known):,} of the {sum(is_test):,} test samples were trained on in the earlier run, and "
         "are left out; to test on them, start without init_from"
     ]
-    parts = [None if is_known else is_one for is_one, is_known in zip(is_test, are_known, strict=True)]
-    return PartAssignment(parts, rules, inherited, left_out * any(are_known) + _warnings(parts, contents, inherited))
+    parts = [None if is_inherited else in_test for in_test, is_inherited in zip(is_test, are_known, strict=True)]
+    return PartAssignment(
+        parts, rules, inherited, drop_warnings * any(are_known) + _warnings(parts, contents, inherited)
+    )
 
 
-def of_one_dataset(
-    tenth: Sequence[bool],
+def assign_holdout(
+    is_default_test: Sequence[bool],
     contents: Sequence[str],
     labels: Sequence[int],
     groups: Sequence[int],
@@ -57,25 +59,29 @@ def of_one_dataset(
     """Assign the samples of a single dataset. Raises DataError if a history is damaged.
 
     Args:
-        tenth: whether each sample is in the default test set, a seeded 10%; these samples come last.
+        is_default_test: whether each sample is in the default test set, a seeded 10%; these samples come last.
         groups: each sample's patient, or else its index.
     """
-    before = history.of_run(data)
+    before = history.load_for_run(data)
     rules, inherited = _rules(data, before)
     names = [b"%d" % group for group in groups]
     if rules == Rules.CURRENT and can_have_copies(contents):
-        names = overlap.joined(names, contents, set(names) if len(set(names)) < len(names) else ())
+        names = overlap.merge_groups(names, contents, set(names) if len(set(names)) < len(names) else ())
 
     is_stored = before is None and rules != Rules.CURRENT
-    fixed = _earlier_parts(None if is_stored else before or history.of_ancestor(data), contents, before is not None)
+    fixed = _earlier_parts(
+        None if is_stored else before or history.load_for_ancestor(data), contents, before is not None
+    )
     if before is None:
         known = set(inherited)
         fixed = [False if content in known else part for part, content in zip(fixed, contents, strict=True)]
 
-    tested = {name for name, is_one in zip(names, tenth, strict=True) if is_one}
-    has_divided_group = any(name in tested for name, is_one in zip(names, tenth, strict=True) if not is_one)
-    is_test = hold_out(labels, names, fixed) if has_divided_group or set(fixed) != {None} else list(tenth)
-    parts: list[bool | None] = [*(is_test if any(is_test) and not all(is_test) else tenth)]
+    test_groups = {name for name, in_test in zip(names, is_default_test, strict=True) if in_test}
+    has_divided_group = any(
+        name in test_groups for name, in_test in zip(names, is_default_test, strict=True) if not in_test
+    )
+    is_test = hold_out(labels, names, fixed) if has_divided_group or set(fixed) != {None} else list(is_default_test)
+    parts: list[bool | None] = [*(is_test if any(is_test) and not all(is_test) else is_default_test)]
     return PartAssignment(parts, rules, inherited, _warnings(parts, contents, inherited))
 
 
@@ -86,9 +92,9 @@ def can_have_copies(contents: Sequence[str]) -> bool:
 
 def _rules(data: Data, before: History | None) -> tuple[Rules, list[str]]:
     """Return the run's rules, and the digests of the samples that its initial weights were trained on."""
-    if before is None and history.first_release(data) is not None:
+    if before is None and history.first_release_info(data) is not None:
         return Rules.GUESSED, []
-    return Rules.CURRENT if before is None else before.version, history.inherited(data, before)
+    return Rules.CURRENT if before is None else before.version, history.inherited_digests(data, before)
 
 
 def _earlier_parts(earlier: History | None, contents: Sequence[str], is_resumed: bool) -> list[bool | None]:
@@ -100,8 +106,8 @@ def _earlier_parts(earlier: History | None, contents: Sequence[str], is_resumed:
         parts[entry.content].append(entry.is_test)
     was_test = [parts[content].pop() if parts.get(content) else None for content in contents]
     # Randomly augmented samples cannot be matched; a resumed run of such data used the default test set.
-    is_lost = is_resumed and 2 * (len(was_test) - was_test.count(None)) < len(earlier.entries)
-    return [None] * len(contents) if is_lost else was_test
+    is_unmatched = is_resumed and 2 * (len(was_test) - was_test.count(None)) < len(earlier.entries)
+    return [None] * len(contents) if is_unmatched else was_test
 
 
 def _warnings(parts: Sequence[bool | None], contents: Sequence[str], inherited: Sequence[str]) -> list[str]:

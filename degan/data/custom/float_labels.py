@@ -15,17 +15,17 @@ from degan import user_code
 from degan.errors import UsageError
 
 
-def is_usable(take: Callable[[], Any]) -> bool:
+def loss_accepts(take: Callable[[], Any]) -> bool:
     """Whether the user's loss, in either signature, works for their classifier on the batch that `take` returns."""
-    loss = user_code.optional("loss")
-    with user_code.same_numbers(), torch.no_grad(), contextlib.suppress(UsageError):
+    loss = user_code.optional_part("loss")
+    with user_code.fixed_seed(), torch.no_grad(), contextlib.suppress(UsageError):
         batch = take()
         network = user_code.made("classifier", "classifier.name")
         if not isinstance(network, torch.nn.Module):
             return False
         network.eval()
-        for form in (lambda: loss(network(batch[0]), batch[1]), lambda: loss(network, batch)):
+        for call_loss in (lambda: loss(network(batch[0]), batch[1]), lambda: loss(network, batch)):
             with contextlib.suppress(UsageError):
-                user_code.call("loss", form)
+                user_code.call("loss", call_loss)
                 return True
     return False

@@ -27,13 +27,13 @@ from degan.data.holdout import hold_out
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import NONE
 
-SAMPLES = ("image", "images", "img", "imgs", "picture", "pictures", "pixel_values", "pixels", "sample", "data", "x")
-LABELS = ("label", "labels", "target", "targets", "class", "category", "fine_label", "coarse_label", "y")
-LABEL = "label"
-TESTS = ("test", "validation", "valid", "val")
-WANTED = "a dataset with __len__ and __getitem__, (images, labels), or a pair of these, (train, test)"
-NAME_THE_PARTS = 'expected one, (train, test), or {"train": ..., "valid": ..., "test": ...}'
-_HELD_OUT = 0.1
+SAMPLE_KEYS = ("image", "images", "img", "imgs", "picture", "pictures", "pixel_values", "pixels", "sample", "data", "x")
+LABEL_KEYS = ("label", "labels", "target", "targets", "class", "category", "fine_label", "coarse_label", "y")
+DEFAULT_LABEL_KEY = "label"
+TEST_KEYS = ("test", "validation", "valid", "val")
+EXPECTED_FORMS = "a dataset with __len__ and __getitem__, (images, labels), or a pair of these, (train, test)"
+EXPECTED_PARTS = 'expected one, (train, test), or {"train": ..., "valid": ..., "test": ...}'
+_TEST_FRACTION = 0.1
 _SEED = 20251
 
 
@@ -63,27 +63,25 @@ def datasets_of(given: Any, column: str | None = None) -> list[Any]:
     Raises:
         UsageError: the data is in none of the forms above.
     """
-    given = by_parts(given) if isinstance(given, Mapping) else given
+    given = group_by_part(given) if isinstance(given, Mapping) else given
     if isinstance(given, Mapping) and "train" in given:
-        tests = [given[name] for name in TESTS if given.get(name) is not None]
-        return [_dataset(part, column) for part in (given["train"], *tests[:1])]
+        tests = [given[name] for name in TEST_KEYS if given.get(name) is not None]
+        return [_to_dataset(part, column) for part in (given["train"], *tests[:1])]
     # `random_split` returns a list. Two items are too few to train on, so a list of two also counts as a pair.
     if isinstance(given, tuple | list) and len(given) == 2 and _fields(given) is None:
         first, second = given
         if second is None:
-            return [_dataset(first, column)]
+            return [_to_dataset(first, column)]
         if not are_labels(first, second) and not (is_item(first) and is_item(second)):
-            return [_dataset(first, column), _dataset(second, column)]
+            return [_to_dataset(first, column), _to_dataset(second, column)]
     if isinstance(given, tuple | list) and given and _is_dataset(given[0]):
         if len(given) == 1:
             return [given[0]]
-        raise UsageError(f"your data has {len(given)} datasets; {NAME_THE_PARTS}")
-    return [_dataset(given, column)]
+        raise UsageError(f"your data has {len(given)} datasets; {EXPECTED_PARTS}")
+    return [_to_dataset(given, column)]
 
 
-def numbers_of_parts(
-    datasets: Sequence[Any], patients: Sequence[np.ndarray] | None = None
-) -> list[tuple[Any, np.ndarray]]:
+def part_indices(datasets: Sequence[Any], patients: Sequence[np.ndarray] | None = None) -> list[tuple[Any, np.ndarray]]:
     """Return the dataset and item indices of the training and test sets. A single dataset holds out a seeded 10%.
 
     Args:
@@ -103,13 +101,13 @@ def numbers_of_parts(
     order = np.random.default_rng(_SEED).permutation(len(datasets[0]))
     if 0 < len(order) < 3:
         raise DataError(f"your dataset has {len(order)} samples, too few to hold out a test part; it needs at least 3")
-    held_out = max(2, round(_HELD_OUT * len(order)))
-    return [(datasets[0], np.sort(numbers)) for numbers in (order[held_out:], order[:held_out])]
+    test_count = max(2, round(_TEST_FRACTION * len(order)))
+    return [(datasets[0], np.sort(indices)) for indices in (order[test_count:], order[:test_count])]
 
 
-def by_parts(given: Mapping[Any, Any]) -> Mapping[Any, Any]:
+def group_by_part(given: Mapping[Any, Any]) -> Mapping[Any, Any]:
     """Convert npz-style `{"x_train": x, "y_train": y, ...}` to `{"train": {"x": x, "y": y}, ...}`."""
-    by_split: dict[str, dict[str, Any]] = {part: {} for part in ("train", *TESTS)}
+    by_split: dict[str, dict[str, Any]] = {part: {} for part in ("train", *TEST_KEYS)}
     for name in map(str, given):
         # Only the first match counts: "val" is also in "x_valid" and in "pixel_values_train".
         part = next((part for part in by_split if part in name), name)
@@ -118,26 +116,26 @@ def by_parts(given: Mapping[Any, Any]) -> Mapping[Any, Any]:
     return {part: columns for part, columns in by_split.items() if columns} if by_split["train"] else given
 
 
-def _dataset(given: Any, column: str | None = None) -> Any:
+def _to_dataset(data: Any, column: str | None = None) -> Any:
     """Convert to a single dataset. Raises UsageError."""
-    if isinstance(given, str | Path):
+    if isinstance(data, str | Path):
         fix = "for a folder of images set data: {name: folder, root: ...}"
-        raise UsageError(f"your data is the path {given}, not a dataset; {fix}")
-    if hasattr(given, "iloc"):  # pandas: `[]` does not index rows
-        if set(getattr(given, "columns", ())) & set(LABELS):
+        raise UsageError(f"your data is the path {data}, not a dataset; {fix}")
+    if hasattr(data, "iloc"):  # pandas: `[]` does not index rows
+        if set(getattr(data, "columns", ())) & set(LABEL_KEYS):
             raise UsageError("your data is a table with labels among its columns; return two arrays, (samples, labels)")
-        return given.to_numpy()
-    columns = _fields(given)
+        return data.to_numpy()
+    columns = _fields(data)
     if columns is not None and 0 not in list(columns):  # h5py rejects an integer key, so test a list
-        samples, labels = _named(columns, "your data", column)
+        samples, labels = _sample_and_label(columns, "your data", column)
         if labels is None:
-            return _dataset(samples)
-        return PairedColumns(_dataset(samples), _dataset(labels), columns)
-    if isinstance(given, tuple | list) and len(given) == 2 and are_labels(*given):
-        return PairedColumns(_dataset(given[0]), _dataset(given[1]))
-    if not (hasattr(given, "__getitem__") and hasattr(given, "__len__")) or _shape(given) == ():
-        raise UsageError(f"your dataset is a {type(given).__name__}; expected {WANTED}")
-    return given
+            return _to_dataset(samples)
+        return PairedColumns(_to_dataset(samples), _to_dataset(labels), columns)
+    if isinstance(data, tuple | list) and len(data) == 2 and are_labels(*data):
+        return PairedColumns(_to_dataset(data[0]), _to_dataset(data[1]))
+    if not (hasattr(data, "__getitem__") and hasattr(data, "__len__")) or _shape(data) == ():
+        raise UsageError(f"your dataset is a {type(data).__name__}; expected {EXPECTED_FORMS}")
+    return data
 
 
 def split_item(item: Any, column: str | None = None) -> tuple[Any, Any]:
@@ -148,36 +146,38 @@ def split_item(item: Any, column: str | None = None) -> tuple[Any, Any]:
     """
     fields = None if type(item) is tuple else _fields(item)
     if fields is not None:
-        return _named(fields, "it", column)
+        return _sample_and_label(fields, "it", column)
     if isinstance(item, tuple | list) and item and not _is_number(item[0]):
         return item[0], item[1] if len(item) > 1 else None
     return item, None
 
 
-def _fields(given: Any) -> Mapping[Any, Any] | None:
+def _fields(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields of a mapping, dataclass or named tuple by name; None for anything else."""
-    if isinstance(given, Mapping):
-        return given
-    if dataclasses.is_dataclass(given) and not hasattr(given, "__getitem__"):
-        return {field.name: getattr(given, field.name) for field in dataclasses.fields(given)}
-    return given._asdict() if set(getattr(given, "_fields", ())) & set(SAMPLES) else None
+    if isinstance(value, Mapping):
+        return value
+    if dataclasses.is_dataclass(value) and not hasattr(value, "__getitem__"):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    return value._asdict() if set(getattr(value, "_fields", ())) & set(SAMPLE_KEYS) else None
 
 
-def _named(fields: Mapping[Any, Any], whose: str, column: str | None) -> tuple[Any, Any]:
+def _sample_and_label(fields: Mapping[Any, Any], subject: str, column: str | None) -> tuple[Any, Any]:
     """Return the sample and the label, found by their conventional names or by `column`. Raises UsageError."""
-    samples, labels = ([name for name in fields if str(name).casefold() in usual] for usual in (SAMPLES, LABELS))
+    samples, labels = (
+        [name for name in fields if str(name).casefold() in conventional] for conventional in (SAMPLE_KEYS, LABEL_KEYS)
+    )
     if column is not None:
-        labels = [] if column == NONE else [named_key(fields, column)]
+        labels = [] if column == NONE else [find_key(fields, column)]
     if len(samples) != 1 or len(labels) > 1:
         names = ", ".join(map(str, fields)) or "nothing"
         fix = f"; choose it with data.label_column: {labels[0]}" if labels[1:] else ""
-        raise UsageError(f"{whose} has {names}; expected one image and at most one label{fix}")
+        raise UsageError(f"{subject} has {names}; expected one image and at most one label{fix}")
     if column is None and labels and set(fields) - {*samples, *labels, "classes"}:
         warn_of_guess(labels[0])
     return fields[samples[0]], fields[labels[0]] if labels else None
 
 
-def named_key(fields: Mapping[Any, Any], column: str) -> Any:
+def find_key(fields: Mapping[Any, Any], column: str) -> Any:
     """Return the key that `data.label_column` names. Raises DataError if it is missing."""
     for key in fields:
         if str(key) == column:
@@ -192,12 +192,12 @@ def check_column(dataset: Any, column: str | None) -> None:
     if column is None or not len(dataset) or has_keys:
         return
     if _fields(user_code.call("dataset", dataset.__getitem__, 0)) is None:
-        named_key({}, column)
+        find_key({}, column)
 
 
 def warn_of_guess(key: Any) -> None:
     """Warn that a key was guessed to be the label from its name, unless it is the documented `label`."""
-    if key != LABEL:
+    if key != DEFAULT_LABEL_KEY:
         user_code.warn(
             f"the key {key} of your dataset is assumed to be its class label; to confirm, write data.label_column: "
             f"{key}"
@@ -236,19 +236,19 @@ def are_labels(samples: Any, given: Any) -> bool:
 
 def is_one_hot(given: Any) -> bool:
     """Whether all values but one are 0, and that one is 1."""
-    values = array_of(given)
+    values = to_array(given)
     return values.dtype.kind in "buif" and bool(((values == 0) | (values == 1)).all() and values.sum() == 1)
 
 
-def array_of(given: Any) -> np.ndarray:
+def to_array(given: Any) -> np.ndarray:
     """Convert a tensor on any device, or any other value, to an array."""
     return given.detach().cpu().numpy() if isinstance(given, torch.Tensor) else np.asarray(given)
 
 
-def _is_dataset(given: Any) -> bool:
+def _is_dataset(value: Any) -> bool:
     """Whether this is certainly a dataset: an indexable object that is not an array, sequence, mapping or image."""
-    is_numbered = hasattr(given, "__getitem__") and hasattr(given, "__len__")
-    return is_numbered and _shape(given) is None and not isinstance(given, Sequence | Mapping | Image.Image)
+    is_indexable = hasattr(value, "__getitem__") and hasattr(value, "__len__")
+    return is_indexable and _shape(value) is None and not isinstance(value, Sequence | Mapping | Image.Image)
 
 
 def _is_label_of(sample: Any, label: Any) -> bool:
@@ -259,15 +259,15 @@ def _is_label_of(sample: Any, label: Any) -> bool:
     return is_vector and (not hasattr(sample, "__len__") or len(sample) != len(label))
 
 
-def _is_label(given: Any) -> bool:
+def _is_label(value: Any) -> bool:
     """Whether this is a single label: a number, a name or None."""
-    return given is None or isinstance(given, str | bytes) or _is_number(given) or _shape(given) == ()
+    return value is None or isinstance(value, str | bytes) or _is_number(value) or _shape(value) == ()
 
 
-def _is_number(given: Any) -> bool:
-    return isinstance(given, int | float | np.number)
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float | np.number)
 
 
-def _shape(given: Any) -> tuple[int, ...] | None:
+def _shape(value: Any) -> tuple[int, ...] | None:
     """Return the shape of an array or tensor; None for anything else."""
-    return tuple(given.shape) if hasattr(given, "__array__") and hasattr(given, "shape") else None
+    return tuple(value.shape) if hasattr(value, "__array__") and hasattr(value, "shape") else None

@@ -22,9 +22,9 @@ def patients_of(datasets: Sequence[Any], group_by: str | None) -> list[np.ndarra
     """
     if group_by is None or group_by == NONE:
         return None
-    numbers: dict[str, int] = {}
+    ids: dict[str, int] = {}
     return [
-        np.array([numbers.setdefault(name, len(numbers)) for name in _names(dataset, group_by)], dtype=np.int64)
+        np.array([ids.setdefault(name, len(ids)) for name in _patient_names(dataset, group_by)], dtype=np.int64)
         for dataset in datasets
     ]
 
@@ -40,24 +40,24 @@ def shared(patients: Sequence[np.ndarray]) -> list[str]:
     ]
 
 
-def _names(dataset: Any, key: str) -> list[str]:
+def _patient_names(dataset: Any, key: str) -> list[str]:
     if isinstance(dataset, Subset) and not hasattr(dataset, key):
-        names = _names(dataset.dataset, key)
-        return [names[number] for number in dataset.indices]
+        names = _patient_names(dataset.dataset, key)
+        return [names[index] for index in dataset.indices]
     if isinstance(dataset, ConcatDataset) and not hasattr(dataset, key):
-        return [name for one in dataset.datasets for name in _names(one, key)]
+        return [name for one in dataset.datasets for name in _patient_names(one, key)]
 
     column = getattr(dataset, "fields", {}).get(key) if isinstance(getattr(dataset, "fields", None), Mapping) else None
     column = getattr(dataset, key, None) if column is None else column
     if column is None or not hasattr(column, "__len__") or isinstance(column, str):
-        column = [_patient_of_item(dataset, number, key) for number in range(len(dataset))]
+        column = [_patient_of_item(dataset, index, key) for index in range(len(dataset))]
     if isinstance(column, Mapping):
         if column.keys() != set(range(len(dataset))):
             raise DataError(
                 f"data.group_by: your dataset's {key} is a dict whose keys are not the indices of its items; make it a "
                 "list with the patient of each item"
             )
-        column = [column[number] for number in range(len(dataset))]
+        column = [column[index] for index in range(len(dataset))]
     if len(column) != len(dataset):
         raise DataError(
             f"data.group_by: your dataset has {len(dataset):,} items but {len(column):,} values of {key}; give each "
@@ -70,12 +70,12 @@ def _names(dataset: Any, key: str) -> list[str]:
     return [str(value) for value in values]
 
 
-def _patient_of_item(dataset: Any, number: int, key: str) -> Any:
-    item = user_code.call("dataset", dataset.__getitem__, number)
+def _patient_of_item(dataset: Any, index: int, key: str) -> Any:
+    item = user_code.call("dataset", dataset.__getitem__, index)
     if isinstance(item, Mapping) and key in item:
         return item[key]
     if key in getattr(item, "_fields", ()):
         return getattr(item, key)
     raise DataError(
-        f"data.group_by: your dataset has no attribute {key!r}, and its item {number} has no such key; add one of them"
+        f"data.group_by: your dataset has no attribute {key!r}, and its item {index} has no such key; add one of them"
     )

@@ -27,19 +27,26 @@ from degan.data import history
 from degan.data.base import Content, Indices, Source, sha256_of
 from degan.data.custom import raw_labels
 from degan.data.custom.classes import agree, renumbering
-from degan.data.custom.forms import NAME_THE_PARTS, TESTS, by_parts, numbers_of_parts, warn_of_guess
+from degan.data.custom.forms import EXPECTED_PARTS, TEST_KEYS, group_by_part, part_indices, warn_of_guess
 from degan.data.custom.patients import patients_of, shared
-from degan.data.custom.raw_parts import RawPart, as_declared, divided, items_of, labels_of, listed_classes
+from degan.data.custom.raw_parts import (
+    RawPart,
+    assign_parts,
+    class_names_or_empty,
+    get_items,
+    map_to_declared,
+    read_labels,
+)
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import UNLABELLED, LeftOut
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import NONE, Data
 
 # The kinds of `data.split` that do not use labels.
-WITHOUT_LABELS = ("iid", "all", "sample", "own")
-OTHER_TARGETS = "For masks, numbers or several labels as targets, add a function loss(outputs, targets)"
+LABEL_FREE_SPLITS = ("iid", "all", "sample", "own")
+OTHER_TARGETS_HINT = "For masks, numbers or several labels as targets, add a function loss(outputs, targets)"
 # Matches a split's name in a column's name, as in `x_train` and `Xtest`, but not in `strain` or `value`.
-_PART = re.compile(f"(?<![a-z])[xy]?({'|'.join(('train', *TESTS))})[xy]?(?![a-z])")
+_PART_IN_KEY = re.compile(f"(?<![a-z])[xy]?({'|'.join(('train', *TEST_KEYS))})[xy]?(?![a-z])")
 
 
 class ZippedColumns:
@@ -47,9 +54,9 @@ class ZippedColumns:
 
     def __init__(self, columns: Sequence[Any] | Mapping[Any, Any]) -> None:
         self._keys = list(columns) if isinstance(columns, Mapping) else None
-        self._row = getattr(columns, "_make", tuple)
-        given = columns.values() if isinstance(columns, Mapping) else columns
-        self._columns = [one.to_numpy() if hasattr(one, "iloc") else one for one in given]
+        self._make_row = getattr(columns, "_make", tuple)
+        values = columns.values() if isinstance(columns, Mapping) else columns
+        self._columns = [one.to_numpy() if hasattr(one, "iloc") else one for one in values]
         self.fields = dict(zip(self._keys or (), self._columns, strict=False))
         lengths = [len(one) if hasattr(one, "__len__") else None for one in self._columns]
         if len(set(lengths)) != 1 or None in lengths:
@@ -61,7 +68,7 @@ class ZippedColumns:
         return len(self._columns[0])
 
     def __getitem__(self, number: int) -> Any:
-        row = self._row(column[number] for column in self._columns)
+        row = self._make_row(column[number] for column in self._columns)
         return row if self._keys is None else dict(zip(self._keys, row, strict=True))
 
 
@@ -73,7 +80,7 @@ class RawSource(Source):
         self._dataset = part.dataset
         self._numbers = part.numbers
         self._class_names = tuple(class_names)
-        self._collate = user_code.optional("collate_fn")
+        self._collate = user_code.optional_part("collate_fn")
 
     @property
     def class_names(self) -> tuple[str, ...]:
@@ -88,7 +95,7 @@ class RawSource(Source):
 
     def items(self, indices: Indices) -> list[Any]:
         numbers = self._numbers[np.asarray(indices, np.int64)]
-        return list(user_code.call("dataset", items_of, self._dataset, numbers.tolist()))
+        return list(user_code.call("dataset", get_items, self._dataset, numbers.tolist()))
 
     def collate(self, items: list[Any]) -> Any:
         if self._collate is not None:
@@ -98,7 +105,7 @@ class RawSource(Source):
         except (TypeError, ValueError, RuntimeError, KeyError, IndexError) as error:
             why = f"returns items that cannot be collated into a batch ({' '.join(str(error).split())})"
             fix = "return tensors of one shape, or add a function collate_fn(items)"
-            raise user_code.refusal("dataset", self._dataset.__getitem__, f"{why}; {fix}") from None
+            raise user_code.result_error("dataset", self._dataset.__getitem__, f"{why}; {fix}") from None
 
     def content(self) -> Content:
         """Yield all values. They may be random, so the dataset's digest does not include them."""
@@ -112,35 +119,35 @@ class RawSource(Source):
                 )
 
 
-def is_wanted(given: Sequence[Any], column: str | None) -> bool:
+def should_stay_raw(given: Sequence[Any], column: str | None) -> bool:
     """True for a custom `model`, or for a custom classifier and loss with a `collate_fn` or non-class targets."""
-    if user_code.optional("model") is not None:
+    if user_code.optional_part("model") is not None:
         return True
-    if None in (user_code.optional("classifier"), user_code.optional("loss")):
+    if None in (user_code.optional_part("classifier"), user_code.optional_part("loss")):
         return False
-    return user_code.optional("collate_fn") is not None or has_other_targets(given, column)
+    return user_code.optional_part("collate_fn") is not None or has_other_targets(given, column)
 
 
 def has_other_targets(given: Sequence[Any], column: str | None) -> bool:
     """Whether the first item has a target that is not a class label."""
     try:
         (item,) = first_items(given, 1)
-        key = None if column == NONE else raw_labels.key_of(item, column)
+        key = None if column == NONE else raw_labels.find_label_key(item, column)
     except UsageError:
         return False
     if column is None and isinstance(item, Mapping):
         # Even if there is an integer `label`, the loss may need a regression target under `y`.
-        key = next(iter(raw_labels.usual_keys(item)), None)
+        key = next(iter(raw_labels.conventional_keys(item)), None)
     return isinstance(item, tuple | list | Mapping) and len(item) > 1 and raw_labels.label_at(item, key) is None
 
 
 def first_items(given: Sequence[Any], count: int) -> list[Any]:
     """Return the first items, at least one, of the result of the user's `dataset`. Raises UsageError."""
     first: Any = next((one for part in given for one in datasets_of(part) if len(one)), [])
-    return list(user_code.call("dataset", items_of, first, list(range(max(min(count, len(first)), 1)))))
+    return list(user_code.call("dataset", get_items, first, list(range(max(min(count, len(first)), 1)))))
 
 
-def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataSet:
+def build_data_set(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataSet:
     """Build the `DataSet` from a training and a test dataset, or by holding out 10% of one. Raises UsageError.
 
     Args:
@@ -148,39 +155,39 @@ def of_datasets(datasets: Sequence[Any], data: Data, valid: Any = None) -> DataS
     """
     if not len(datasets[0]):
         raise DataError("your dataset has no samples")
-    is_split = str(data.split.__struct_config__.tag) not in WITHOUT_LABELS and _is_dealt(data)
-    needs_labels = is_split or bool(data.classes or data.label_map)
-    has_names = any(listed_classes(one, data) for one in datasets)
+    splits_by_label = str(data.split.__struct_config__.tag) not in LABEL_FREE_SPLITS and _is_partitioned(data)
+    needs_labels = splits_by_label or bool(data.classes or data.label_map)
+    has_names = any(class_names_or_empty(one, data) for one in datasets)
     if data.label_column == NONE or not (needs_labels or has_names or data.label_column):
-        return _with_labels_at(None, datasets, data, valid)
+        return _build_with_label_key(None, datasets, data, valid)
 
-    (item,) = user_code.call("dataset", items_of, datasets[0], [0])
-    key = raw_labels.key_of(item, data.label_column)
-    data_set = _with_labels_at(key, datasets, data, valid)
-    if is_split and data.label_column is None and raw_labels.usual_keys(item)[:1] not in ([], [key]):
+    (item,) = user_code.call("dataset", get_items, datasets[0], [0])
+    key = raw_labels.find_label_key(item, data.label_column)
+    data_set = _build_with_label_key(key, datasets, data, valid)
+    if splits_by_label and data.label_column is None and raw_labels.conventional_keys(item)[:1] not in ([], [key]):
         # Earlier releases used the first conventional name, even if `label` came later.
-        stored = history.first_release(data)
-        first = raw_labels.usual_keys(item)[0]
+        stored = history.first_release_info(data)
+        first = raw_labels.conventional_keys(item)[0]
         is_label = raw_labels.label_at(item, first) is not None
         if stored is not None and is_label and stored[0] != data_set.record(data.name).digest:
             key = first
-            data_set = _with_labels_at(first, datasets, data, valid)
+            data_set = _build_with_label_key(first, datasets, data, valid)
     if needs_labels and data.label_column is None and isinstance(item, Mapping):
         warn_of_guess(key)
     return data_set
 
 
-def _is_dealt(data: Data) -> bool:
+def _is_partitioned(data: Data) -> bool:
     """Whether the samples are split among workers. This includes folds, whose pool is read as external data."""
     return not data.is_external or data.folds is not None
 
 
-def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -> DataSet:
-    """Like `of_datasets`, for items whose class label is under `key`; None if they have no label."""
+def _build_with_label_key(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -> DataSet:
+    """Like `build_data_set`, for items whose class label is under `key`; None if they have no label."""
     split = str(data.split.__struct_config__.tag)
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
-    given = numbers_of_parts(datasets, patients) + ([] if valid is None else [(valid, np.arange(len(valid)))])
-    parts = [RawPart(dataset, numbers, np.zeros(len(numbers), np.int64)) for dataset, numbers in given]
+    indexed = part_indices(datasets, patients) + ([] if valid is None else [(valid, np.arange(len(valid)))])
+    parts = [RawPart(dataset, numbers, np.zeros(len(numbers), np.int64)) for dataset, numbers in indexed]
     if not len(parts[0].numbers):
         raise DataError("your dataset has no samples")
 
@@ -188,38 +195,40 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
     left_out = LeftOut()
     warnings = list[str]()
     if data.classes or data.label_map:
-        parts, classes, warnings = as_declared(parts, key, data, left_out)
+        parts, classes, warnings = map_to_declared(parts, key, data, left_out)
         names = classes
     else:
-        names = max((listed_classes(part.dataset, data) for part in parts), key=len)
-        for place, part in enumerate(parts if key is not None else ()):
-            if table := renumbering(listed_classes(part.dataset, data), names):
-                parts[place] = part._replace(dataset=raw_labels.Relabelled(part.dataset, key, table))
-        if split not in WITHOUT_LABELS and _is_dealt(data):
+        names = max((class_names_or_empty(part.dataset, data) for part in parts), key=len)
+        for position, part in enumerate(parts if key is not None else ()):
+            if table := renumbering(class_names_or_empty(part.dataset, data), names):
+                parts[position] = part._replace(dataset=raw_labels.RelabelledDataset(part.dataset, key, table))
+        if split not in LABEL_FREE_SPLITS and _is_partitioned(data):
             # The labels are used only to split the samples between workers, so the validation set needs none.
             why = f"data.split.kind: {split} needs class labels"
-            classes, labels = agree(names, [labels_of(part, key, why, "set data.split.kind=iid") for part in parts[:2]])
-            parts[:2] = [part._replace(labels=of_part) for part, of_part in zip(parts, labels, strict=False)]
+            classes, labels = agree(
+                names, [read_labels(part, key, why, "set data.split.kind=iid") for part in parts[:2]]
+            )
+            parts[:2] = [part._replace(labels=part_values) for part, part_values in zip(parts, labels, strict=False)]
 
     content: list[Any] = [repr([len(part.numbers) for part in parts[:2]]).encode(), parts[0].labels, parts[1].labels]
-    before = [part.numbers for part in parts[:2]]
+    old_indices = [part.numbers for part in parts[:2]]
     record = None
     if not data.is_external:
         item_patients = patients[0] if patients is not None and len(datasets) == 1 else None
-        parts[:2], record, split_warnings = divided(
+        parts[:2], record, split_warnings = assign_parts(
             parts[:2], len(datasets) == 1, item_patients, sha256_of(content), data
         )
         warnings += split_warnings
-    if not all(map(np.array_equal, before, (part.numbers for part in parts))):
+    if not all(map(np.array_equal, old_indices, (part.numbers for part in parts))):
         content.append(parts[1].numbers)
 
     sources = [RawSource(part, classes, names) for part in parts]
     groups = []
     if patients is not None:
         split_patients = patients * 2 if len(datasets) == 1 else patients
-        groups = [of_part[part.numbers] for of_part, part in zip(split_patients, parts, strict=True)]
-        for source, of_source in zip(sources, groups, strict=True):
-            source.groups = of_source
+        groups = [part_values[part.numbers] for part_values, part in zip(split_patients, parts, strict=True)]
+        for source, source_groups in zip(sources, groups, strict=True):
+            source.groups = source_groups
     train, test = sources[:2]
     return DataSet(
         read=lambda part: train if part == "train" else test,
@@ -236,18 +245,18 @@ def _with_labels_at(key: Any, datasets: Sequence[Any], data: Data, valid: Any) -
 
 def datasets_of(given: Any) -> list[Any]:
     """Return one dataset, or a training and a test dataset. Raises UsageError."""
-    if isinstance(given, Mapping) and all(_PART.search(str(key)) for key in given):
-        given = by_parts(given)
+    if isinstance(given, Mapping) and all(_PART_IN_KEY.search(str(key)) for key in given):
+        given = group_by_part(given)
     if isinstance(given, Mapping) and "train" in given:
-        tests = [given[name] for name in TESTS if given.get(name) is not None]
-        return [_dataset(part) for part in (given["train"], *tests[:1])]
+        tests = [given[name] for name in TEST_KEYS if given.get(name) is not None]
+        return [_to_dataset(part) for part in (given["train"], *tests[:1])]
     if isinstance(given, tuple | list) and len(given) == 2:
         first, second = given
         if second is None:
-            return [_dataset(first)]
+            return [_to_dataset(first)]
         if not _are_columns(first, second):
-            return [_dataset(first), _dataset(second)]
-    return [_dataset(given)]
+            return [_to_dataset(first), _to_dataset(second)]
+    return [_to_dataset(given)]
 
 
 def _are_columns(first: Any, second: Any) -> bool:
@@ -259,24 +268,24 @@ def _are_columns(first: Any, second: Any) -> bool:
     return len(first) == len(second) and not isinstance(second[0], tuple | Mapping)
 
 
-def _dataset(given: Any) -> Any:
-    if isinstance(given, DataLoader):
+def _to_dataset(data: Any) -> Any:
+    if isinstance(data, DataLoader):
         fix = "return its dataset, set data.batch_size, and define a function collate_fn if it uses one"
         raise UsageError(f"your data is a DataLoader; {fix}")
-    if hasattr(given, "iloc"):
-        return given.to_numpy()
-    if isinstance(given, tuple | list) and len(given) > 2 and isinstance(given[0], torch.utils.data.Dataset):
-        raise UsageError(f"your data has {len(given)} datasets; {NAME_THE_PARTS}")
-    if isinstance(given, Mapping) and len(given) > 2 and set(given) == set(range(len(given))):
-        return [given[number] for number in range(len(given))]
-    if isinstance(given, Mapping | tuple) or isinstance(given, list) and len(given) == 2:
-        rows = ZippedColumns(given)
-        is_plain = not hasattr(given, "_make") and all(isinstance(one, torch.Tensor) for one in given)
-        return TensorDataset(*given) if is_plain else rows
-    if isinstance(given, IterableDataset | str) or not (hasattr(given, "__getitem__") and hasattr(given, "__len__")):
-        raise UsageError(f"your dataset is a {type(given).__name__}; expected one with __len__ and __getitem__")
-    return given
+    if hasattr(data, "iloc"):
+        return data.to_numpy()
+    if isinstance(data, tuple | list) and len(data) > 2 and isinstance(data[0], torch.utils.data.Dataset):
+        raise UsageError(f"your data has {len(data)} datasets; {EXPECTED_PARTS}")
+    if isinstance(data, Mapping) and len(data) > 2 and set(data) == set(range(len(data))):
+        return [data[number] for number in range(len(data))]
+    if isinstance(data, Mapping | tuple) or isinstance(data, list) and len(data) == 2:
+        rows = ZippedColumns(data)
+        are_tensors = not hasattr(data, "_make") and all(isinstance(one, torch.Tensor) for one in data)
+        return TensorDataset(*data) if are_tensors else rows
+    if isinstance(data, IterableDataset | str) or not (hasattr(data, "__getitem__") and hasattr(data, "__len__")):
+        raise UsageError(f"your dataset is a {type(data).__name__}; expected one with __len__ and __getitem__")
+    return data
 
 
-def _is_array(given: Any) -> bool:
-    return hasattr(given, "__array__") and bool(getattr(given, "shape", ()))
+def _is_array(value: Any) -> bool:
+    return hasattr(value, "__array__") and bool(getattr(value, "shape", ()))

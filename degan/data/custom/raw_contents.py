@@ -13,28 +13,28 @@ from degan import user_code
 from degan.data import history
 
 # Limits the pass over the data, because the other workers wait for it.
-MAX_ITEMS, MOST_BYTES = 200_000, 500 * 10**6
+MAX_ITEMS, MAX_BYTES = 200_000, 500 * 10**6
 
 
-def contents_of(items: Iterable[Any], count: int) -> list[str] | None:
+def item_digests(items: Iterable[Any], count: int) -> list[str] | None:
     """Return each item's digest; None if the items are too many or too large, or hold unsupported objects."""
     if count > MAX_ITEMS:
         return None
     contents: list[str] = []
     # Random augmentation is then the same at every worker.
-    with user_code.same_numbers():
+    with user_code.fixed_seed():
         for item in items:
             try:
-                values = b"|".join(_values(item))
+                values = b"|".join(_leaf_bytes(item))
             except (TypeError, RuntimeError):
                 return None
-            if not contents and count * len(values) > MOST_BYTES:
+            if not contents and count * len(values) > MAX_BYTES:
                 return None
-            contents.append(history.hashed(values))
+            contents.append(history.short_hash(values))
     return contents
 
 
-def _values(value: Any) -> Iterator[bytes]:
+def _leaf_bytes(value: Any) -> Iterator[bytes]:
     """Yield the bytes of a nested value. Raises TypeError or RuntimeError if it is unsupported."""
     if isinstance(value, torch.Tensor):
         yield value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
@@ -42,7 +42,7 @@ def _values(value: Any) -> Iterator[bytes]:
         yield value.tobytes()
     elif isinstance(value, Mapping | tuple | list):
         for one in value.values() if isinstance(value, Mapping) else value:
-            yield from _values(one)
+            yield from _leaf_bytes(one)
     elif value is None or isinstance(value, int | float | str | bytes):
         yield repr(value).encode()
     else:

@@ -14,18 +14,18 @@ from typing import Any
 import numpy as np
 import torch
 
-from degan.data.custom.forms import LABEL, LABELS, named_key
+from degan.data.custom.forms import DEFAULT_LABEL_KEY, LABEL_KEYS, find_key
 
 # A larger number is a quantity or a token ID, not a class.
 MAX_CLASSES = 100_000
 
 
-def usual_keys(item: Any) -> list[Any]:
+def conventional_keys(item: Any) -> list[Any]:
     """Return an item's keys that are conventional names for a label, in the item's order."""
-    return [key for key in item if str(key).casefold() in LABELS] if isinstance(item, Mapping) else []
+    return [key for key in item if str(key).casefold() in LABEL_KEYS] if isinstance(item, Mapping) else []
 
 
-def key_of(item: Any, column: str | None) -> Any:
+def find_label_key(item: Any, column: str | None) -> Any:
     """Return the key or the index of an item's class label; None if it has no label.
 
     Raises:
@@ -33,9 +33,11 @@ def key_of(item: Any, column: str | None) -> Any:
     """
     if column is not None:
         fields = item if isinstance(item, Mapping) else dict.fromkeys(getattr(item, "_fields", ()))
-        key = named_key(fields, column)
+        key = find_key(fields, column)
         return key if isinstance(item, Mapping) else list(fields).index(key)
-    keys = sorted(usual_keys(item), key=lambda key: key != LABEL) if isinstance(item, Mapping) else [1]
+    keys = (
+        sorted(conventional_keys(item), key=lambda key: key != DEFAULT_LABEL_KEY) if isinstance(item, Mapping) else [1]
+    )
     return next((key for key in keys if label_at(item, key) is not None), None)
 
 
@@ -65,7 +67,7 @@ def with_label(item: Any, key: Any, label: int) -> Any:
     return changed
 
 
-class Relabelled:
+class RelabelledDataset:
     """A dataset whose labels are mapped through a table. Labels that are not in the table are unchanged."""
 
     def __init__(self, dataset: Any, key: Any, table: Mapping[Any, int]) -> None:

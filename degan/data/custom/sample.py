@@ -18,10 +18,10 @@ import torch
 from PIL import Image, ImageOps
 
 from degan.data.base import to_floats
-from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale, kind_of, pixels_of, upright
+from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale, kind_of, make_upright, to_pixels
 
 # Two more kinds of values: 8-bit data that is not a PIL image, and floats that are not rescaled.
-BYTES, FREE = "bytes", "free"
+BYTES, UNSCALED = "bytes", "free"
 EIGHT_BITS = (GREY, COLOUR, BYTES)
 # Pillow's weights of red, green and blue for conversion to greyscale.
 _LUMA = np.array([0.299, 0.587, 0.114], dtype=np.float32)
@@ -55,10 +55,10 @@ class ParsedSample(NamedTuple):
     def numbers(self) -> np.ndarray:
         """The values before any scaling; 0 to 255 for 8 bits."""
         if isinstance(self.values, Image.Image) and self.kind in EIGHT_BITS:
-            return pixels_of(self.values, self.shape[0], {})
+            return to_pixels(self.values, self.shape[0], {})
         return np.asarray(self.values)
 
-    def fitted(self, size: int | None, channels: int | None) -> ParsedSample:
+    def crop_and_convert(self, size: int | None, channels: int | None) -> ParsedSample:
         """Centre-crop and resize an image, and convert it to grey if `channels` is 1.
 
         Raises ValueError for a non-image.
@@ -67,15 +67,15 @@ class ParsedSample(NamedTuple):
             return self
         if len(self.shape) != 3 or (channels and self.shape[0] not in (1, 3)):
             raise ValueError(f"it is {format_shape(self.shape)}, but data.size and data.channels apply only to images")
-        wanted = 1 if channels == 1 else self.shape[0]
+        out_channels = 1 if channels == 1 else self.shape[0]
         if isinstance(self.values, Image.Image) and self.kind in EIGHT_BITS:
-            pixels = pixels_of(self.values, wanted, {}, size)
-            image = Image.fromarray(pixels[0] if wanted == 1 else pixels.transpose(1, 2, 0))
+            pixels = to_pixels(self.values, out_channels, {}, size)
+            image = Image.fromarray(pixels[0] if out_channels == 1 else pixels.transpose(1, 2, 0))
             return ParsedSample(kind_of(image.mode), image)
 
         planes = np.asarray(self.values, dtype=np.float32)
         planes = planes[None] if planes.ndim == 2 else planes.transpose(2, 0, 1)[:3] if self.is_last else planes
-        if wanted < len(planes):
+        if out_channels < len(planes):
             planes = np.tensordot(_LUMA, planes, axes=1)[None]
         if size is not None:
             squares = (ImageOps.fit(Image.fromarray(one), (size, size), Image.Resampling.BILINEAR) for one in planes)
@@ -90,12 +90,12 @@ class ParsedSample(NamedTuple):
             scales: the scale for each kind of value with more than 8 bits.
         """
         if isinstance(self.values, Image.Image):
-            return to_floats(np.array(pixels_of(self.values, shape[0], scales)))
+            return to_floats(np.array(to_pixels(self.values, shape[0], scales)))
         values = scales[self.kind].floats(self.values) if self.kind in scales else self.values
         if self.is_last:
             if values.shape[2] == 4:
-                opaque = (values[..., 3:] + 1) / 2
-                values = values[..., :3] * opaque + (1 - opaque)
+                alpha = (values[..., 3:] + 1) / 2
+                values = values[..., :3] * alpha + (1 - alpha)
             values = values.transpose(2, 0, 1)
         if values.shape != shape:
             values = np.broadcast_to(values, shape)
@@ -107,8 +107,8 @@ def common(one: tuple[int, ...], other: tuple[int, ...]) -> tuple[int, ...] | No
     """Return the common shape of two samples, with 3 channels if only one is colour; None if they are incompatible."""
     if one == other:
         return one
-    fits = len(one) == len(other) == 3 and one[1:] == other[1:] and {one[0], other[0]} == {1, 3}
-    return (3, *one[1:]) if fits else None
+    is_compatible = len(one) == len(other) == 3 and one[1:] == other[1:] and {one[0], other[0]} == {1, 3}
+    return (3, *one[1:]) if is_compatible else None
 
 
 def read(given: Any) -> ParsedSample:
@@ -120,7 +120,7 @@ def read(given: Any) -> ParsedSample:
         OSError: Pillow cannot read the image.
     """
     if isinstance(given, Image.Image):
-        return ParsedSample(kind_of(given.mode), upright(given))
+        return ParsedSample(kind_of(given.mode), make_upright(given))
     is_tensor = isinstance(given, torch.Tensor)
     if is_tensor:
         given = given.detach().cpu()
@@ -133,7 +133,7 @@ def read(given: Any) -> ParsedSample:
     if array.ndim not in (1, 2, 3) or not array.size:
         shape = format_shape(array.shape) or "a single value"
         raise ValueError(f"it is {shape}; expected a vector, or channels x height x width")
-    is_last = array.ndim == 3 and _is_last(array.shape, is_tensor)
+    is_last = array.ndim == 3 and _is_channels_last(array.shape, is_tensor)
     is_image = is_last or (array.ndim == 2 and not is_tensor)
     if is_image and array.dtype.kind == "b":
         array = array.astype(np.uint8) * 255
@@ -142,11 +142,11 @@ def read(given: Any) -> ParsedSample:
         return ParsedSample(kind_of(image.mode), image)
     if is_last:
         return ParsedSample(FLOATS if array.dtype.kind == "f" else INTEGERS, array, is_last)
-    kind = BYTES if array.dtype == np.uint8 else INTEGERS if is_image and array.dtype.kind in "ui" else FREE
+    kind = BYTES if array.dtype == np.uint8 else INTEGERS if is_image and array.dtype.kind in "ui" else UNSCALED
     return ParsedSample(kind, array[None] if array.ndim == 2 else array)
 
 
-def _is_last(shape: tuple[int, ...], is_tensor: bool) -> bool:
+def _is_channels_last(shape: tuple[int, ...], is_tensor: bool) -> bool:
     """Whether the channels come last. Raises ValueError if that is ambiguous, or if a tensor has them last."""
     first, middle, last = shape
     if last > 4 or min(first, middle) == 1 or (is_tensor and first <= 4):

@@ -19,25 +19,25 @@ from torch.utils.data import ConcatDataset, default_collate
 
 from degan import user_code
 from degan.data import history
-from degan.data.base import Content, Indices, Source, scaled, sha256_of
+from degan.data.base import Content, Indices, Source, scale_pixels, sha256_of
 from degan.data.custom import division, float_labels, raw, valid_part
-from degan.data.custom.classes import Label, agree, label_of, names_of, renumbering
-from degan.data.custom.forms import TESTS, check_column, datasets_of, numbers_of_parts, split_item
+from degan.data.custom.classes import Label, agree, class_names_of, parse_label, renumbering
+from degan.data.custom.forms import TEST_KEYS, check_column, datasets_of, part_indices, split_item
 from degan.data.custom.patients import patients_of, shared
-from degan.data.custom.sample import BYTES, EIGHT_BITS, FREE, ParsedSample, common, format_shape, read
+from degan.data.custom.sample import BYTES, EIGHT_BITS, UNSCALED, ParsedSample, common, format_shape, read
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
 from degan.data.history import History, SampleRecord
 from degan.data.names import shown
-from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE, Ranges, Scale, pixels_of
+from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, to_pixels
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand
 
 # Images that span less of their range than this are probably masks or labels, or have a different range.
 _MIN_SPAN = 1 / 16
-_PLAIN = Data(name="own")
+_DEFAULT_SETTINGS = Data(name="own")
 # Caches of the user's function's results by root, and of the datasets built from them, for the function's lifetime.
 _USER_RESULTS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[tuple[str | None, tuple[str, ...]], list[Any]]]
 _DATA_SETS: weakref.WeakKeyDictionary[user_code.DatasetFactory, dict[str, DataSet]]
@@ -51,22 +51,24 @@ def own_data(data: Data) -> DataSet:
     ancestor = data.ancestor if isinstance(data, RunData) else ""
     declared = data.classes, data.channels, data.size, data.window, data.label_map
     key = repr((run, data.folder, data.split, declared, data.group_by, data.label_column, data.is_external, ancestor))
-    make = user_code.part("dataset", "data.name")
-    readings = _DATA_SETS.setdefault(make, {})
-    if key not in readings:
-        readings[key] = _build(make, data)
-    return readings[key]
+    factory = user_code.part("dataset", "data.name")
+    cache = _DATA_SETS.setdefault(factory, {})
+    if key not in cache:
+        cache[key] = _build(factory, data)
+    return cache[key]
 
 
-def _build(make: user_code.DatasetFactory, data: Data) -> DataSet:
+def _build(factory: user_code.DatasetFactory, data: Data) -> DataSet:
     root = None if data.folder is None else expand(data.folder, "data.root")
-    given_root = None if root is None or make.root is None else str(root)
-    results = _USER_RESULTS.setdefault(make, {})
+    root_argument = None if root is None or factory.root is None else str(root)
+    results = _USER_RESULTS.setdefault(factory, {})
     optional = PARTS if data.is_external else ("test",) if isinstance(data.split, Own) else ()
-    if (given_root, optional) not in results:
-        results[given_root, optional] = make(given_root, optional)
-    data_set = _build_from_results(results[given_root, optional], data, lambda part: make.part(part, given_root))
-    if root is not None and make.root is None:
+    if (root_argument, optional) not in results:
+        results[root_argument, optional] = factory(root_argument, optional)
+    data_set = _build_from_results(
+        results[root_argument, optional], data, lambda part: factory.part(part, root_argument)
+    )
+    if root is not None and factory.root is None:
         if data.site_roots:
             raise DataError("data.root: lists a folder for each worker, but your dataset has no parameter root; add it")
         unused = f"data.root (--root) is not used, because your dataset has no parameter root: {shown(root)}"
@@ -74,77 +76,83 @@ def _build(make: user_code.DatasetFactory, data: Data) -> DataSet:
     return dataclasses.replace(data_set, root=root)
 
 
-def _parts(
-    given: list[Any], data: Data, ask: Callable[[str], Any], unpack: Callable[[Any], list[Any]]
+def _unpack_parts(
+    results: list[Any], data: Data, get_part: Callable[[str], Any], unpack: Callable[[Any], list[Any]]
 ) -> tuple[list[Any], Any]:
     """Return a single dataset or (train, test), and the validation dataset or None. Raises UsageError."""
-    if data.is_external and len(given) == 1 and isinstance(given[0], Mapping) and set(given[0]) <= set(TESTS):
-        given = [{"train": [], **given[0]}]
-    datasets = [dataset for one in given for dataset in unpack(one)]
-    valid = valid_part.find(given, datasets, ask, unpack) if len(datasets) == 2 else None
+    if data.is_external and len(results) == 1 and isinstance(results[0], Mapping) and set(results[0]) <= set(TEST_KEYS):
+        results = [{"train": [], **results[0]}]
+    datasets = [dataset for one in results for dataset in unpack(one)]
+    valid = valid_part.find(results, datasets, get_part, unpack) if len(datasets) == 2 else None
     valid = valid if valid is not None and len(valid) else None
     if not data.is_external:
         return datasets, valid
-    filled = [one for one in (*datasets, valid) if one is not None and len(one)]
-    return [_Joined(filled) if filled else [], []], None
+    non_empty = [one for one in (*datasets, valid) if one is not None and len(one)]
+    return [_ConcatenatedParts(non_empty) if non_empty else [], []], None
 
 
-class _Joined(ConcatDataset[Any]):
+class _ConcatenatedParts(ConcatDataset[Any]):
     """All splits of external data, on which no model has trained, as one dataset."""
 
     @property
     def classes(self) -> tuple[str, ...] | None:
-        return max(map(names_of, self.datasets), key=len) or None
+        return max(map(class_names_of, self.datasets), key=len) or None
 
 
-def _build_from_results(parts: list[Any], data: Data, ask: Callable[[str], Any]) -> DataSet:
+def _build_from_results(parts: list[Any], data: Data, get_part: Callable[[str], Any]) -> DataSet:
     unpack = functools.partial(datasets_of, column=data.label_column)
-    if raw.is_wanted(parts, data.label_column):
-        if (data_set := _as_classes(parts, data, lambda: _parts(parts, data, ask, unpack))) is not None:
+    if raw.should_stay_raw(parts, data.label_column):
+        if (
+            data_set := _try_class_labels(parts, data, lambda: _unpack_parts(parts, data, get_part, unpack))
+        ) is not None:
             return data_set
         if data.channels or data.size or data.window:
             raise DataError(
                 "data.channels, size and window transform images, but your loss receives the items unchanged; remove "
                 "these settings, and convert the items in your dataset"
             )
-        datasets, valid = _parts(parts, data, ask, raw.datasets_of)
-        return raw.of_datasets(datasets, data, valid)
-    if user_code.optional("collate_fn") is not None and user_code.optional("generator") is None:
+        datasets, valid = _unpack_parts(parts, data, get_part, raw.datasets_of)
+        return raw.build_data_set(datasets, data, valid)
+    if user_code.optional_part("collate_fn") is not None and user_code.optional_part("generator") is None:
         user_code.warn(
             "your collate_fn is not used for a classifier's samples; to use it, name the network model and add a loss"
         )
     try:
-        datasets, valid = _parts(parts, data, ask, unpack)
-        return of_datasets(datasets, data, valid)
+        datasets, valid = _unpack_parts(parts, data, get_part, unpack)
+        return build_data_set(datasets, data, valid)
     except UsageError as error:
-        if user_code.optional("classifier") is None or not raw.has_other_targets(parts, data.label_column):
+        if user_code.optional_part("classifier") is None or not raw.has_other_targets(parts, data.label_column):
             raise
-        raise DataError(f"{error}. {raw.OTHER_TARGETS}") from None
+        raise DataError(f"{error}. {raw.OTHER_TARGETS_HINT}") from None
 
 
-def _as_classes(parts: list[Any], data: Data, unpacked: Callable[[], tuple[list[Any], Any]]) -> DataSet | None:
+def _try_class_labels(
+    parts: list[Any], data: Data, unpack_parts: Callable[[], tuple[list[Any], Any]]
+) -> DataSet | None:
     """Build the dataset with its one-hot or float targets as class labels; None if they must stay raw.
 
     They are classes if an existing run read them that way, or if the classifier's loss accepts them only in that form.
     """
-    if user_code.optional("model") is not None or user_code.optional("collate_fn") is not None:
+    if user_code.optional_part("model") is not None or user_code.optional_part("collate_fn") is not None:
         return None
-    stored = history.first_release(data)
+    stored = history.first_release_info(data)
     with contextlib.suppress(UsageError, ValueError):
         items = raw.first_items(parts, 2)
-        label_of(split_item(items[0], data.label_column)[1])
-        is_raw = float_labels.is_usable(lambda: user_code.call("dataset", default_collate, items))
+        parse_label(split_item(items[0], data.label_column)[1])
+        is_raw = float_labels.loss_accepts(lambda: user_code.call("dataset", default_collate, items))
         if is_raw and stored is None:
             return None
-        datasets, valid = unpacked()
-        data_set = of_datasets(datasets, data, valid)
+        datasets, valid = unpack_parts()
+        data_set = build_data_set(datasets, data, valid)
         if stored is not None and data_set.record(data.name).digest == stored[0]:
             return data_set
-        return data_set if not is_raw and float_labels.is_usable(lambda: data_set.read("train").batch([0, 0])) else None
+        return (
+            data_set if not is_raw and float_labels.loss_accepts(lambda: data_set.read("train").batch([0, 0])) else None
+        )
     return None
 
 
-def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None) -> DataSet:
+def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, valid: Any = None) -> DataSet:
     """Scan a training and a test dataset, or a single dataset from which a seeded 10% is held out.
 
     Args:
@@ -155,11 +163,11 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
     """
     ranges = Ranges()
     patients = patients_of([*datasets, *([] if valid is None else [valid])], data.group_by)
-    form = data.size, data.channels, data.label_column
-    train_items, test_items = (_Items(one, numbers, *form) for one, numbers in numbers_of_parts(datasets, patients))
+    item_options = data.size, data.channels, data.label_column
+    train_items, test_items = (_Items(one, numbers, *item_options) for one, numbers in part_indices(datasets, patients))
     check_column(datasets[0], data.label_column)
     # Random augmentation, and hence the set of duplicates, is then the same at every worker.
-    with user_code.same_numbers():
+    with user_code.fixed_seed():
         train = _scan(train_items, ranges)
         test = (
             _scan(test_items, ranges) if len(test_items.numbers) else _ScannedPart(test_items, train.shape, [], [], b"")
@@ -173,14 +181,12 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
 
     shape = (data.channels, *shape[1:]) if data.channels else shape
 
-    names = max((names_of(one, data.label_column) for one in datasets), key=len)
-    before = history.of_run(data)
+    names = max((class_names_of(one, data.label_column) for one in datasets), key=len)
+    before = history.load_for_run(data)
     # A run without a history must keep its original labels to resume.
-    is_unrecorded = before is None and history.first_release(data) is not None
-    classes, labels = agree(
-        names, [part.labels if is_unrecorded else _renumbered(names, part) for part in (train, test)]
-    )
-    own_classes = classes
+    is_unrecorded = before is None and history.first_release_info(data) is not None
+    classes, labels = agree(names, [part.labels if is_unrecorded else _renumber(names, part) for part in (train, test)])
+    local_classes = classes
     mapped = None
     left_out = LeftOut()
     warnings = list(_value_warnings(ranges, shape, data))
@@ -188,13 +194,13 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
         counts = dict(zip(classes, np.bincount(np.concatenate(labels), minlength=len(classes)).tolist(), strict=True))
         mapped = class_map(data, counts, are_indices=not names and isinstance(train.labels[0].value, int))
         (train, labels[0]), (test, labels[1]) = (
-            _mapped(part, [classes[label] for label in of_part], mapped, left_out)
-            for part, of_part in zip((train, test), labels, strict=True)
+            _map_classes(part, [classes[label] for label in part_labels], mapped, left_out)
+            for part, part_labels in zip((train, test), labels, strict=True)
         )
         classes, warnings = mapped.classes, warnings + mapped.warnings
 
     item_patients = None if patients is None else patients[0]
-    (train, labels[0]), (test, labels[1]), divided = _divided(
+    (train, labels[0]), (test, labels[1]), assignment = _assign_parts(
         train, test, labels, len(datasets) == 1, item_patients, data
     )
     if not len(labels[0]) or len(test_items.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
@@ -203,20 +209,20 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
         )
 
     scales = ranges.scales(data.window, isinstance(data.split, Own) and bool(data.classes or data.channels))
-    scales |= {FREE: Scale(*data.window)} if data.window and FREE in ranges else {}
+    scales |= {UNSCALED: Scale(*data.window)} if data.window and UNSCALED in ranges else {}
     scales |= before.scales if before and not data.window else {}
     sources = {
-        "train": OwnSource(train, labels[0], classes, shape, scales),
-        "test": OwnSource(test, labels[1], classes, shape, scales),
+        "train": CustomSource(train, labels[0], classes, shape, scales),
+        "test": CustomSource(test, labels[1], classes, shape, scales),
     }
     if valid is not None:
         try:
-            scanned, valid_labels = _scan_valid(_Items(valid, np.arange(len(valid)), *form), own_classes)
+            scanned, valid_labels = _scan_valid(_Items(valid, np.arange(len(valid)), *item_options), local_classes)
             if mapped is not None:
-                scanned, valid_labels = _mapped(
-                    scanned, [own_classes[label] for label in valid_labels], mapped, left_out
+                scanned, valid_labels = _map_classes(
+                    scanned, [local_classes[label] for label in valid_labels], mapped, left_out
                 )
-            sources["valid"] = OwnSource(scanned, valid_labels, classes, shape, scales)
+            sources["valid"] = CustomSource(scanned, valid_labels, classes, shape, scales)
             for number in range(len(valid_labels)):
                 sources["valid"].take([number])
         except UsageError as error:
@@ -224,24 +230,26 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
             sources.pop("valid", None)
             warnings.append(f"the validation part is not used: {str(error).splitlines()[0]}")
     if patients is not None:
-        for source, of_dataset in zip(sources.values(), patients * 2 if len(datasets) == 1 else patients, strict=False):
-            source.groups = of_dataset[source.numbers]
+        for source, dataset_patients in zip(
+            sources.values(), patients * 2 if len(datasets) == 1 else patients, strict=False
+        ):
+            source.groups = dataset_patients[source.numbers]
         warnings += shared([source.groups for source in sources.values() if source.groups is not None])
 
     contents = [*train.contents, *test.contents]
     is_test = [False] * len(train.contents) + [True] * len(test.contents)
     entries = list(map(SampleRecord, contents, contents, np.concatenate(labels).tolist(), is_test))
     digest = sha256_of(labels)[:DIGEST_DIGITS]
-    now = History(
+    record = History(
         digests=(digest,),
         classes=classes,
         channels=shape[0],
         scales=scales,
         entries=entries,
-        version=divided.rules,
-        inherited=divided.inherited,
+        version=assignment.rules,
+        inherited=assignment.inherited,
     )
-    now, changes = history.continued(before, now, history.match(before, contents, contents))
+    record, changes = history.update_history(before, record, history.match(before, contents, contents))
     return DataSet(
         read=lambda part: sources[part],
         parts="your own" if len(datasets) == 2 else "a seeded tenth is held out for testing",
@@ -250,13 +258,13 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
         left_out=left_out,
         warnings=[
             *warnings,
-            *(divided.warnings if train.digest != test.digest else []),
+            *(assignment.warnings if train.digest != test.digest else []),
             *([UNUSED_WINDOW] if data.window and not scales else []),
             *_part_warnings(train, test, np.concatenate(labels), () if data.classes else classes),
         ],
         # Samples may be randomly augmented, so the digest covers only the labels.
         content=lambda: labels,
-        history=now,
+        history=record,
         changes=changes,
         valid=sources.get("valid") or None,
         is_test_given=len(datasets) == 2,
@@ -266,32 +274,33 @@ def of_datasets(datasets: Sequence[Any], data: Data = _PLAIN, valid: Any = None)
 def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np.ndarray]:
     """Scan a validation set, and map its labels to the other splits' classes. Raises UsageError on a mismatch."""
     scanned = _scan(items, Ranges())
-    own = names_of(items.dataset, items.label_column)
-    if not set(own) <= set(classes):
-        raise DataError(f"its classes are {', '.join(own)}; give all parts the same ones")
-    return scanned, agree(classes, [_renumbered(classes, scanned)])[1][0]
+    valid_classes = class_names_of(items.dataset, items.label_column)
+    if not set(valid_classes) <= set(classes):
+        raise DataError(f"its classes are {', '.join(valid_classes)}; give all parts the same ones")
+    return scanned, agree(classes, [_renumber(classes, scanned)])[1][0]
 
 
-def _mapped(
+def _map_classes(
     part: _ScannedPart, names: list[str], mapped: ClassMap, left_out: LeftOut
 ) -> tuple[_ScannedPart, np.ndarray]:
     """Return the samples of a split that map to a class, and their labels."""
     for name, number in zip(names, part.items.numbers.tolist(), strict=True):
         if name in mapped.reasons:
             left_out.add(mapped.reasons[name], f"sample {number}")
-    kept = [place for place, name in enumerate(names) if name in mapped.numbers]
-    return part.at(kept), np.array([mapped.numbers[names[place]] for place in kept], dtype=np.int64)
+    kept = [position for position, name in enumerate(names) if name in mapped.numbers]
+    return part.at(kept), np.array([mapped.numbers[names[position]] for position in kept], dtype=np.int64)
 
 
-def _renumbered(names: Sequence[str], part: _ScannedPart) -> list[Label]:
+def _renumber(names: Sequence[str], part: _ScannedPart) -> list[Label]:
     """Renumber a split's labels by the classes of all splits, since its dataset may list fewer. Raises DataError."""
-    moved = renumbering(names_of(part.items.dataset, part.items.label_column), names)
+    new_labels = renumbering(class_names_of(part.items.dataset, part.items.label_column), names)
     return [
-        Label(moved[one.value]) if isinstance(one.value, int) and one.value in moved else one for one in part.labels
+        Label(new_labels[one.value]) if isinstance(one.value, int) and one.value in new_labels else one
+        for one in part.labels
     ]
 
 
-def _divided(
+def _assign_parts(
     train: _ScannedPart,
     test: _ScannedPart,
     labels: list[np.ndarray],
@@ -301,25 +310,29 @@ def _divided(
 ) -> tuple[tuple[_ScannedPart, np.ndarray], tuple[_ScannedPart, np.ndarray], division.PartAssignment]:
     """Apply `degan.data.custom.division`, and return the training and test sets with their labels."""
     contents = [*train.contents, *test.contents]
-    given = [False] * len(train.contents) + [True] * len(test.contents)
+    was_test = [False] * len(train.contents) + [True] * len(test.contents)
     if not is_single:
-        divided = division.of_given_parts(given, contents, data)
-        kept = [place for place, part in enumerate(divided.is_test[len(train.contents) :]) if part]
-        return (train, labels[0]), (test.at(kept), labels[1][kept]), divided
+        assignment = division.assign_provided_parts(was_test, contents, data)
+        kept = [position for position, part in enumerate(assignment.is_test[len(train.contents) :]) if part]
+        return (train, labels[0]), (test.at(kept), labels[1][kept]), assignment
 
     numbers = np.concatenate([train.items.numbers, test.items.numbers])
     all_labels = np.concatenate(labels)
     groups = numbers if patients is None else patients[numbers]
-    divided = division.of_one_dataset(given, contents, all_labels.tolist(), groups.tolist(), data)
-    if divided.is_test == given:
-        return (train, labels[0]), (test, labels[1]), divided
+    assignment = division.assign_holdout(was_test, contents, all_labels.tolist(), groups.tolist(), data)
+    if assignment.is_test == was_test:
+        return (train, labels[0]), (test, labels[1]), assignment
     items = dataclasses.replace(train.items, numbers=numbers)
     both = _ScannedPart(items, train.shape, train.labels + test.labels, contents, train.digest + test.digest)
     order = np.argsort(numbers)
-    is_test = np.array(divided.is_test)
-    trained = order[~is_test[order]]
-    tested = order[is_test[order]]
-    return (both.at(trained.tolist()), all_labels[trained]), (both.at(tested.tolist()), all_labels[tested]), divided
+    is_test = np.array(assignment.is_test)
+    train_order = order[~is_test[order]]
+    test_order = order[is_test[order]]
+    return (
+        (both.at(train_order.tolist()), all_labels[train_order]),
+        (both.at(test_order.tolist()), all_labels[test_order]),
+        assignment,
+    )
 
 
 @dataclass(frozen=True)
@@ -336,12 +349,12 @@ class _Items:
         """Return a sample and its unparsed label. Raises UsageError if the sample is unusable."""
         item = user_code.call(f"dataset for sample {number}", self.dataset.__getitem__, number)
         try:
-            given, label = split_item(item, self.label_column)
-            sample = read(given).fitted(self.size, self.channels)
+            raw_sample, label = split_item(item, self.label_column)
+            sample = read(raw_sample).crop_and_convert(self.size, self.channels)
         except (TypeError, ValueError, RuntimeError, OSError, UsageError) as error:
-            raise _refusal(number, f"cannot be used: {' '.join(str(error).split())}") from None
+            raise _sample_error(number, f"cannot be used: {' '.join(str(error).split())}") from None
         if sample.kind not in EIGHT_BITS and not np.isfinite(np.asarray(sample.values)).all():
-            raise _refusal(number, "has values that are not finite")
+            raise _sample_error(number, "has values that are not finite")
         return sample, label
 
 
@@ -366,12 +379,12 @@ class _ScannedPart:
         if places == list(range(len(self.labels))):
             return self
         items = dataclasses.replace(self.items, numbers=self.items.numbers[places])
-        contents = [self.contents[place] for place in places]
+        contents = [self.contents[position] for position in places]
         digest = hashlib.sha256("".join(contents).encode()).digest()
-        return _ScannedPart(items, self.shape, [self.labels[place] for place in places], contents, digest)
+        return _ScannedPart(items, self.shape, [self.labels[position] for position in places], contents, digest)
 
 
-class OwnSource(Source):
+class CustomSource(Source):
     """One split of a custom dataset. `scales` has the scale for each kind of value with more than 8 bits."""
 
     def __init__(
@@ -394,12 +407,12 @@ class OwnSource(Source):
     def compact(self, indices: Indices) -> torch.Tensor:
         samples = [self._compact(self._read(index)) for index in indices]
         if len({one.dtype for one in samples}) > 1:
-            samples = [scaled(one) if one.dtype == torch.uint8 else one for one in samples]
+            samples = [scale_pixels(one) if one.dtype == torch.uint8 else one for one in samples]
         return torch.stack(samples)
 
     def _compact(self, sample: ParsedSample) -> torch.Tensor:
         if isinstance(sample.values, Image.Image):
-            return torch.from_numpy(np.array(pixels_of(sample.values, self.sample_shape[0], self._scales)))
+            return torch.from_numpy(np.array(to_pixels(sample.values, self.sample_shape[0], self._scales)))
         if sample.kind == BYTES:
             return torch.from_numpy(np.array(np.broadcast_to(sample.values, self.sample_shape)))
         return sample.tensor(self.sample_shape, self._scales)
@@ -411,10 +424,10 @@ class OwnSource(Source):
         """Read one sample. Raises DataError if its shape or kind of values was not seen in the startup scan."""
         number = int(self._items.numbers[index])
         sample, _ = self._items.read(number)
-        if _shape(number, sample, self.sample_shape) != self.sample_shape:
-            raise _refusal(number, "is now in colour, but all samples were greyscale at the start")
-        if sample.kind in WIDE and sample.kind not in self._scales:
-            raise _refusal(number, f"now has {sample.kind}, but no sample had any at the start")
+        if _require_common_shape(number, sample, self.sample_shape) != self.sample_shape:
+            raise _sample_error(number, "is now in colour, but all samples were greyscale at the start")
+        if sample.kind in WIDE_KINDS and sample.kind not in self._scales:
+            raise _sample_error(number, f"now has {sample.kind}, but no sample had any at the start")
         return sample
 
 
@@ -434,14 +447,14 @@ def _scan(items: _Items, ranges: Ranges) -> _ScannedPart:
     contents = []
     digest = hashlib.sha256()
     for number in items.numbers.tolist():
-        sample, given = items.read(number)
+        sample, raw_label = items.read(number)
         try:
-            label = label_of(given)
+            label = parse_label(raw_label)
         except ValueError as error:
-            raise _refusal(number, str(error)) from None
-        shape = _shape(number, sample, shape or sample.shape)
+            raise _sample_error(number, str(error)) from None
+        shape = _require_common_shape(number, sample, shape or sample.shape)
         if labels and type(label.value) is not type(labels[0].value):
-            raise _refusal(
+            raise _sample_error(
                 number,
                 f"cannot be used: its label is {label.value!r}, but the first sample's is {labels[0].value!r}; "
                 "use one type of label",
@@ -451,15 +464,15 @@ def _scan(items: _Items, ranges: Ranges) -> _ScannedPart:
         values = sample.numbers
         ranges.widen(sample.kind, float(values.min()), float(values.max()))
         digest.update(content := values.tobytes())
-        contents.append(history.hashed(content))
+        contents.append(history.short_hash(content))
     return _ScannedPart(items, shape, labels, contents, digest.digest())
 
 
-def _shape(number: int, sample: ParsedSample, before: tuple[int, ...]) -> tuple[int, ...]:
+def _require_common_shape(number: int, sample: ParsedSample, before: tuple[int, ...]) -> tuple[int, ...]:
     """Return the common shape of this sample and the previous ones. Raises DataError if there is none."""
     shape = common(sample.shape, before)
     if shape is None:
-        raise _refusal(
+        raise _sample_error(
             number,
             f"is {format_shape(sample.shape)}, but the first one is {format_shape(before)}; "
             "give all samples the same shape",
@@ -467,7 +480,7 @@ def _shape(number: int, sample: ParsedSample, before: tuple[int, ...]) -> tuple[
     return shape
 
 
-def _refusal(number: int, why: str) -> DataError:
+def _sample_error(number: int, why: str) -> DataError:
     return DataError(f"your dataset's sample {number} {why}")
 
 
@@ -480,8 +493,8 @@ def _rules(ranges: Ranges, scales: dict[str, Scale]) -> Iterator[str]:
         yield RULE_OF_8_BITS
     for kind, scale in scales.items():
         yield scale.rule(kind, "samples")
-    if FREE in ranges and FREE not in scales:
-        low, high = ranges[FREE]
+    if UNSCALED in ranges and UNSCALED not in scales:
+        low, high = ranges[UNSCALED]
         yield f"{low:.3g} to {high:.3g}"
 
 
@@ -494,10 +507,10 @@ def _value_warnings(ranges: Ranges, shape: tuple[int, ...], data: Data) -> Itera
     for kind, (low, high) in ranges.items():
         span = f"from {low:.3g} to {high:.3g}"
         scale = ranges.scales().get(kind, Scale(0, 255))
-        if kind == FREE and (low >= 0 or low < -1.5 or high > 1.5):
+        if kind == UNSCALED and (low >= 0 or low < -1.5 or high > 1.5):
             fix = "scale them, for instance by torchvision's Normalize"
             yield f"the values are {span}, but a generator's are from -1 to 1; {fix}"
-        if kind != FREE and high - low < _MIN_SPAN * (scale.high - scale.low):
+        if kind != UNSCALED and high - low < _MIN_SPAN * (scale.high - scale.low):
             yield (
                 f"the images have values {span}, in a range of {scale}; check whether they are masks or labels, or "
                 "have a different range"

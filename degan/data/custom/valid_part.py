@@ -13,11 +13,11 @@ import numpy as np
 from torch.utils._pytree import tree_leaves
 
 from degan import user_code
-from degan.data.custom.forms import TESTS, array_of, by_parts
+from degan.data.custom.forms import TEST_KEYS, group_by_part, to_array
 from degan.errors import UsageError
 
 NAMES = "valid", "val", "validation"
-_COMPARED = 8
+_COMPARED_ITEMS = 8
 
 
 def find(
@@ -35,39 +35,39 @@ def find(
         UsageError: a validation set that the data provides cannot be used.
     """
     if len(given) == 1:
-        parts = by_parts(given[0]) if isinstance(given[0], Mapping) and len(datasets) == 2 else {}
-        names = [name for name in TESTS if parts.get(name) is not None]
+        parts = group_by_part(given[0]) if isinstance(given[0], Mapping) and len(datasets) == 2 else {}
+        names = [name for name in TEST_KEYS if parts.get(name) is not None]
         return datasets_of(parts[names[1]])[0] if names[1:] else None
 
     for name in NAMES:
         try:
             candidates = datasets_of(ask(name))
-            if len(candidates) == 1 and len(candidates[0]) and _is_new(candidates[0], *datasets):
+            if len(candidates) == 1 and len(candidates[0]) and _is_distinct(candidates[0], *datasets):
                 return candidates[0]
         except UsageError:
             continue
     return None
 
 
-def _is_new(valid: Any, train: Any, test: Any) -> bool:
+def _is_distinct(valid: Any, train: Any, test: Any) -> bool:
     # The training data may be augmented differently, so compare by length, unless the test set has that length too.
     if len(valid) == len(train) != len(test):
         return False
-    return not any(len(valid) == len(other) and _values(valid) == _values(other) for other in (train, test))
+    return not any(len(valid) == len(other) and _probe_values(valid) == _probe_values(other) for other in (train, test))
 
 
-def _values(dataset: Any) -> list[bytes]:
+def _probe_values(dataset: Any) -> list[bytes]:
     """Return the values of a few items, with the same random augmentation for every dataset."""
-    numbers = np.linspace(0, len(dataset) - 1, _COMPARED).astype(int).tolist()
-    with user_code.same_numbers():
-        leaves = [leaf for one in numbers for leaf in tree_leaves(user_code.call("dataset", dataset.__getitem__, one))]
+    indices = np.linspace(0, len(dataset) - 1, _COMPARED_ITEMS).astype(int).tolist()
+    with user_code.fixed_seed():
+        leaves = [leaf for one in indices for leaf in tree_leaves(user_code.call("dataset", dataset.__getitem__, one))]
     return [_bytes(leaf) for leaf in leaves]
 
 
 def _bytes(leaf: Any) -> bytes:
     """Return a value's bytes; empty for an unsupported object, which then compares as equal."""
     try:
-        array = array_of(leaf)
+        array = to_array(leaf)
     except (TypeError, ValueError, RuntimeError):
         return b""
     return b"" if array.dtype == object else array.tobytes()

@@ -30,8 +30,8 @@ from degan.data.extras import BY_CODE
 from degan.data.folder import dicom, nifti
 from degan.data.folder.reading import ACQUIRED, Reading
 from degan.data.folder.tree import DICOM, NIFTI, PILLOW, ImageFile
-from degan.data.names import reason_of, shown
-from degan.data.pixels import WIDE, kind_of
+from degan.data.names import error_line, shown
+from degan.data.pixels import WIDE_KINDS, kind_of
 from degan.errors import CacheError, DataError
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked
@@ -43,14 +43,14 @@ VERSION = 7  # The format version of the cached metadata; increment it when that
 _EDGE_BYTES = 32 * 1024
 _BLOCK_BYTES = 4 * 1024
 _BLOCKS = 16
-_WHOLE_BYTES = 2 * _EDGE_BYTES + _BLOCKS * _BLOCK_BYTES
+_FULLY_HASHED_BYTES = 2 * _EDGE_BYTES + _BLOCKS * _BLOCK_BYTES
 _THREADS = 16
 _MEDICAL_THREADS = 2
 _LOCK_TIMEOUT_S = 1800.0
-_ENDS = {"PNG": b"IEND\xaeB`\x82", "JPEG": b"\xff\xd9", "MPO": b"\xff\xd9", "GIF": b";"}
-_ANIMATIONS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
+_END_MARKERS = {"PNG": b"IEND\xaeB`\x82", "JPEG": b"\xff\xd9", "MPO": b"\xff\xd9", "GIF": b";"}
+_ANIMATED_FORMATS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
 # As in git, a recently modified file is not cached: it could change again without changing its timestamp.
-_FRESH_NS = 2_000_000_000
+_MIN_CACHE_AGE_NS = 2_000_000_000
 
 
 class ValueRange(msgspec.Struct, frozen=True, array_like=True):
@@ -66,7 +66,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         marks: the file's `ImageFile.marks` when it was scanned.
-        digest: 16 hex digits over samples of its bytes (`sampled`).
+        digest: 16 hex digits over samples of its bytes (`sampled_digest`).
         kind: the kind of its values (`degan.data.pixels.kind_of`).
         size: (width, height) as stored; for DICOM and NIfTI, as displayed.
         is_animation: whether it holds more than one image.
@@ -103,10 +103,10 @@ class _Request(NamedTuple):
 
 
 # By normalised path.
-_Known = dict[bytes, ImageMetadata]
+_MetadataByKey = dict[bytes, ImageMetadata]
 
 
-class Checker:
+class ImageScanner:
     """Scans the images of one folder, and caches the results.
 
     Args:
@@ -118,7 +118,7 @@ class Checker:
         self._files = files
         self._reading = reading
         self._cache = _cache_file(root, reading)
-        self._known = _read(self._cache)
+        self._metadata = _read_cache(self._cache)
 
     def check(self, files: Sequence[ImageFile], test: Sequence[ImageFile] = ()) -> dict[ImageFile, ImageMetadata]:
         """Return the metadata of these images, in order. Those in `test` are fully decoded.
@@ -126,25 +126,25 @@ class Checker:
         Raises:
             DataError: images cannot be read; the message names the first such image, and their number.
         """
-        tested = {file.key for file in test}
-        known = self._known
-        if new := _new(files, tested, known):
+        test_keys = {file.key for file in test}
+        known = self._metadata
+        if new := _uncached(files, test_keys, known):
             with _cache_lock(self._cache):
                 # Another process may have scanned them in the meantime.
-                cached = _read(self._cache)
+                cached = _read_cache(self._cache)
                 known |= {file.key: cached[file.key] for file in new if file.key in cached}
-                errors = _scan_files(self._root, _new(new, tested, known), tested, known, self._reading)
-                _write(self._cache, self._files, known)
+                errors = _scan_files(self._root, _uncached(new, test_keys, known), test_keys, known, self._reading)
+                _write_cache(self._cache, self._files, known)
             if errors:
-                raise _refusal(self._root, errors, len(files))
+                raise _scan_error(self._root, errors, len(files))
         return {file: known[file.key] for file in files}
 
-    def knows(self, file: ImageFile) -> bool:
+    def is_scanned(self, file: ImageFile) -> bool:
         """Whether a file has been read without an error."""
-        return not _new([file], set(), self._known)
+        return not _uncached([file], set(), self._metadata)
 
 
-def sampled(stream: BinaryIO) -> tuple[str, bytes]:
+def sampled_digest(stream: BinaryIO) -> tuple[str, bytes]:
     """Return a 16-digit hex digest of samples of a stream, and the stream's first and last 32 KiB.
 
     The samples are the size, the first and last 32 KiB, and 16 blocks of 4 KiB spread evenly between them. A stream of
@@ -174,7 +174,7 @@ def read_metadata(path: Path, file: ImageFile, reading: Reading) -> ImageMetadat
     return _scan_file(path, file, _Request(reading, must_decode=False))
 
 
-def unreadable(path: Path, error: Exception) -> DataError:
+def unreadable_error(path: Path, error: Exception) -> DataError:
     """Build the error for an image that cannot be opened or decoded."""
     if isinstance(error, DataError):
         return error
@@ -190,27 +190,31 @@ def unreadable(path: Path, error: Exception) -> DataError:
 # --- scanning -----------------------------------------------------------------------------------
 
 
-def _new(files: Sequence[ImageFile], tested: set[bytes], known: _Known) -> list[ImageFile]:
-    """Return the files that the cache does not cover. Those in `tested` must have been decoded."""
+def _uncached(files: Sequence[ImageFile], test_keys: set[bytes], known: _MetadataByKey) -> list[ImageFile]:
+    """Return the files that the cache does not cover. Those in `test_keys` must have been decoded."""
 
-    def is_known(file: ImageFile, facts: ImageMetadata | None) -> bool:
-        return facts is not None and facts.marks == file.marks and (file.key not in tested or facts.values is not None)
+    def is_known(file: ImageFile, metadata: ImageMetadata | None) -> bool:
+        return (
+            metadata is not None
+            and metadata.marks == file.marks
+            and (file.key not in test_keys or metadata.values is not None)
+        )
 
     return [file for file in files if not is_known(file, known.get(file.key))]
 
 
 def _scan_files(
-    root: Path, files: list[ImageFile], tested: set[bytes], known: _Known, reading: Reading
+    root: Path, files: list[ImageFile], test_keys: set[bytes], known: _MetadataByKey, reading: Reading
 ) -> list[tuple[ImageFile, Exception]]:
     """Add the files' metadata to `known`, and return the unreadable files with their errors, sorted."""
     if files:
         log.info("checking %s images in %s", f"{len(files):,}", shown(root))
     errors = []
 
-    def scan(some: list[ImageFile]) -> None:
-        for file in some:
+    def scan(batch: list[ImageFile]) -> None:
+        for file in batch:
             try:
-                known[file.key] = _scan_file(root / file.path, file, _Request(reading, file.key in tested))
+                known[file.key] = _scan_file(root / file.path, file, _Request(reading, file.key in test_keys))
             except Exception as error:  # The decoders raise many exception types.
                 # A traceback would keep the pixels in memory.
                 errors.append((file, error.with_traceback(None)))
@@ -225,7 +229,7 @@ def _scan_files(
 def _scan_file(path: Path, file: ImageFile, request: _Request) -> ImageMetadata:
     reading, must_decode = request
     with open(path, "rb") as stream:
-        digest, content = sampled(stream)
+        digest, content = sampled_digest(stream)
         if not content:
             raise ValueError("the file is empty")
         stream.seek(0)
@@ -236,29 +240,29 @@ def _scan_file(path: Path, file: ImageFile, request: _Request) -> ImageMetadata:
         with Image.open(stream) as image:
             kind = kind_of(image.mode)
             size = image.size
-            is_animation = image.format in _ANIMATIONS and bool(getattr(image, "is_animated", False))
-            end = _ENDS.get(image.format or "")
-            is_cut = end is None or not content.rstrip(b"\0").endswith(end)
-            values = _decoded(image) if must_decode or is_cut or kind in WIDE else None
-        pixels = _pixel_digest(stream) if file.size <= _WHOLE_BYTES else ""
+            is_animation = image.format in _ANIMATED_FORMATS and bool(getattr(image, "is_animated", False))
+            end = _END_MARKERS.get(image.format or "")
+            may_be_cut = end is None or not content.rstrip(b"\0").endswith(end)
+            values = _decode_range(image) if must_decode or may_be_cut or kind in WIDE_KINDS else None
+        pixels = _pixel_digest(stream) if file.size <= _FULLY_HASHED_BYTES else ""
     return ImageMetadata(file.marks, digest, kind, size, is_animation, values, pixels=pixels)
 
 
 def _scan_dicom(stream: BinaryIO, file: ImageFile, digest: str, must_decode: bool, reading: Reading) -> ImageMetadata:
-    header = dicom.header(stream, reading)
+    header = dicom.read_header(stream, reading)
     values = None
-    if header.frames and (must_decode or not header.is_complete or header.kind in WIDE):
+    if header.frames and (must_decode or not header.is_complete or header.kind in WIDE_KINDS):
         stream.seek(0)
-        frames = dicom.values(stream, reading)
+        frames = dicom.read_values(stream, reading)
         extrema = np.array([(frame.min(), frame.max()) for frame in frames], dtype=np.float64)
         if not np.isfinite(extrema).all():
             raise ValueError("it has values that are not finite (NaN or infinity)")
         if len(extrema) < header.frames:
             raise ValueError(f"it has only {len(extrema)} of its {header.frames} frames")
         values = ValueRange(float(extrema.min()), float(extrema.max()), bool(extrema.min() == extrema.max()))
-    facts = ImageMetadata(file.marks, digest, header.kind, header.size, False, values, header.frames)
+    metadata = ImageMetadata(file.marks, digest, header.kind, header.size, False, values, header.frames)
     return msgspec.structs.replace(
-        facts,
+        metadata,
         identifiers=header.identifiers,
         window=header.window,
         has_text=header.has_text,
@@ -276,16 +280,16 @@ def _scan_nifti(path: Path, file: ImageFile, digest: str, reading: Reading) -> I
     values = ValueRange(float(slices.min()), float(slices.max()), len(blank) == len(slices))
     size = view.size(slices.shape[2], slices.shape[1])
     planes = (view.plane,) if view.plane else ()
-    facts = ImageMetadata(file.marks, digest, kind, size, is_series, values, len(slices), blank)
+    metadata = ImageMetadata(file.marks, digest, kind, size, is_series, values, len(slices), blank)
     pixels = "" if values.is_constant else sha256_of([slices])[:16]
-    return msgspec.structs.replace(facts, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels)
+    return msgspec.structs.replace(metadata, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels)
 
 
 def _pixel_digest(stream: BinaryIO) -> str:
     """Return the digest of an image's pixels; "" for a blank or undecodable image."""
     stream.seek(0)
     with contextlib.suppress(Exception), Image.open(stream) as image:  # The decoders raise many exception types.
-        values = np.asarray(image if kind_of(image.mode) in WIDE else image.convert("RGBA"))
+        values = np.asarray(image if kind_of(image.mode) in WIDE_KINDS else image.convert("RGBA"))
         if (values != values[0, 0]).any():
             return sha256_of([repr(values.shape).encode(), values])[:16]
     return ""
@@ -302,11 +306,11 @@ def _dicom_pixel_digest(stream: BinaryIO, start: int) -> str:
     return "" if is_blank else digest.hexdigest()[:16]
 
 
-def _decoded(image: Image.Image) -> ValueRange:
+def _decode_range(image: Image.Image) -> ValueRange:
     """Decode a complete image. Raises ValueError for a non-finite value."""
     image.draft(None, (64, 64))
     image.load()
-    if kind_of(image.mode) in WIDE:
+    if kind_of(image.mode) in WIDE_KINDS:
         numbers = np.asarray(image)
         if not np.isfinite(numbers).all():
             raise ValueError("it has values that are not finite (NaN or infinity)")
@@ -317,10 +321,10 @@ def _decoded(image: Image.Image) -> ValueRange:
     return ValueRange(float(min(lows)), float(max(highs)), is_constant=lows == highs)
 
 
-def _refusal(root: Path, errors: list[tuple[ImageFile, Exception]], count: int) -> DataError:
+def _scan_error(root: Path, errors: list[tuple[ImageFile, Exception]], count: int) -> DataError:
     first, error = errors[0]
     if len(errors) == 1 or isinstance(error, DataError):
-        return unreadable(root / first.path, error)
+        return unreadable_error(root / first.path, error)
     others = ", ".join(shown(file.path) for file, _ in errors[1:3]) + (", ..." if len(errors) > 3 else "")
     return DataError(
         f"{shown(root / first.path)} is not a readable image ({why_unreadable(error)}), nor are "
@@ -332,7 +336,7 @@ def why_unreadable(error: Exception) -> str:
     """Format a decoder's error as a clause."""
     if isinstance(error, PIL.UnidentifiedImageError):
         return "Pillow does not recognise its format"
-    return error.strerror if isinstance(error, OSError) and error.strerror else reason_of(error)
+    return error.strerror if isinstance(error, OSError) and error.strerror else error_line(error)
 
 
 # --- the cache ----------------------------------------------------------------------------------
@@ -351,30 +355,30 @@ def _cache_file(root: Path, reading: Reading) -> Path | None:
 
 def _cache_lock(cache: Path | None) -> contextlib.ExitStack:
     """Lock a cache file. If locking fails, several processes merely scan the same images."""
-    held = contextlib.ExitStack()
+    stack = contextlib.ExitStack()
     try:
         if cache is not None:
-            held.enter_context(locked(cache.with_suffix(".lock"), _LOCK_TIMEOUT_S, "checking the images"))
+            stack.enter_context(locked(cache.with_suffix(".lock"), _LOCK_TIMEOUT_S, "checking the images"))
     except CacheError as error:
         log.info("%s; continuing without the lock", error)
-    return held
+    return stack
 
 
-def _read(cache: Path | None) -> _Known:
+def _read_cache(cache: Path | None) -> _MetadataByKey:
     """Return the content of the cache; empty if the file is missing or damaged."""
     try:
-        return {} if cache is None else msgspec.msgpack.decode(cache.read_bytes(), type=_Known)
+        return {} if cache is None else msgspec.msgpack.decode(cache.read_bytes(), type=_MetadataByKey)
     except (OSError, msgspec.MsgspecError):
         return {}
 
 
-def _write(cache: Path | None, files: Sequence[ImageFile], known: _Known) -> None:
+def _write_cache(cache: Path | None, files: Sequence[ImageFile], known: _MetadataByKey) -> None:
     """Cache the metadata of the files that exist and were not modified just now."""
     if cache is None:
         return
-    newest = time.time_ns() - _FRESH_NS
-    kept = {file.key: known[file.key] for file in files if file.key in known and file.mtime_ns < newest}
+    cutoff_ns = time.time_ns() - _MIN_CACHE_AGE_NS
+    cacheable = {file.key: known[file.key] for file in files if file.key in known and file.mtime_ns < cutoff_ns}
     try:
-        write_atomically(cache, msgspec.msgpack.encode(kept))
+        write_atomically(cache, msgspec.msgpack.encode(cacheable))
     except OSError as error:
         log.info("cannot write %s (%s); continuing without the cache", cache, error.strerror or error)

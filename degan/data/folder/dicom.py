@@ -23,21 +23,21 @@ from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
-from degan.data.extras import library
+from degan.data.extras import import_extra
 from degan.data.folder import dicom_jpeg
 from degan.data.folder.geometry import SliceView, view_of
 from degan.data.folder.reading import ACQUIRED, CAPTURE, DEFAULT, LOCALISER, SCREEN, SECTION, Reading
-from degan.data.history import hashed
+from degan.data.history import short_hash
 from degan.data.names import normal
-from degan.data.pixels import COLOUR, CT, FLOATS, GREY, HOUNSFIELD, INTEGERS, OWN_RANGE, Scale
+from degan.data.pixels import COLOUR, CT, FILE_RANGE, FLOATS, GREY, HOUNSFIELD, INTEGERS, Scale
 
 SUFFIXES = (".dcm", ".dicom", ".dic", ".ima")
 # What `data.group_by` may name.
 IDENTIFIERS = ("PatientID", "StudyInstanceUID", "SeriesInstanceUID")
 
-_PIXELS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
+_PIXEL_KEYWORDS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
 # These modalities have pixels, but are not images of a patient.
-_DERIVED = ("SEG", "RTDOSE")
+_DERIVED_MODALITIES = ("SEG", "RTDOSE")
 # SOP class prefixes: of segmentations and dose maps, and of secondary captures.
 _DERIVED_CLASSES = ("1.2.840.10008.5.1.4.1.1.66.", "1.2.840.10008.5.1.4.1.1.481.2.")
 _CAPTURE_CLASSES = "1.2.840.10008.5.1.4.1.1.7."
@@ -85,15 +85,15 @@ class DicomHeader(NamedTuple):
     other_unit: str = ""
 
 
-def begins_like(start: bytes) -> bool:
+def looks_like_dicom(start: bytes) -> bool:
     """Whether a file's first 132 bytes look like DICOM, with or without the preamble."""
     return start[128:132] == b"DICM" or (start[:2] == b"\x08\x00" and start[3:4] == b"\0" and start[2] <= 0x16)
 
 
-def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
+def read_header(stream: BinaryIO, reading: Reading) -> DicomHeader:
     """Read the header of a file. pydicom may raise any exception."""
-    dataset = _dataset(stream, defer_size=256)
-    name = next((name for name in _PIXELS if name in dataset), None)
+    dataset = _read_dataset(stream, defer_size=256)
+    name = next((name for name in _PIXEL_KEYWORDS if name in dataset), None)
     sop_class_uid = dataset.file_meta.get("MediaStorageSOPClassUID") or dataset.get("SOPClassUID")
     if name is None:
         if sop_class_uid is None:
@@ -101,7 +101,7 @@ def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
         if "Image Storage" in sop_class_uid.name:
             raise ValueError("it has no pixel data, and may be truncated")
     sop_class = f"{dataset.get('SOPClassUID') or sop_class_uid}."
-    is_derived = dataset.get("Modality") in _DERIVED or (
+    is_derived = dataset.get("Modality") in _DERIVED_MODALITIES or (
         sop_class.startswith(_DERIVED_CLASSES) and not reading.is_first
     )
     if name is None or is_derived:
@@ -120,12 +120,12 @@ def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
         is_complete = needed <= min(element.length, stream.seek(0, 2) - element.value_tell)
 
     scale = _header_scale(dataset, 0) if _is_ct(dataset) else None
-    identifiers = tuple(identifier(str(dataset.get(keyword) or "")) for keyword in IDENTIFIERS)
+    identifiers = tuple(hash_identifier(str(dataset.get(keyword) or "")) for keyword in IDENTIFIERS)
     # Only an enhanced file describes each frame separately.
     described = range(max(1, min(frames, len(dataset.get("PerFrameFunctionalGroupsSequence") or ()))))
-    views = [_view(dataset, number, reading) for number in described]
+    views = [_view(dataset, frame_index, reading) for frame_index in described]
     is_remapped = bool(dataset.get("VOILUTSequence")) or (
-        scale is not None and any(_has_other_window(dataset, number, scale) for number in described)
+        scale is not None and any(_has_other_window(dataset, frame_index, scale) for frame_index in described)
     )
     return DicomHeader(
         kind=_kind(dataset),
@@ -139,26 +139,30 @@ def header(stream: BinaryIO, reading: Reading) -> DicomHeader:
         planes=tuple(sorted({view.plane for view in views} - {""})),
         is_revised=not reading.is_first and (is_remapped or not all(view.is_as_stored for view in views)),
         pixels_at=pixels_at,
-        other_unit=next(filter(None, (_other_unit(dataset, number) for number in described)), ""),
+        other_unit=next(filter(None, (_other_unit(dataset, frame_index) for frame_index in described)), ""),
     )
 
 
-def identifier(value: str) -> str:
+def hash_identifier(value: str) -> str:
     """Hash a patient ID or a UID; "" if it is empty."""
-    return hashed(normal(value.strip())) if value.strip() else ""
+    return short_hash(normal(value.strip())) if value.strip() else ""
 
 
 def family_name(path: Path) -> str:
     """Return the patient's family name, or "", for comparison with the folder's name."""
-    return str(_dataset(path, defer_size=256).get("PatientName") or "").partition("^")[0]
+    return str(_read_dataset(path, defer_size=256).get("PatientName") or "").partition("^")[0]
 
 
-def values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator[np.ndarray]:
+def read_values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator[np.ndarray]:
     """Yield the frames for the range scan: rescaled if the dataset determines their range, else as `images` does."""
-    dataset = _dataset(source)
+    dataset = _read_dataset(source)
     is_shared = _kind(dataset) in (INTEGERS, FLOATS)
-    for number, frame in enumerate(_frames(dataset)):
-        yield _rescaled(dataset, number, frame) if is_shared else _image(dataset, number, frame, {}, reading)
+    for frame_index, frame in enumerate(_iter_frames(dataset)):
+        yield (
+            _apply_modality_lut(dataset, frame_index, frame)
+            if is_shared
+            else _render_frame(dataset, frame_index, frame, {}, reading)
+        )
 
 
 def images(
@@ -167,24 +171,24 @@ def images(
     """Yield these frames as uint8 (height, width) or (height, width, 3), each with its pixel aspect ratio.
 
     Args:
-        scales: the scale for each kind of value with more than 8 bits. An entry for `CT` or `OWN_RANGE` overrides the
+        scales: the scale for each kind of value with more than 8 bits. An entry for `CT` or `FILE_RANGE` overrides the
             window in each file's header.
     """
-    dataset = _dataset(path)
-    for number, frame in zip(numbers, _frames(dataset, numbers), strict=True):
-        view = _view(dataset, number, reading)
-        yield np.ascontiguousarray(view.apply(_image(dataset, number, frame, scales, reading))), view.aspect
+    dataset = _read_dataset(path)
+    for frame_index, frame in zip(numbers, _iter_frames(dataset, numbers), strict=True):
+        view = _view(dataset, frame_index, reading)
+        yield np.ascontiguousarray(view.apply(_render_frame(dataset, frame_index, frame, scales, reading))), view.aspect
 
 
 @functools.cache
 def _pydicom() -> Any:
-    pydicom = library("pydicom", "DICOM files")
+    pydicom = import_extra("pydicom", "DICOM files")
     # Its warnings quote header fields, and concern deviations from the standard that it can handle.
     logging.getLogger("pydicom").setLevel(logging.CRITICAL)
     return pydicom
 
 
-def _dataset(source: Path | BinaryIO, defer_size: int | None = None) -> Any:
+def _read_dataset(source: Path | BinaryIO, defer_size: int | None = None) -> Any:
     pydicom = _pydicom()
     if not any(module and module.pattern == "pydicom" for _, _, _, module, _ in warnings.filters[:1]):
         warnings.filterwarnings("ignore", module="pydicom")
@@ -197,14 +201,14 @@ def _dataset(source: Path | BinaryIO, defer_size: int | None = None) -> Any:
     return dataset
 
 
-def _frames(dataset: Any, numbers: list[int] | None = None) -> Iterator[np.ndarray]:
+def _iter_frames(dataset: Any, indices: list[int] | None = None) -> Iterator[np.ndarray]:
     pixels = _pydicom().pixels
     syntax = dataset.file_meta.TransferSyntaxUID
     if _needs_plugin(syntax):
         decoder = pixels.decoders.base.Decoder(syntax)
         decoder.add_plugin("imagecodecs", (dicom_jpeg.__name__, dicom_jpeg.decode_frame.__name__))
-        return (frame for frame, _ in decoder.iter_array(dataset, indices=numbers, **pixels.as_pixel_options(dataset)))
-    frames: Iterator[np.ndarray] = pixels.iter_pixels(dataset, indices=numbers)
+        return (frame for frame, _ in decoder.iter_array(dataset, indices=indices, **pixels.as_pixel_options(dataset)))
+    frames: Iterator[np.ndarray] = pixels.iter_pixels(dataset, indices=indices)
     return frames
 
 
@@ -222,7 +226,7 @@ def _needs_plugin(syntax: str) -> bool:
 
 
 def _image_type(dataset: Any, sop_class: str) -> str:
-    stated = [_IMAGE_TYPES[term] for term in _terms(dataset) if term in _IMAGE_TYPES]
+    stated = [_IMAGE_TYPES[term] for term in _image_type_terms(dataset) if term in _IMAGE_TYPES]
     if stated:
         return stated[0]
     if sop_class.startswith(_CAPTURE_CLASSES):
@@ -230,43 +234,51 @@ def _image_type(dataset: Any, sop_class: str) -> str:
     return SECTION if dataset.get("Modality") in _CROSS_SECTIONAL_MODALITIES else ACQUIRED
 
 
-def _terms(dataset: Any) -> list[str]:
+def _image_type_terms(dataset: Any) -> list[str]:
     """Return the values of ImageType."""
     terms = dataset.get("ImageType") or ()
     return [str(term).strip().upper() for term in ([terms] if isinstance(terms, str) else terms)]
 
 
-def _view(dataset: Any, number: int, reading: Reading) -> SliceView:
+def _view(dataset: Any, frame_index: int, reading: Reading) -> SliceView:
     if reading.is_first:
         return SliceView()
-    oriented = _item(dataset, number, "PlaneOrientationSequence")
-    if "RECON TOMO" in _terms(dataset) and dataset.get("DetectorInformationSequence"):
-        oriented = dataset.DetectorInformationSequence[0]
+    orientation = _frame_attributes(dataset, frame_index, "PlaneOrientationSequence")
+    if "RECON TOMO" in _image_type_terms(dataset) and dataset.get("DetectorInformationSequence"):
+        orientation = dataset.DetectorInformationSequence[0]
     # Tomosynthesis is stored in the hanging orientation of mammograms, which state no directions.
-    directions = [] if dataset.get("Modality") == "MG" else _numbers(oriented, "ImageOrientationPatient")
-    measures = _item(dataset, number, "PixelMeasuresSequence")
-    return view_of(directions, next(filter(None, (_numbers(measures, keyword) for keyword in _SPACINGS)), []))
+    directions = [] if dataset.get("Modality") == "MG" else _float_list(orientation, "ImageOrientationPatient")
+    measures = _frame_attributes(dataset, frame_index, "PixelMeasuresSequence")
+    return view_of(directions, next(filter(None, (_float_list(measures, keyword) for keyword in _SPACINGS)), []))
 
 
 def _is_ct(dataset: Any) -> bool:
     """Whether the rescaled values are Hounsfield units."""
-    if dataset.get("Modality") != "CT" or _kind(dataset) != OWN_RANGE:
+    if dataset.get("Modality") != "CT" or _kind(dataset) != FILE_RANGE:
         return False
-    return _item(dataset, 0, "PixelValueTransformationSequence").get("RescaleType") not in NOT_HOUNSFIELD
+    return _frame_attributes(dataset, 0, "PixelValueTransformationSequence").get("RescaleType") not in NOT_HOUNSFIELD
 
 
-def _other_unit(dataset: Any, number: int) -> str:
+def _other_unit(dataset: Any, frame_index: int) -> str:
     """Return `DicomHeader.other_unit` for one frame."""
-    if _kind(dataset) != OWN_RANGE or dataset.get("VOILUTSequence") or _header_scale(dataset, number) is not HOUNSFIELD:
+    if (
+        _kind(dataset) != FILE_RANGE
+        or dataset.get("VOILUTSequence")
+        or _header_scale(dataset, frame_index) is not HOUNSFIELD
+    ):
         return ""
-    unit = str(_item(dataset, number, "PixelValueTransformationSequence").get("RescaleType") or "").strip().upper()
+    unit = (
+        str(_frame_attributes(dataset, frame_index, "PixelValueTransformationSequence").get("RescaleType") or "")
+        .strip()
+        .upper()
+    )
     return "" if unit in _MAY_BE_HOUNSFIELD else unit
 
 
-def _has_other_window(dataset: Any, number: int, scale: Scale) -> bool:
+def _has_other_window(dataset: Any, frame_index: int, scale: Scale) -> bool:
     """Whether a frame's display window differs from a linear one over `scale`."""
-    is_sigmoid = _item(dataset, number, "FrameVOILUTSequence").get("VOILUTFunction") == "SIGMOID"
-    return is_sigmoid or _header_scale(dataset, number) != scale
+    is_sigmoid = _frame_attributes(dataset, frame_index, "FrameVOILUTSequence").get("VOILUTFunction") == "SIGMOID"
+    return is_sigmoid or _header_scale(dataset, frame_index) != scale
 
 
 def _kind(dataset: Any) -> str:
@@ -275,12 +287,14 @@ def _kind(dataset: Any) -> str:
     if dataset.BitsAllocated <= 8:
         return GREY
     if dataset.get("VOILUTSequence") or _header_scale(dataset, 0):
-        return OWN_RANGE
-    slope, intercept = _rescale(dataset, 0)
+        return FILE_RANGE
+    slope, intercept = _slope_and_intercept(dataset, 0)
     return INTEGERS if "PixelData" in dataset and slope.is_integer() and intercept.is_integer() else FLOATS
 
 
-def _image(dataset: Any, number: int, frame: np.ndarray, scales: dict[str, Scale], reading: Reading) -> np.ndarray:
+def _render_frame(
+    dataset: Any, frame_index: int, frame: np.ndarray, scales: dict[str, Scale], reading: Reading
+) -> np.ndarray:
     kind = _kind(dataset)
     pixels = _pydicom().pixels
     if dataset.get("PhotometricInterpretation") == "PALETTE COLOR":
@@ -289,15 +303,17 @@ def _image(dataset: Any, number: int, frame: np.ndarray, scales: dict[str, Scale
     if kind == COLOUR:
         return Scale(0, 2**dataset.BitsStored - 1).apply(frame)
 
-    frame = _rescaled(dataset, number, frame)
+    frame = _apply_modality_lut(dataset, frame_index, frame)
     scale = scales[CT] if CT in scales and _is_ct(dataset) else scales.get(kind)
-    window = _item(dataset, number, "FrameVOILUTSequence")
+    window = _frame_attributes(dataset, frame_index, "FrameVOILUTSequence")
     if scale is None and dataset.get("VOILUTSequence") and _window(window) is None:
         frame, scale = _apply_voi_lut(dataset, frame.round().astype(np.int64), reading)
-    elif scale is None and window.get("VOILUTFunction") == "SIGMOID" and (own := _window(window)):
-        frame = np.tanh(2 * (frame - (own.low + own.high) / 2) / (own.high - own.low))
+    elif scale is None and window.get("VOILUTFunction") == "SIGMOID" and (sigmoid_window := _window(window)):
+        frame = np.tanh(
+            2 * (frame - (sigmoid_window.low + sigmoid_window.high) / 2) / (sigmoid_window.high - sigmoid_window.low)
+        )
         scale = Scale(-1, 1)
-    image = (scale or _header_scale(dataset, number) or Scale(0, 255)).apply(frame)
+    image = (scale or _header_scale(dataset, frame_index) or Scale(0, 255)).apply(frame)
     return 255 - image if dataset.get("PhotometricInterpretation") == "MONOCHROME1" else image
 
 
@@ -330,28 +346,28 @@ def _apply_voi_lut(dataset: Any, frame: np.ndarray, reading: Reading) -> tuple[n
     return table[(frame - first).clip(0, count - 1)], Scale(0, 2**bits - 1)
 
 
-def _rescaled(dataset: Any, number: int, frame: np.ndarray) -> np.ndarray:
+def _apply_modality_lut(dataset: Any, frame_index: int, frame: np.ndarray) -> np.ndarray:
     if dataset.get("ModalityLUTSequence"):
         return np.asarray(_pydicom().pixels.apply_modality_lut(frame, dataset), dtype=np.float64)
-    slope, intercept = _rescale(dataset, number)
+    slope, intercept = _slope_and_intercept(dataset, frame_index)
     return frame.astype(np.float64) * slope + intercept
 
 
-def _rescale(dataset: Any, number: int) -> tuple[float, float]:
-    item = _item(dataset, number, "PixelValueTransformationSequence")
-    return _first(item.get("RescaleSlope")) or 1.0, _first(item.get("RescaleIntercept")) or 0.0
+def _slope_and_intercept(dataset: Any, frame_index: int) -> tuple[float, float]:
+    item = _frame_attributes(dataset, frame_index, "PixelValueTransformationSequence")
+    return _first_float(item.get("RescaleSlope")) or 1.0, _first_float(item.get("RescaleIntercept")) or 0.0
 
 
-def _header_scale(dataset: Any, number: int) -> Scale | None:
+def _header_scale(dataset: Any, frame_index: int) -> Scale | None:
     """Return the range of the rescaled values according to the header; None if the header defines none."""
-    if window := _window(_item(dataset, number, "FrameVOILUTSequence")):
+    if window := _window(_frame_attributes(dataset, frame_index, "FrameVOILUTSequence")):
         return window
     bits = int(dataset.get("BitsStored") or dataset.BitsAllocated)
     if dataset.get("Modality") == "CT" and bits > 8:
         return HOUNSFIELD
     if bits >= 16 or dataset.get("ModalityLUTSequence"):
         return None
-    slope, intercept = _rescale(dataset, number)
+    slope, intercept = _slope_and_intercept(dataset, frame_index)
     lowest = -(2 ** (bits - 1)) if dataset.get("PixelRepresentation") else 0
     low, high = sorted(value * slope + intercept for value in (lowest, lowest + 2**bits - 1))
     return Scale(low, high)
@@ -359,7 +375,7 @@ def _header_scale(dataset: Any, number: int) -> Scale | None:
 
 def _window(item: Any) -> Scale | None:
     """Return the first window of a header, by PS3.3 C.11.2.1.2."""
-    centre, width = _first(item.get("WindowCenter")), _first(item.get("WindowWidth"))
+    centre, width = _first_float(item.get("WindowCenter")), _first_float(item.get("WindowWidth"))
     if centre is None or width is None:
         return None
     if (item.get("VOILUTFunction") or "LINEAR") == "LINEAR":
@@ -367,16 +383,16 @@ def _window(item: Any) -> Scale | None:
     return Scale(centre - width / 2, centre + width / 2) if width > 0 else None
 
 
-def _item(dataset: Any, number: int, sequence: str) -> Any:
+def _frame_attributes(dataset: Any, frame_index: int, sequence: str) -> Any:
     """Return the item that holds a frame's attributes; in an enhanced file, that is a functional group."""
-    for name, index in (("PerFrameFunctionalGroupsSequence", number), ("SharedFunctionalGroupsSequence", 0)):
+    for name, index in (("PerFrameFunctionalGroupsSequence", frame_index), ("SharedFunctionalGroupsSequence", 0)):
         groups = dataset.get(name) or ()
         if index < len(groups) and groups[index].get(sequence):
             return groups[index].get(sequence)[0]
     return dataset
 
 
-def _numbers(item: Any, keyword: str) -> list[float]:
+def _float_list(item: Any, keyword: str) -> list[float]:
     """Return the numbers of a multi-valued attribute; [] if it is empty or invalid."""
     try:
         return [float(value) for value in item.get(keyword) or ()]
@@ -384,7 +400,7 @@ def _numbers(item: Any, keyword: str) -> list[float]:
         return []
 
 
-def _first(value: Any) -> float | None:
+def _first_float(value: Any) -> float | None:
     """Return the first number of an attribute; None if it is empty."""
     if value is None or value == "":
         return None

@@ -12,13 +12,13 @@ from typing import Any
 
 import numpy as np
 
-from degan.data.extras import library
+from degan.data.extras import import_extra
 
 # Baseline, extended, lossless, and lossless with first-order prediction; lossless and near-lossless JPEG-LS.
 _JPEG = tuple(f"1.2.840.10008.1.2.4.{number}" for number in (50, 51, 57, 70))
 _JPEG_LS = tuple(f"1.2.840.10008.1.2.4.{number}" for number in (80, 81))
-_SCAN = b"\xff\xda"
-_END = b"\xff\xd9"
+_START_OF_SCAN = b"\xff\xda"
+_END_OF_IMAGE = b"\xff\xd9"
 
 DECODER_DEPENDENCIES = dict.fromkeys((*_JPEG, *_JPEG_LS), ("imagecodecs",))
 
@@ -30,22 +30,22 @@ def is_available(uid: str) -> bool:
 
 def codecs() -> Any:
     """Import imagecodecs. Raises DataError if it is not installed."""
-    return library("imagecodecs", "DICOM files in JPEG")
+    return import_extra("imagecodecs", "DICOM files in JPEG")
 
 
 def decode_frame(source: bytes, runner: Any) -> bytearray:
     """Decode a frame's stored values; pydicom converts the colours. Raises ValueError if the frame is truncated."""
-    has_end = _END in source[source.rfind(_SCAN) :]
+    has_end = _END_OF_IMAGE in source[source.rfind(_START_OF_SCAN) :]
     if runner.transfer_syntax in _JPEG_LS:
         # DICOM pads a frame to an even length.
-        values = codecs().jpegls_decode(source if has_end else source.removesuffix(b"\0") + _END)
+        values = codecs().jpegls_decode(source if has_end else source.removesuffix(b"\0") + _END_OF_IMAGE)
     else:
         # With equal colour spaces nothing is converted, whatever the stream's markers say.
         space = "RGB" if runner.samples_per_pixel == 3 else None
         decode = functools.partial(codecs().jpeg8_decode, colorspace=space, outcolorspace=space)
         values = decode(source)
         # libjpeg-turbo fills missing rows with grey. A stream that lacks only its end marker ignores what follows it.
-        if not has_end and not np.array_equal(values, decode(source + b"\xaa" * 64 + _END)):
+        if not has_end and not np.array_equal(values, decode(source + b"\xaa" * 64 + _END_OF_IMAGE)):
             raise ValueError("its JPEG data is truncated")
 
     is_planar = values.ndim == 3 and values.shape != (runner.rows, runner.columns, runner.samples_per_pixel)

@@ -14,24 +14,32 @@ from typing import Any
 
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import released_rules, tables
-from degan.data.folder.label_lists import ALL, MISSING, PIECE, STYLEGAN, Lists, by_label, of_stylegan
-from degan.data.folder.tree import PILLOW, Folder, names_a_file
+from degan.data.folder.label_lists import (
+    MISSING,
+    SINGLE_CLASS,
+    STYLEGAN_FILE,
+    STYLEGAN_FOLDER,
+    Lists,
+    group_by_label,
+    parse_stylegan,
+)
+from degan.data.folder.tree import PILLOW, Folder, has_file_suffix
 from degan.data.names import normal, shown
 from degan.errors import DataError
 from degan.utils import text_files
 
 _UNUSED = "list of labels beside class folders"
-_NAMES = (STYLEGAN, "metadata.csv", "metadata.jsonl", "labels.csv")
+_LIST_NAMES = (STYLEGAN_FILE, "metadata.csv", "metadata.jsonl", "labels.csv")
 
 
-def keep_pillows(tree: Folder, left_out: LeftOut) -> None:
+def keep_pillow_images(tree: Folder, left_out: LeftOut) -> None:
     """Remove the DICOM and NIfTI files, which the first release did not read."""
     for folder in tree.walk():
         left_out.add("DICOM or NIfTI file", *(file.path for file in folder.files if file.reader != PILLOW))
         folder.files = [file for file in folder.files if file.reader == PILLOW]
 
 
-class FirstLists(Lists):
+class FirstReleaseLists(Lists):
     """The label lists below a folder. `left_out` counts what is not used."""
 
     def __init__(self, tree: Folder, left_out: LeftOut) -> None:
@@ -47,34 +55,34 @@ class FirstLists(Lists):
             DataError: a list is damaged or ambiguous.
             UsageError: a list cannot be read as text.
         """
-        filled = folder.filled
-        if len(filled) > 1 and not all(PIECE.fullmatch(inner.name) for inner in filled):
+        subfolders = folder.filled
+        if len(subfolders) > 1 and not all(STYLEGAN_FOLDER.fullmatch(inner.name) for inner in subfolders):
             return []
-        above = [each for each in self._tree.walk() if f"{folder.path}/".startswith(os.path.join(each.path, ""))]
-        for place in reversed(above):
-            for path in _lists_in(place):
-                if len(filled) > 1 and os.path.basename(path).lower() != STYLEGAN:
+        ancestors = [each for each in self._tree.walk() if f"{folder.path}/".startswith(os.path.join(each.path, ""))]
+        for list_folder in reversed(ancestors):
+            for path in _lists_in(list_folder):
+                if len(subfolders) > 1 and os.path.basename(path).lower() != STYLEGAN_FILE:
                     continue
-                if classes := by_label(folder, self._labels(path, place)):
+                if classes := group_by_label(folder, self._labels(path, list_folder)):
                     return classes
-        return self.classes(filled[0]) if len(filled) == 1 and not folder.files else []
+        return self.classes(subfolders[0]) if len(subfolders) == 1 and not folder.files else []
 
     def leave_out_unused(self) -> None:
         """Count the lists that label no images as skipped."""
         for folder in self._tree.walk():
             self._left_out.add(_UNUSED, *(path for path in _lists_in(folder) if path not in self.used))
 
-    def _labels(self, path: str, place: Folder) -> dict[str, str]:
+    def _labels(self, path: str, list_folder: Folder) -> dict[str, str]:
         """Return the labels in the list `path` by image path; {} if the file is not a label list."""
         if path in self._read:
             return self._read[path]
-        where = f"data.root: {shown(place.root / path)}"
-        by_name = _read(place.root / path, where)
+        where = f"data.root: {shown(list_folder.root / path)}"
+        by_name = _read_labels(list_folder.root / path, where)
         if by_name is None:
             return {}
-        by_path, missing = _matched(by_name, place, where)
+        by_path, missing = _match_images(by_name, list_folder, where)
         if not by_name:
-            by_path = {file.path: ALL for file in place.all_images()}
+            by_path = {file.path: SINGLE_CLASS for file in list_folder.all_images()}
         if by_path:
             self._read[path] = by_path
             self.used[path] = ["labels"]
@@ -83,10 +91,10 @@ class FirstLists(Lists):
 
 
 def _lists_in(folder: Folder) -> list[str]:
-    return [path for path in folder.lists if os.path.basename(path).lower() in _NAMES]
+    return [path for path in folder.lists if os.path.basename(path).lower() in _LIST_NAMES]
 
 
-def _read(path: Path, where: str) -> dict[str, str] | None:
+def _read_labels(path: Path, where: str) -> dict[str, str] | None:
     """Return the labels by image name; {} if the images have no labels; None if the file is not a label list.
 
     Raises:
@@ -95,7 +103,7 @@ def _read(path: Path, where: str) -> dict[str, str] | None:
     """
     content = text_files.read(path, where)
     is_json = path.suffix.lower() == ".json"
-    pairs = of_stylegan(content, where) if is_json else _table_pairs(tables.raw_rows(content, path, where))
+    pairs = parse_stylegan(content, where) if is_json else _table_pairs(tables.raw_rows(content, path, where))
     if pairs is None:
         return None
     labels: dict[str, str] = {}
@@ -106,7 +114,7 @@ def _read(path: Path, where: str) -> dict[str, str] | None:
     return labels
 
 
-def _matched(labels: dict[str, str], folder: Folder, where: str) -> tuple[dict[str, str], list[str]]:
+def _match_images(labels: dict[str, str], folder: Folder, where: str) -> tuple[dict[str, str], list[str]]:
     """Return the labels by the paths of the images below `folder`, and the names that match no image.
 
     A list may omit an image's suffix and, if the name is unique, its parent folders.
@@ -144,11 +152,13 @@ def _table_pairs(rows: list[list[Any]]) -> list[tuple[str, Any]] | None:
     if not rows:
         return None
     titles = [re.sub("[^a-z]", "", str(title).lower()) for title in rows[0]]
-    usual = released_rules.FILES, released_rules.LABELS
-    file, label = (next((titles.index(name) for name in names if name in titles), None) for names in usual)
-    if (file is None or label is None) and len(rows[0]) == 2 and names_a_file(str(rows[0][0])):
+    known_titles = released_rules.FILE_HEADERS, released_rules.LABEL_HEADERS
+    file, label = (next((titles.index(name) for name in names if name in titles), None) for names in known_titles)
+    if (file is None or label is None) and len(rows[0]) == 2 and has_file_suffix(str(rows[0][0])):
         return [(row[0], row[1]) for row in rows if len(row) == 2]
     if file is None or label is None:
         return None
-    filled = [row for row in rows[1:] if len(row) > max(file, label) and {None, ""}.isdisjoint((row[file], row[label]))]
-    return [(row[file], row[label]) for row in filled] or None
+    complete_rows = [
+        row for row in rows[1:] if len(row) > max(file, label) and {None, ""}.isdisjoint((row[file], row[label]))
+    ]
+    return [(row[file], row[label]) for row in complete_rows] or None

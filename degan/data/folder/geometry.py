@@ -22,13 +22,13 @@ import numpy as np
 # Indexed by the plane's normal axis (x, y, z).
 PLANES = SAGITTAL, CORONAL, AXIAL = "sagittal", "coronal", "axial"
 # The directions of the image's right and bottom.
-_SHOWN = {
+_DISPLAY_AXES = {
     SAGITTAL: ((0, 1, 0), (0, 0, -1)),
     CORONAL: ((1, 0, 0), (0, 0, -1)),
     AXIAL: ((1, 0, 0), (0, 1, 0)),
 }
 # The tolerance for square pixels, because headers round their spacings.
-_SQUARE = 1e-3
+_ASPECT_TOLERANCE = 1e-3
 
 
 class SliceView(NamedTuple):
@@ -68,9 +68,9 @@ def view_of(directions: Sequence[float], spacing: Sequence[float]) -> SliceView:
         directions: three numbers along a row, then three along a column, as in ImageOrientationPatient.
         spacing: the distance between the rows and between the columns, as in PixelSpacing.
     """
-    is_spaced = len(spacing) == 2 and all(0 < length < math.inf for length in spacing)
-    aspect = spacing[0] / spacing[1] if is_spaced else 1.0
-    aspect = 1.0 if abs(aspect - 1) < _SQUARE else aspect
+    has_spacing = len(spacing) == 2 and all(0 < length < math.inf for length in spacing)
+    aspect = spacing[0] / spacing[1] if has_spacing else 1.0
+    aspect = 1.0 if abs(aspect - 1) < _ASPECT_TOLERANCE else aspect
     if len(directions) != 6 or not all(map(math.isfinite, directions)):
         return SliceView(aspect=aspect)
 
@@ -81,7 +81,7 @@ def view_of(directions: Sequence[float], spacing: Sequence[float]) -> SliceView:
         return SliceView(aspect=aspect)
     plane = PLANES[normal.index(max(normal))]
 
-    to_right, to_bottom = _SHOWN[plane]
+    to_right, to_bottom = _DISPLAY_AXES[plane]
     as_stored = _dot(down, to_bottom), _dot(right, to_right)
     transposed = _dot(right, to_bottom), _dot(down, to_right)
     is_transposed = sum(map(abs, transposed)) > sum(map(abs, as_stored))

@@ -22,7 +22,15 @@ import msgspec
 
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import released_rules, tables
-from degan.data.folder.released_rules import DIAGNOSES, FLAGS, LABELS, NO, PATIENTS, YES, role
+from degan.data.folder.released_rules import (
+    DIAGNOSIS_HEADERS,
+    FLAG_HEADERS,
+    LABEL_HEADERS,
+    NO,
+    PATIENT_HEADERS,
+    YES,
+    role,
+)
 from degan.data.folder.tables import LabelTable
 from degan.data.folder.tree import Folder, ImageFile, stem_of
 from degan.data.guesses import Guesses, line
@@ -35,15 +43,15 @@ from degan.utils.paths import expand
 MISSING = "label without an image"
 UNUSED = "list without labels"
 # The class of unlabelled images.
-ALL = "all"
+SINGLE_CLASS = "all"
 # The name that StyleGAN's dataset_tool gives to a folder.
-PIECE = re.compile("[0-9]{5}")
-STYLEGAN = "dataset.json"
+STYLEGAN_FOLDER = re.compile("[0-9]{5}")
+STYLEGAN_FILE = "dataset.json"
 _ABSOLUTE = re.compile("(?:[A-Za-z]:|~)?/")
 _NOT_USED = "a list is not used, although it may name patients or parts (list it in data.exclude to silence this)"
 # For each role of a column: its setting, and the normalised headers that are recognised without it.
-_KEYS = {"labels": "label_column", "patients": "group_by", "split": "part_column"}
-_STANDARD = {"labels": ("label", "labels"), "patients": ("patientid", "patient"), "split": ("split",)}
+_SETTING_KEYS = {"labels": "label_column", "patients": "group_by", "split": "part_column"}
+_STANDARD_HEADERS = {"labels": ("label", "labels"), "patients": ("patientid", "patient"), "split": ("split",)}
 _MEANINGS = {"labels": "the labels", "patients": "the patient", "split": "the parts"}
 
 
@@ -55,7 +63,7 @@ class ListColumn(NamedTuple):
     values: dict[str, str]
 
 
-class UnclearList(NamedTuple):
+class AmbiguousList(NamedTuple):
     """A list that yields no labels: the error, the folder that it covers, and the header closest to `label`."""
 
     error: UsageError
@@ -83,12 +91,12 @@ class Lists:
         self.parts: dict[str, str] = {}
         self.guessed_patients: list[ListColumn] = []
         self.others: list[ListColumn] = []
-        self.unclear: list[UnclearList] = []
+        self.unclear: list[AmbiguousList] = []
         self.errors: list[UsageError] = []
 
     def classes(self, folder: Folder) -> list[Folder]:
         """Group the images below `folder` into one folder per label; [] if no list labels them."""
-        classes = by_label(folder, self.labels)
+        classes = group_by_label(folder, self.labels)
         return [] if released_rules.repeats_folders(classes, folder) else classes
 
     def leave_out_unused(self) -> None:
@@ -112,28 +120,30 @@ class LabelLists(Lists):
         self._guesses = guesses
         self._declared = {*data.class_names, *map(str, data.label_map)}
         self._wants_labels = data.label_column not in (FOLDER, NONE)
-        given = {"labels": data.label_column, "patients": data.group_by, "split": data.part_column}
-        self._named = {use: name for use, name in given.items() if name is not None and name not in (FOLDER, NONE)}
+        configured = {"labels": data.label_column, "patients": data.group_by, "split": data.part_column}
+        self._named_columns = {
+            use: name for use, name in configured.items() if name is not None and name not in (FOLDER, NONE)
+        }
         self._has_file_column = False
 
-        for place, path in self._lists(tree):
+        for place, path in self._find_lists(tree):
             try:
-                if os.path.basename(path).lower() == STYLEGAN:
+                if os.path.basename(path).lower() == STYLEGAN_FILE:
                     self._read_stylegan(place, path)
                 else:
                     self._read_table(place, path)
             except UsageError as error:
-                if self._named.keys() - {"patients"} or data.label_file or data.file_column:
+                if self._named_columns.keys() - {"patients"} or data.label_file or data.file_column:
                     raise
-                self._skip_list(UnclearList(error, place))
+                self._skip_list(AmbiguousList(error, place))
             if path not in self.used:
                 left_out.add(UNUSED, path)
 
         if data.label_column == NONE:
-            self.labels = {file.path: ALL for file in tree.all_images()}
+            self.labels = {file.path: SINGLE_CLASS for file in tree.all_images()}
         for key, name, is_found in (
-            ("label_column", self._named.get("labels"), self.labels),
-            ("part_column", self._named.get("split"), self.parts),
+            ("label_column", self._named_columns.get("labels"), self.labels),
+            ("part_column", self._named_columns.get("split"), self.parts),
             ("file_column", data.file_column, self._has_file_column),
         ):
             if name is not None and not is_found:
@@ -142,7 +152,7 @@ class LabelLists(Lists):
                     f"labels.csv, set data.label_file to it, or set data.{key}: null"
                 )
 
-    def _lists(self, tree: Folder) -> list[tuple[Folder, str]]:
+    def _find_lists(self, tree: Folder) -> list[tuple[Folder, str]]:
         """Return each list, with the folder whose images it names."""
         if self._data.label_file is None:
             return [(place, path) for place in tree.walk() for path in place.lists]
@@ -156,23 +166,23 @@ class LabelLists(Lists):
     def _read_stylegan(self, place: Folder, path: str) -> None:
         # Other tools also write a `dataset.json`, so ignore it if there are class folders.
         has_classes = len(place.filled) > 1 and not all(
-            PIECE.fullmatch(inner.name) or role(inner.name) for inner in place.filled
+            STYLEGAN_FOLDER.fullmatch(inner.name) or role(inner.name) for inner in place.filled
         )
         if has_classes or self._data.label_column in (FOLDER, NONE):
             return
         where = f"data.root: {shown(place.root / path)}"
-        pairs = of_stylegan(text_files.read(place.root / path, where), where)
+        pairs = parse_stylegan(text_files.read(place.root / path, where), where)
         if pairs == []:
-            self.labels |= {file.path: ALL for file in place.all_images()}
+            self.labels |= {file.path: SINGLE_CLASS for file in place.all_images()}
             self.used[path] = ["labels"]
         elif pairs:
             table = LabelTable(where, ["file", "label"], [[str(name), str(label)] for name, label in pairs])
-            self._take(table, path, NameIndex(place), 0, {"labels": 1})
+            self._record_columns(table, path, NameIndex(place), 0, {"labels": 1})
 
     def _read_table(self, place: Folder, path: str) -> None:
         data = self._data
         where = f"data.root: {shown(place.root / path)}"
-        titles = {*released_rules.TITLES, *self._named.values(), *filter(None, [data.file_column])}
+        titles = {*released_rules.KNOWN_HEADERS, *self._named_columns.values(), *filter(None, [data.file_column])}
         has_labels = data.label_file is not None or os.path.basename(path).lower().startswith("labels")
         try:
             table = tables.read(place.root / path, where, titles, self._declared)
@@ -181,14 +191,18 @@ class LabelLists(Lists):
             return
 
         index = NameIndex(place)
-        named = None
-        file = None
+        label_column = None
+        file_column = None
         if table is not None:
-            named = _named_column(table, "label_column", self._named["labels"]) if "labels" in self._named else None
-            labels = table.named((*LABELS, *DIAGNOSES)) if named is None else [named]
-            file = self._file_column(table, path, index, labels)
+            label_column = (
+                _require_column(table, "label_column", self._named_columns["labels"])
+                if "labels" in self._named_columns
+                else None
+            )
+            labels = table.named((*LABEL_HEADERS, *DIAGNOSIS_HEADERS)) if label_column is None else [label_column]
+            file_column = self._file_column(table, path, index, labels)
             has_labels |= bool(labels)
-        if table is None or file is None:
+        if table is None or file_column is None:
             if table is not None and table.undecoded:
                 self._skip_unreadable(table.undecoded, place, has_labels)
             elif has_labels and self._wants_labels:
@@ -197,35 +211,42 @@ class LabelLists(Lists):
                 )
             return
 
-        columns = {"patients": self._patient_column(table, named), "split": self._part_column(table, named)}
+        columns = {
+            "patients": self._patient_column(table, label_column),
+            "split": self._part_column(table, label_column),
+        }
         if self._wants_labels:
-            taken = [file, *columns.values()]
-            columns["labels"] = self._label_column(table, place, taken, has_labels) if named is None else named
-        self._take(table, path, index, file, {use: column for use, column in columns.items() if column is not None})
+            reserved_columns = [file_column, *columns.values()]
+            columns["labels"] = (
+                self._label_column(table, place, reserved_columns, has_labels) if label_column is None else label_column
+            )
+        self._record_columns(
+            table, path, index, file_column, {use: column for use, column in columns.items() if column is not None}
+        )
 
     def _skip_unreadable(self, error: UsageError, place: Folder, has_labels: bool) -> None:
         """Warn of an unreadable list if class folders exist and nothing suggests that it has labels; else raise."""
-        if has_labels or len(place.filled) < 2 or self._named or self._data.file_column:
+        if has_labels or len(place.filled) < 2 or self._named_columns or self._data.file_column:
             raise error
         self._guesses.warn(f"{_NOT_USED}: {error}")
 
-    def _skip_list(self, unclear: UnclearList) -> None:
+    def _skip_list(self, ambiguous: AmbiguousList) -> None:
         """Continue without a list, or without its labels."""
-        self.errors.append(unclear.error)
+        self.errors.append(ambiguous.error)
         if self._wants_labels:
-            self.unclear.append(unclear)
+            self.unclear.append(ambiguous)
         else:
-            self._guesses.warn(f"{_NOT_USED}: {unclear.error}")
+            self._guesses.warn(f"{_NOT_USED}: {ambiguous.error}")
 
     def _file_column(self, table: LabelTable, path: str, index: NameIndex, labels: Sequence[int]) -> int | None:
         def matches(column: int) -> int:
             return index.count([row[column] for row in table.rows])
 
         if (name := self._data.file_column) is not None:
-            if not _titled(table, name) and not labels:
+            if not _columns_titled(table, name) and not labels:
                 return None
             self._has_file_column = True
-            return next(filter(matches, [_named_column(table, "file_column", name)]), None)
+            return next(filter(matches, [_require_column(table, "file_column", name)]), None)
 
         columns = released_rules.file_columns(table, matches, labels)
         if len(columns) > 1:
@@ -234,10 +255,10 @@ class LabelLists(Lists):
         return next(iter(columns), None)
 
     def _label_column(
-        self, table: LabelTable, place: Folder, taken: Sequence[int | None], has_labels: bool
+        self, table: LabelTable, place: Folder, reserved_columns: Sequence[int | None], has_labels: bool
     ) -> int | None:
         """Guess the label column if no setting names it."""
-        columns = released_rules.label_columns(table, taken, has_labels)
+        columns = released_rules.label_columns(table, reserved_columns, has_labels)
         if len(columns) == 1:
             return columns[0]
         if columns:
@@ -250,64 +271,74 @@ class LabelLists(Lists):
         elif self._data.label_file:
             raise error
         else:
-            self._skip_list(UnclearList(error, place, table.titles[columns[0]] if columns else None))
+            self._skip_list(AmbiguousList(error, place, table.titles[columns[0]] if columns else None))
         return None
 
     def _patient_column(self, table: LabelTable, labels: int | None) -> int | None:
         name = self._data.group_by
         if name in (FOLDER, NONE):
             # The column is then read only to warn of patients in two splits.
-            return next((column for column in table.named(_STANDARD["patients"]) if column != labels), None)
-        if name is not None and (columns := _titled(table, name)):
+            return next((column for column in table.named(_STANDARD_HEADERS["patients"]) if column != labels), None)
+        if name is not None and (columns := _columns_titled(table, name)):
             return columns[0]
-        if name is not None and tables.plain(name) not in PATIENTS:
+        if name is not None and tables.normalise_header(name) not in PATIENT_HEADERS:
             return None
-        return next((column for column in table.named(PATIENTS) if column != labels), None)
+        return next((column for column in table.named(PATIENT_HEADERS) if column != labels), None)
 
     def _part_column(self, table: LabelTable, labels: int | None) -> int | None:
         name = self._data.part_column
         if name is None:
             return released_rules.part_column(table, labels)
-        return _named_column(table, "part_column", name) if name != NONE and _titled(table, name) else None
+        return _require_column(table, "part_column", name) if name != NONE and _columns_titled(table, name) else None
 
-    def _take(self, table: LabelTable, path: str, index: NameIndex, file: int, columns: dict[str, int]) -> None:
-        """Record the columns' values for the images that the column `file` names."""
-        rows = [row for row in table.rows if row[file]]
-        row_images = list(zip(rows, index.find([row[file] for row in rows], table.where), strict=True))
+    def _record_columns(
+        self, table: LabelTable, path: str, index: NameIndex, file_column: int, columns: dict[str, int]
+    ) -> None:
+        """Record the columns' values for the images that the column `file_column` names."""
+        rows = [row for row in table.rows if row[file_column]]
+        row_images = list(zip(rows, index.find([row[file_column] for row in rows], table.where), strict=True))
         for row, paths in row_images if table.undecoded else ():
             label = row[columns["labels"]] if "labels" in columns else ""
             # The code page is a guess, which a matching file name or declared class must confirm.
             if table.undecoded and not (
-                (label.isascii() or label in self._declared) and (paths or row[file].isascii())
+                (label.isascii() or label in self._declared) and (paths or row[file_column].isascii())
             ):
                 raise table.undecoded
 
         for use, column in sorted(columns.items()):
             known = {"labels": self.labels, "patients": self.patients, "split": self.parts}[use]
             try:
-                self._use(
-                    use, ListColumn(path, table.titles[column], _values(table, use, column, row_images, known)), known
+                self._use_column(
+                    use,
+                    ListColumn(path, table.titles[column], _values_by_image(table, use, column, row_images, known)),
+                    known,
                 )
             except DataError as error:
-                if use in self._named or self._data.label_file and use == "labels":
+                if use in self._named_columns or self._data.label_file and use == "labels":
                     raise
-                self._do_without(use, error, index.place)
+                self._skip_column(use, error, index.place)
         if "labels" in columns and self.labels:
             self._left_out.add(
-                MISSING, *(row[file] for row, paths in row_images if not paths and row[columns["labels"]])
+                MISSING, *(row[file_column] for row, paths in row_images if not paths and row[columns["labels"]])
             )
 
-        reserved = (file, *columns.values(), *table.named((*LABELS, *DIAGNOSES, *released_rules.SPLITS)))
+        reserved = (
+            file_column,
+            *columns.values(),
+            *table.named((*LABEL_HEADERS, *DIAGNOSIS_HEADERS, *released_rules.SPLIT_HEADERS)),
+        )
         for column, title in enumerate(table.titles):
             if title and column not in reserved and self._data.group_by is None:
                 values = {image: row[column] for row, paths in row_images if row[column] for image in paths}
                 if len(set(values.values())) < len(values):
                     self.others.append(ListColumn(path, title, values))
 
-    def _use(self, use: str, column: ListColumn, known: dict[str, str]) -> None:
-        title = tables.plain(column.title)
-        key = _KEYS[use]
-        is_guess = title not in _STANDARD[use] and title != tables.plain(self._named.get(use, ""))
+    def _use_column(self, use: str, column: ListColumn, known: dict[str, str]) -> None:
+        title = tables.normalise_header(column.title)
+        key = _SETTING_KEYS[use]
+        is_guess = title not in _STANDARD_HEADERS[use] and title != tables.normalise_header(
+            self._named_columns.get(use, "")
+        )
         if is_guess and use == "patients":
             self.guessed_patients.append(column)
             self.used.setdefault(column.path, [])
@@ -318,21 +349,21 @@ class LabelLists(Lists):
         known |= column.values
         if use == "patients" and self._data.group_by in (FOLDER, NONE):
             return
-        self.used.setdefault(column.path, []).append(use if title in ("label", "split") else named_use(use, column))
+        self.used.setdefault(column.path, []).append(use if title in ("label", "split") else format_use(use, column))
 
-    def _do_without(self, use: str, error: DataError, place: Folder) -> None:
+    def _skip_column(self, use: str, error: DataError, place: Folder) -> None:
         if use == "labels":
             # If two lists disagree, trust neither.
             for file in place.all_images():
                 self.labels.pop(file.path, None)
-            self._skip_list(UnclearList(error, place))
+            self._skip_list(AmbiguousList(error, place))
         elif use == "split":
             self._guesses.note(f"a column of parts is not used ({error})", "part_column", NONE)
         else:
             self._guesses.warn(f"a column of patients is not used, so a patient may be in two parts: {error}")
 
 
-def named_use(use: str, column: ListColumn) -> str:
+def format_use(use: str, column: ListColumn) -> str:
     """Format an entry of `Lists.used`."""
     return f"{use} (column {shown(column.title)})"
 
@@ -348,22 +379,24 @@ class NameIndex:
         self.place = place
         start = len(place.path) + 1 if place.path else 0
         self._exact: dict[bytes, str] = {}
-        self._whole: set[bytes] = set()
+        self._full_stems: set[bytes] = set()
         self._files: dict[bytes, list[str]] = defaultdict(list)
         self._folders: dict[bytes, list[Folder]] = defaultdict(list)
         for folder in place.walk():
-            for name in _endings(folder.path[start:]) if folder is not place else ():
-                self._folders[_loose(name)].append(folder)
+            for name in _path_suffixes(folder.path[start:]) if folder is not place else ():
+                self._folders[_lookup_key(name)].append(folder)
             for file in folder.files:
                 self._exact[normal(file.path[start:])] = file.path
-                self._whole.add(_loose(stem_of(file.path[start:])))
-                for key in {_loose(one) for name in _endings(file.path[start:]) for one in (name, stem_of(name))}:
+                self._full_stems.add(_lookup_key(stem_of(file.path[start:])))
+                for key in {
+                    _lookup_key(one) for name in _path_suffixes(file.path[start:]) for one in (name, stem_of(name))
+                }:
                     self._files[key].append(file.path)
 
     def count(self, names: list[str]) -> int:
         """Count the distinct names that match an image or a folder."""
-        different = set(self._relative(names)) - {""}
-        return sum(bool(self._images(name) or _loose(name) in self._folders) for name in different)
+        distinct = set(self._make_relative(names)) - {""}
+        return sum(bool(self._images(name) or _lookup_key(name) in self._folders) for name in distinct)
 
     def find(self, names: list[str], where: str) -> list[list[str]]:
         """Return, for each name, the path of its image or the paths of its folder's images; [] if nothing matches.
@@ -372,9 +405,9 @@ class NameIndex:
             DataError: a name matches several images or folders.
         """
         matches = []
-        for name in self._relative(names):
+        for name in self._make_relative(names):
             images = self._images(name)
-            folders = [] if images else self._folders.get(_loose(name), [])
+            folders = [] if images else self._folders.get(_lookup_key(name), [])
             if len(paths := images or [folder.path for folder in folders]) > 1:
                 raise DataError(
                     f"{where}: {shown(name)} matches both {shown(paths[0])} and {shown(paths[1])}; write the full "
@@ -386,30 +419,30 @@ class NameIndex:
     def _images(self, name: str) -> list[str]:
         if exact := self._exact.get(normal(name)):
             return [exact]
-        return self._files.get(_loose(name)) or self._files.get(_loose(stem_of(name)), [])
+        return self._files.get(_lookup_key(name)) or self._files.get(_lookup_key(stem_of(name)), [])
 
-    def _relative(self, names: list[str]) -> list[str]:
+    def _make_relative(self, names: list[str]) -> list[str]:
         """Normalise the names to `/`, and strip parent folders that come from another machine."""
         names = [name.replace("\\", "/").removeprefix("./").rstrip("/") for name in names]
         are_foreign = any("/" in name for name in names) and not any(map(self._images, names))
         return [
-            next((end for end in _endings(name) if _loose(stem_of(end)) in self._whole), name)
+            next((end for end in _path_suffixes(name) if _lookup_key(stem_of(end)) in self._full_stems), name)
             if are_foreign or _ABSOLUTE.match(name)
             else name
             for name in names
         ]
 
 
-def by_label(folder: Folder, labels: dict[str, str]) -> list[Folder]:
+def group_by_label(folder: Folder, labels: dict[str, str]) -> list[Folder]:
     """Group the labelled images below a folder into one folder per label."""
     files: dict[str, list[ImageFile]] = {}
     for file in folder.all_images() if labels else ():
         if file.path in labels:
             files.setdefault(labels[file.path], []).append(file)
-    return [Folder(folder.root, folder.path, label, files[label]) for label in sorted(files, key=_order)]
+    return [Folder(folder.root, folder.path, label, files[label]) for label in sorted(files, key=_label_sort_key)]
 
 
-def of_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
+def parse_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
     """Parse the pairs of a `dataset.json`; [] if its labels are not classes; None if it is not a label list.
 
     Raises:
@@ -426,14 +459,14 @@ def of_stylegan(text: str, where: str) -> list[tuple[str, Any]] | None:
     return pairs if all(isinstance(label, int | str) for _, label in pairs) else []
 
 
-def _titled(table: LabelTable, name: str) -> list[int]:
+def _columns_titled(table: LabelTable, name: str) -> list[int]:
     """Return the column with exactly this header, or else the non-empty ones that match up to case and punctuation."""
-    return [table.titles.index(name)] if table.titles.count(name) == 1 else table.named([tables.plain(name)])
+    return [table.titles.index(name)] if table.titles.count(name) == 1 else table.named([tables.normalise_header(name)])
 
 
-def _named_column(table: LabelTable, key: str, name: str) -> int:
+def _require_column(table: LabelTable, key: str, name: str) -> int:
     """Return the column that `data.<key>` names. Raises UsageError unless exactly one matches."""
-    columns = _titled(table, name)
+    columns = _columns_titled(table, name)
     if len(columns) != 1:
         problem = "several columns" if columns else "no column"
         raise table.undecoded or DataError(
@@ -442,7 +475,7 @@ def _named_column(table: LabelTable, key: str, name: str) -> int:
     return columns[0]
 
 
-def _values(
+def _values_by_image(
     table: LabelTable, use: str, column: int, rows: Sequence[tuple[list[str], list[str]]], known: dict[str, str]
 ) -> dict[str, str]:
     """Return each image's value in a column, by image path.
@@ -454,10 +487,10 @@ def _values(
     Raises:
         DataError: an image has two values.
     """
-    parts = _parts(table, column) if use == "split" else {}
+    parts = _parts_by_value(table, column) if use == "split" else {}
     values: dict[str, str] = {}
     for row, paths in rows:
-        value = parts.get(row[column], "") if use == "split" else _value(use, row[column])
+        value = parts.get(row[column], "") if use == "split" else _normalise_cell(use, row[column])
         for image in paths if value else ():
             if (other := values.setdefault(image, known.get(image, value))) != value:
                 what = {"split": "parts"}.get(use, use)
@@ -467,34 +500,34 @@ def _values(
     return values
 
 
-def _parts(table: LabelTable, column: int) -> dict[str, str]:
+def _parts_by_value(table: LabelTable, column: int) -> dict[str, str]:
     """Map the split column's values to "train", "test" or "valid". Raises DataError if the training set is unclear."""
     values = sorted(table.values(column))
-    answers = FLAGS.get(tables.plain(table.titles[column]))
-    if answers and all(role(value) or value.casefold() in (*YES, *NO) for value in values):
-        return {value: role(value) or answers[value.casefold() in NO] for value in values}
+    flag_parts = FLAG_HEADERS.get(tables.normalise_header(table.titles[column]))
+    if flag_parts and all(role(value) or value.casefold() in (*YES, *NO) for value in values):
+        return {value: role(value) or flag_parts[value.casefold() in NO] for value in values}
     parts = {value: part for value in values if (part := role(value))}
     if "train" not in parts.values() and (other := next((value for value in values if value not in parts), None)):
         raise DataError(f"{table.where}: the split column has the value {shown(other)!r}; write train, val or test")
     return parts
 
 
-def _value(use: str, cell: str) -> str:
+def _normalise_cell(use: str, cell: str) -> str:
     """Normalise a cell as a label or a patient ID."""
-    return _loose(cell).decode(errors="replace") if use == "patients" and cell else shown(cell)
+    return _lookup_key(cell).decode(errors="replace") if use == "patients" and cell else shown(cell)
 
 
-def _endings(path: str) -> list[str]:
+def _path_suffixes(path: str) -> list[str]:
     """Return a path, and all its suffixes without leading folders."""
     names = path.split("/")
     return ["/".join(names[depth:]) for depth in range(len(names))]
 
 
-def _loose(name: str) -> bytes:
+def _lookup_key(name: str) -> bytes:
     """Normalise what a spreadsheet or Windows may change in a name: case and leading zeros."""
     return normal((name.lstrip("0") or "0") if name.isdecimal() else name.casefold())
 
 
-def _order(label: str) -> tuple[int, bytes]:
+def _label_sort_key(label: str) -> tuple[int, bytes]:
     """Return the sort key for labels: numbers in numeric order, then words."""
     return (int(label), b"") if re.fullmatch("[0-9]{1,9}", label) else (10**9, normal(label))

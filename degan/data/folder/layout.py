@@ -17,13 +17,13 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
-from degan.data.dataset_summary import OUTSIDE, UNLISTED, LeftOut
+from degan.data.dataset_summary import OUTSIDE_CLASSES, UNLISTED, LeftOut
 from degan.data.extras import BY_CODE
 from degan.data.folder import first_release, masks
-from degan.data.folder.first_release import FirstLists
-from degan.data.folder.label_lists import ALL, LabelLists, Lists
-from degan.data.folder.released_rules import BETWEEN_WORDS, TESTS, TRAINS, WORDS, roles
-from degan.data.folder.tree import Folder, ImageFile, names_a_file
+from degan.data.folder.first_release import FirstReleaseLists
+from degan.data.folder.label_lists import SINGLE_CLASS, LabelLists, Lists
+from degan.data.folder.released_rules import PART_WORDS, TEST_PATTERN, TRAIN_PATTERN, WORD_BOUNDARY, roles
+from degan.data.folder.tree import Folder, ImageFile, has_file_suffix
 from degan.data.guesses import Guesses, line
 from degan.data.history import Rules
 from degan.data.names import few, normal, shown
@@ -31,13 +31,13 @@ from degan.errors import DataError, UsageError
 from degan.settings.schema.data import FOLDER, Data, Own
 
 EMPTY = "folder without images"
-OTHERS = "folder without images, but with other files"
+ONLY_OTHER_FILES = "folder without images, but with other files"
 EXPECTED = (
     "images, or one sub-folder of images per class, in data.root itself or in data.root/train (and data.root/test)"
 )
 
 # The names of split folders that are recognised without a warning.
-_STANDARD = ("train", "training", "test", "testing", "val", "valid", "validation")
+_STANDARD_PART_NAMES = ("train", "training", "test", "testing", "val", "valid", "validation")
 
 
 @dataclass(frozen=True)
@@ -75,13 +75,22 @@ class FolderLayout:
         """Map each image path to its sub-folder within its class, skipping levels that all the class's images share."""
         names: dict[str, str] = {}
         groups = [folder.all_images() for folder in (*self.classes, *(self.tested or ()), *self.validated)]
-        places = [folder.path for folder in (*self.classes, *(self.tested or ()), *self.validated)]
-        for place in dict.fromkeys(places):
-            paths = [file.path for files, its in zip(groups, places, strict=True) if its == place for file in files]
-            start = len(place) + 1 if place else 0
+        class_paths = [folder.path for folder in (*self.classes, *(self.tested or ()), *self.validated)]
+        for class_path in dict.fromkeys(class_paths):
+            paths = [
+                file.path
+                for files, group_path in zip(groups, class_paths, strict=True)
+                if group_path == class_path
+                for file in files
+            ]
+            start = len(class_path) + 1 if class_path else 0
             folders = [path[start:].split("/")[:-1] for path in paths]
             depth = len(os.path.commonprefix(folders))
-            names |= {path: each[min(depth, len(each) - 1)] for path, each in zip(paths, folders, strict=True) if each}
+            names |= {
+                path: segments[min(depth, len(segments) - 1)]
+                for path, segments in zip(paths, folders, strict=True)
+                if segments
+            }
         return names
 
     def folder_of(self, file: ImageFile) -> str:
@@ -98,48 +107,56 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     Raises:
         UsageError: there are no images, or the layout is ambiguous.
     """
-    lists = _lists(tree, left_out, data, rules, guesses)
+    lists = _read_lists(tree, left_out, data, rules, guesses)
     is_first_release = rules <= Rules.FIRST_LISTS
     by_names = data.part_folders is None
-    place, parts = _parts_by_names(tree, left_out, data) if by_names else (tree, _given_parts(tree, left_out, data))
+    parent, parts = (
+        _parts_by_names(tree, left_out, data) if by_names else (tree, _configured_parts(tree, left_out, data))
+    )
     class_roots: dict[str, Folder] = {}
 
-    def classes_of(its_role: str) -> list[Folder]:
-        class_roots[its_role] = _inner(parts[its_role], its_role, left_out) if by_names else parts[its_role]
-        return _classes(class_roots[its_role], lists, left_out, by_names)
+    def classes_of(part_role: str) -> list[Folder]:
+        class_roots[part_role] = (
+            _find_class_root(parts[part_role], part_role, left_out) if by_names else parts[part_role]
+        )
+        return _find_classes(class_roots[part_role], lists, left_out, by_names)
 
     if lists.unclear:
-        _fall_back_from_ambiguous_list(lists, tree, list(parts.values()) or [place], guesses)
-    tested: list[Folder] | None = None
-    validated: list[Folder] = []
+        _fall_back_from_ambiguous_list(lists, tree, list(parts.values()) or [parent], guesses)
+    test_classes: list[Folder] | None = None
+    valid_classes: list[Folder] = []
     if not parts:
-        class_root = place
+        class_root = parent
         origin = "no folders for parts"
-        classes = _classes(class_root, lists, left_out, by_names)
+        classes = _find_classes(class_root, lists, left_out, by_names)
     else:
         first, *others = parts
         classes = classes_of(first)
-        tests = {its_role: parts[its_role] for its_role in others}
+        tests = {part_role: parts[part_role] for part_role in others}
         class_root = class_roots[first]
         origin = f"training: {shown(parts[first].path)}"
         used = {"train": class_root.path}
         may_lack_test = isinstance(data.split, Own) or data.is_external
         if tests and may_lack_test and not any(part.has_images for part in tests.values()):
-            tested, used = [], {its_role: part.path for its_role, part in tests.items()} | used
+            test_classes, used = [], {part_role: part.path for part_role, part in tests.items()} | used
         elif tests:
-            its_role = _choose(tests, classes, lists, is_first_release)
-            tested = classes_of(its_role)
-            used["test"] = class_roots[its_role].path
+            part_role = _choose_test_role(tests, classes, lists, is_first_release)
+            test_classes = classes_of(part_role)
+            used["test"] = class_roots[part_role].path
             if not data.classes and not data.label_map:
-                _refuse_unknown(tested, classes, parts[first])
-            origin += f"; testing: {shown(tests[its_role].path)}"
+                _refuse_unknown_class(test_classes, classes, parts[first])
+            origin += f"; testing: {shown(tests[part_role].path)}"
             for other_role, other in tests.items():
-                if other_role == "valid" != its_role and (validated := _validation_classes(classes_of, classes)):
+                if other_role == "valid" != part_role and (valid_classes := _validation_classes(classes_of, classes)):
                     origin += f"; validation: {shown(other.path)}"
                     used["valid"] = class_roots["valid"].path
-                elif other_role != its_role:
+                elif other_role != part_role:
                     _leave_out_part(other, left_out)
-        if by_names and not data.is_external and any(part.name.casefold() not in _STANDARD for part in parts.values()):
+        if (
+            by_names
+            and not data.is_external
+            and any(part.name.casefold() not in _STANDARD_PART_NAMES for part in parts.values())
+        ):
             guess = f"the folders {_few(list(parts.values()))} are assumed to be parts"
             guesses.note(guess, "part_folders", used, f"if they are classes, write {line('part_folders', {})}")
     lists.leave_out_unused()
@@ -147,27 +164,27 @@ def find(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Gue
     # A site without images of a class keeps that empty folder, so that all sites infer the same classes.
     if isinstance(data.split, Own) and not is_first_release and classes[0].path != class_root.path:
         classes = [inner for inner in class_root.folders if inner.has_images or not (inner.has_others or inner.folders)]
-    return FolderLayout(classes, tested, origin, lists, rules, validated)
+    return FolderLayout(classes, test_classes, origin, lists, rules, valid_classes)
 
 
 def as_one_class(layout: FolderLayout) -> FolderLayout:
     """Merge all folders of a layout that has no test folder into one class."""
     first = layout.classes[0]
     files = [file for folder in layout.classes for file in folder.all_images()]
-    everything = Folder(first.root, os.path.dirname(first.path), ALL, files)
+    everything = Folder(first.root, os.path.dirname(first.path), SINGLE_CLASS, files)
     return replace(layout, classes=[everything], origin=f"{layout.origin}; the folders are patients, and no classes")
 
 
 # --- lists ----------------------------------------------------------------------------------------
 
 
-def _lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> Lists:
+def _read_lists(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> Lists:
     """Remove the files that are not samples from the tree, and read the label lists."""
     if rules > Rules.FIRST_LISTS:
         masks.remove(tree, left_out, data, rules, guesses)
         return LabelLists(tree, left_out, data, guesses)
-    first_release.keep_pillows(tree, left_out)
-    return FirstLists(tree, left_out) if rules == Rules.FIRST_LISTS else Lists()
+    first_release.keep_pillow_images(tree, left_out)
+    return FirstReleaseLists(tree, left_out) if rules == Rules.FIRST_LISTS else Lists()
 
 
 def _fall_back_from_ambiguous_list(lists: Lists, tree: Folder, parts: list[Folder], guesses: Guesses) -> None:
@@ -179,21 +196,21 @@ def _fall_back_from_ambiguous_list(lists: Lists, tree: Folder, parts: list[Folde
     Raises:
         UsageError: the list's own error, if neither fallback exists.
     """
-    first = FirstLists(tree, LeftOut())
+    first_lists = FirstReleaseLists(tree, LeftOut())
     labelled = set(lists.labels)
-    for error, place, title in lists.unclear:
+    for error, list_folder, title in lists.unclear:
         problem = str(error).removeprefix("data.root: ")
-        inside = [file.path in labelled for file in place.all_images()]
-        if any(inside) or labelled and not inside:
+        are_labelled = [file.path in labelled for file in list_folder.all_images()]
+        if any(are_labelled) or labelled and not are_labelled:
             guesses.warn(f"a list is not used: {problem}")
             continue
         try:
-            listed = [first.classes(part) for part in parts]
+            listed = [first_lists.classes(part) for part in parts]
         except UsageError:
             raise error from None
         if listed[0]:
             lists.labels |= {file.path: one.name for classes in listed for one in classes for file in one.files}
-            lists.used |= {path: sorted({*lists.used.get(path, ()), "labels"}) for path in first.used}
+            lists.used |= {path: sorted({*lists.used.get(path, ()), "labels"}) for path in first_lists.used}
             guess = (
                 f"the list is ambiguous ({problem}), so its first column with a conventional title is used for the "
                 "labels"
@@ -215,93 +232,93 @@ def _fall_back_from_ambiguous_list(lists: Lists, tree: Folder, parts: list[Folde
 # --- splits ---------------------------------------------------------------------------------------
 
 
-def _given_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folder]:
-    """Return the folders of `data.part_folders` by role, in the order of `WORDS`. Raises DataError."""
+def _configured_parts(tree: Folder, left_out: LeftOut, data: Data) -> dict[str, Folder]:
+    """Return the folders of `data.part_folders` by role, in the order of `PART_WORDS`. Raises DataError."""
     folders = {normal(folder.path): folder for folder in tree.walk()}
     parts = {}
-    for its_role, path in (data.part_folders or {}).items():
+    for part_role, path in (data.part_folders or {}).items():
         if (part := folders.get(normal(os.path.normpath(path)))) is None:
             raise DataError(f"data.part_folders: {tree} has no folder {path!r}; give its path relative to data.root")
-        parts[its_role] = part
+        parts[part_role] = part
     inside = [file.path for part in parts.values() for file in part.all_images()]
     if len(known := set(inside)) < len(inside):
         raise DataError("data.part_folders: one folder holds another; give each part a folder of its own")
-    left_out.add(OUTSIDE, *(file.path for file in tree.all_images() if parts and file.path not in known))
-    return {its_role: parts[its_role] for its_role in WORDS if its_role in parts}
+    left_out.add(OUTSIDE_CLASSES, *(file.path for file in tree.all_images() if parts and file.path not in known))
+    return {part_role: parts[part_role] for part_role in PART_WORDS if part_role in parts}
 
 
 def _parts_by_names(tree: Folder, left_out: LeftOut, data: Data) -> tuple[Folder, dict[str, Folder]]:
     """Return the folder that holds the splits (or the classes), and the splits by role, with training first."""
-    place = _splits_root(tree, left_out)
-    if not roles(place.folders):
-        return place, {}
-    train, tests = _parts(place, data.is_external)
-    _leave_out_loose(place, left_out)
-    return place, {roles(place.folders)[train.path]: train, **tests}
+    parent = _splits_root(tree, left_out)
+    if not roles(parent.folders):
+        return parent, {}
+    train, tests = _train_and_test_folders(parent, data.is_external)
+    _leave_out_loose_files(parent, left_out)
+    return parent, {roles(parent.folders)[train.path]: train, **tests}
 
 
 def _splits_root(tree: Folder, left_out: LeftOut) -> Folder:
     """Return the folder whose sub-folders are the splits, or the classes."""
-    place = tree
-    while not roles(place.folders) and (part := next(_parts_below(place), None)):
-        if len(place.filled) > 1:
+    parent = tree
+    while not roles(parent.folders) and (part := next(_parts_below(parent), None)):
+        if len(parent.filled) > 1:
             raise DataError(
                 f"data.root: {part} looks like a part, but is inside one of several folders with images "
-                f"({_few(place.filled)}); set data.root to the folder that holds the parts, or sort the images as "
+                f"({_few(parent.filled)}); set data.root to the folder that holds the parts, or sort the images as "
                 "train/<class> and test/<class>"
             )
-        _leave_out_loose(place, left_out)
-        place = place.filled[0]
-    return place
+        _leave_out_loose_files(parent, left_out)
+        parent = parent.filled[0]
+    return parent
 
 
 def _parts_below(folder: Folder) -> Iterator[Folder]:
     """Yield the folders at any depth that have images and are named like a split."""
-    named = roles(folder.folders)
+    role_of = roles(folder.folders)
     for inner in folder.filled:
-        if inner.path in named:
+        if inner.path in role_of:
             yield inner
         yield from _parts_below(inner)
 
 
-def _parts(place: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]:
+def _train_and_test_folders(parent: Folder, is_external: bool) -> tuple[Folder, dict[str, Folder]]:
     """Return the training folder, and the evaluation folders by role, with "test" first.
 
     External data is never trained on, so any of its splits can stand in for the training set.
     """
-    named = roles(place.folders)
+    role_of = roles(parent.folders)
     parts = {}
-    for its_role in WORDS:
-        folders = [folder for folder in place.folders if named.get(folder.path) == its_role]
+    for part_role in PART_WORDS:
+        folders = [folder for folder in parent.folders if role_of.get(folder.path) == part_role]
         if len(folders) > 1:
             raise DataError(f"data.root: {_and(folders)} could be the same part; keep one of them")
         if folders:
-            parts[its_role] = folders[0]
+            parts[part_role] = folders[0]
 
     if is_external:
-        parts = {its_role: part for its_role, part in parts.items() if part.has_images} or parts
+        parts = {part_role: part for part_role, part in parts.items() if part.has_images} or parts
     train = parts.pop(next(iter(parts)) if is_external else "train", None)
     if train is None:
         raise DataError(
-            f"data.root: {_and(list(parts.values()))} looks like a test part, but {place} has no train folder; add "
+            f"data.root: {_and(list(parts.values()))} looks like a test part, but {parent} has no train folder; add "
             f"one, or write data.part_folders: {{}} if it is a class"
         )
-    unexpected = [folder for folder in place.filled if folder.path not in named]
+    unexpected = [folder for folder in parent.filled if folder.path not in role_of]
     if unexpected:
         raise DataError(
             f"data.root: {train} looks like the training part, but {_and(unexpected)} next to it has images and is not "
             "a part; move the latter into a class folder or out of data.root, rename the first if it is a class, or "
             "name the parts in data.part_folders"
         )
-    _refuse_broken(place)
+    _refuse_broken_links(parent)
     return train, parts
 
 
-def _choose(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_first_release: bool) -> str:
+def _choose_test_role(tests: dict[str, Folder], classes: list[Folder], lists: Lists, is_first_release: bool) -> str:
     """Return the role of the test set: the first split whose images are sorted into classes."""
-    labelled_roles = [its_role for its_role, part in tests.items() if part.filled or lists.classes(part)]
-    if [folder.name for folder in classes] == [ALL] and not is_first_release:
-        labelled_roles = [its_role for its_role, part in tests.items() if part.has_images]
+    labelled_roles = [part_role for part_role, part in tests.items() if part.filled or lists.classes(part)]
+    if [folder.name for folder in classes] == [SINGLE_CLASS] and not is_first_release:
+        labelled_roles = [part_role for part_role, part in tests.items() if part.has_images]
     if not labelled_roles:
         part = next(iter(tests.values()))
         if not part.has_images:
@@ -320,7 +337,7 @@ def _validation_classes(classes_of: Callable[[str], list[Folder]], classes: list
         valid_classes = classes_of("valid")
     except DataError:
         return []
-    return valid_classes if (valid_classes[0].name == ALL) == (classes[0].name == ALL) else []
+    return valid_classes if (valid_classes[0].name == SINGLE_CLASS) == (classes[0].name == SINGLE_CLASS) else []
 
 
 def _leave_out_part(part: Folder, left_out: LeftOut) -> None:
@@ -330,16 +347,16 @@ def _leave_out_part(part: Folder, left_out: LeftOut) -> None:
         left_out.add(EMPTY, part.path)
 
 
-def _inner(part: Folder, its_role: str, left_out: LeftOut) -> Folder:
+def _find_class_root(part: Folder, part_role: str, left_out: LeftOut) -> Folder:
     """Descend to the folder that holds the classes, as in seg_train/seg_train/<class>."""
-    while named := roles(part.folders):
-        if len(part.folders) > 1 or its_role not in named.values():
+    while role_of := roles(part.folders):
+        if len(part.folders) > 1 or part_role not in role_of.values():
             raise DataError(
-                f"data.root: {_and([folder for folder in part.folders if folder.path in named])} looks like a part "
+                f"data.root: {_and([folder for folder in part.folders if folder.path in role_of])} looks like a part "
                 f"within the part {part}; set data.root to the folder that holds the parts, or rename it if it is a "
                 "class"
             )
-        _leave_out_loose(part, left_out)
+        _leave_out_loose_files(part, left_out)
         part = part.folders[0]
     return part
 
@@ -347,7 +364,7 @@ def _inner(part: Folder, its_role: str, left_out: LeftOut) -> Folder:
 # --- classes --------------------------------------------------------------------------------------
 
 
-def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) -> list[Folder]:
+def _find_classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) -> list[Folder]:
     """Return the classes: the labels of a list, or else the sub-folders with images, or else all images as one class.
 
     Args:
@@ -361,18 +378,18 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
         left_out.add(UNLISTED, *(file.path for file in folder.all_images() if file.path not in known))
         return listed
 
-    _refuse_broken(folder)
+    _refuse_broken_links(folder)
     if folder.files and not folder.filled:
-        return [Folder(folder.root, folder.path, ALL, folder.files)]
+        return [Folder(folder.root, folder.path, SINGLE_CLASS, folder.files)]
 
-    _leave_out_loose(folder, left_out)
+    _leave_out_loose_files(folder, left_out)
     for empty in (inner for inner in folder.folders if not inner.has_images):
         if broken := [link for each in empty.walk() for link in each.broken]:
             raise DataError(
                 f"{empty} has no images, only {len(broken):,} broken links ({shown(broken[0])}); restore their "
                 "targets, or remove the folder"
             )
-        left_out.add(OTHERS if any(each.has_others for each in empty.walk()) else EMPTY, empty.path)
+        left_out.add(ONLY_OTHER_FILES if any(each.has_others for each in empty.walk()) else EMPTY, empty.path)
 
     if not folder.filled:
         reasons = ", ".join(f"{count:,} {reason}" for reason, (count, _) in left_out.items())
@@ -387,18 +404,18 @@ def _classes(folder: Folder, lists: Lists, left_out: LeftOut, by_names: bool) ->
             f"data.root: {part} looks like a part, but is inside a class folder; sort the images as train/<class> and "
             "test/<class>, or rename it if it is not a part"
         )
-    _refuse_doubtful(folder)
+    _refuse_ambiguous_names(folder)
     return folder.filled
 
 
-def _leave_out_loose(folder: Folder, left_out: LeftOut) -> None:
-    left_out.add(OUTSIDE, *(file.path for file in folder.files))
+def _leave_out_loose_files(folder: Folder, left_out: LeftOut) -> None:
+    left_out.add(OUTSIDE_CLASSES, *(file.path for file in folder.files))
 
 
-def _refuse_unknown(tested: list[Folder], classes: list[Folder], train: Folder) -> None:
+def _refuse_unknown_class(test_classes: list[Folder], classes: list[Folder], train: Folder) -> None:
     """Refuse a test class that the training set lacks."""
     known = {normal(folder.name) for folder in classes}
-    for folder in tested:
+    for folder in test_classes:
         if normal(folder.name) not in known:
             raise DataError(
                 f"{folder}: there is no class {shown(folder.name)!r} in {train} (it has {_few(classes)}); "
@@ -406,12 +423,12 @@ def _refuse_unknown(tested: list[Folder], classes: list[Folder], train: Folder) 
             )
 
 
-def _refuse_doubtful(folder: Folder) -> None:
+def _refuse_ambiguous_names(folder: Folder) -> None:
     """Refuse sibling folders whose names contain a word for training and a word for testing."""
     for each in folder.walk():
         train, test = (
-            [inner for inner in each.filled if word.search(BETWEEN_WORDS.sub(" ", inner.name).casefold())]
-            for word in (TRAINS, TESTS)
+            [inner for inner in each.filled if word.search(WORD_BOUNDARY.sub(" ", inner.name).casefold())]
+            for word in (TRAIN_PATTERN, TEST_PATTERN)
         )
         if pair := next(([one, other] for one in train for other in test if one is not other), None):
             raise DataError(
@@ -420,10 +437,10 @@ def _refuse_doubtful(folder: Folder) -> None:
             )
 
 
-def _refuse_broken(folder: Folder) -> None:
+def _refuse_broken_links(folder: Folder) -> None:
     """Refuse a broken link whose target may be a folder, which could hold any number of images."""
     for link in folder.broken:
-        if not names_a_file(link):
+        if not has_file_suffix(link):
             raise DataError(
                 f"{shown(folder.root / link)} is a broken link where a folder is expected; restore its target, or "
                 "remove the link"

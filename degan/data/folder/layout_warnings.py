@@ -8,13 +8,13 @@ from collections.abc import Iterator
 
 from degan.data.dataset_summary import NO_PART, UNLISTED, LeftOut
 from degan.data.folder.check import ImageMetadata
-from degan.data.folder.label_lists import ALL, MISSING, PIECE
-from degan.data.folder.layout import OTHERS, FolderLayout
+from degan.data.folder.label_lists import MISSING, SINGLE_CLASS, STYLEGAN_FOLDER
+from degan.data.folder.layout import ONLY_OTHER_FILES, FolderLayout
 from degan.data.folder.parts import AssignedSamples
 from degan.data.folder.tree import Folder, ImageFile
 from degan.data.history import Rules
 from degan.data.names import few, shown
-from degan.data.pixels import WIDE, Scale, scale_of
+from degan.data.pixels import WIDE_KINDS, Scale, choose_scale
 from degan.settings.schema.data import Data
 
 # 8-bit images whose values span less than this are probably masks or labels.
@@ -23,33 +23,33 @@ _FEW_FOLDERS = 4
 # The name that StyleGAN's dataset_tool gives to an image.
 _STYLEGAN_IMAGE = re.compile(r"img[0-9]{8}\.")
 # The skip reasons that may mean a lost class or image, each with its warning.
-_LOSSES = {
-    OTHERS: "class folders have other files but no images",
+_DATA_LOSS_WARNINGS = {
+    ONLY_OTHER_FILES: "class folders have other files but no images",
     UNLISTED: "images have no label in the list of labels, and are left out",
     MISSING: "images of the list of labels are missing",
     NO_PART: "images are not marked as train, val or test in the split column, and are left out",
 }
-_TABLES = ("suffix .csv", "suffix .xlsx", "suffix .tsv", "suffix .xls", "suffix .ods")
+_TABLE_REASONS = ("suffix .csv", "suffix .xlsx", "suffix .tsv", "suffix .xls", "suffix .ods")
 _LABEL_HINT = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNORECASE)
 
 
-def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) -> Iterator[str]:
+def class_warnings(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) -> Iterator[str]:
     """Yield warnings about the classes, and about what is left out."""
     yield from parts.warnings
     classes = parts.names
-    inside = _names_inside(layout.classes[0])
+    inside = _subfolder_names(layout.classes[0])
     if len(inside) > 1 and len(layout.classes) == 1:
         yield (
             f"the only class {layout.names[0]} has its images in sub-folders ({few(inside)}); if these are the "
             f"classes, set data.root to the folder {shown(layout.classes[0].path)} in it"
         )
-    elif len(inside) > 1 and all(_names_inside(folder) == inside for folder in layout.classes):
+    elif len(inside) > 1 and all(_subfolder_names(folder) == inside for folder in layout.classes):
         yield (
             f"the classes {few(classes)} all have the same sub-folders ({few(inside)}); check whether they are parts, "
             "with the sub-folders as the classes"
         )
 
-    for reason, problem in _LOSSES.items():
+    for reason, problem in _DATA_LOSS_WARNINGS.items():
         if reason in left_out:
             count, example = left_out[reason]
             yield f"{count:,} {problem} ({example})"
@@ -57,12 +57,15 @@ def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) 
     names = (os.path.basename(record.file.path) for record in parts.records)
     if layout.rules == Rules.WITHOUT_LISTS:
         yield "this run began before degan read label lists, so its folders stay the classes"
-    elif all(map(PIECE.fullmatch, classes)) and all(map(_STYLEGAN_IMAGE.match, names)):
+    elif all(map(STYLEGAN_FOLDER.fullmatch, classes)) and all(map(_STYLEGAN_IMAGE.match, names)):
         yield f"{few(classes)} are folders of StyleGAN's dataset_tool, not classes; copy its dataset.json too"
 
-    alike = {name.casefold(): name for name in classes}
-    if other := next((name for name in classes if alike[name.casefold()] != name), None):
-        yield f"the classes {other} and {alike[other.casefold()]} differ only in case; merge them if they are one class"
+    by_casefold = {name.casefold(): name for name in classes}
+    if other := next((name for name in classes if by_casefold[name.casefold()] != name), None):
+        yield (
+            f"the classes {other} and {by_casefold[other.casefold()]} differ only in case; "
+            "merge them if they are one class"
+        )
 
     trained, tested = ({record.label for record in parts.of(is_test)} for is_test in (False, True))
     if tested and (untested := [name for label, name in enumerate(classes) if label in trained - tested]):
@@ -70,27 +73,31 @@ def of_folders(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) 
     if untrained := [name for label, name in enumerate(classes) if label in tested - trained]:
         yield f"only test images of {few(untrained)}"
 
-    are_no_classes = layout.names == [ALL] or len(layout.names) > len(parts.records) / 10
-    tables = [left_out[reason][1] for reason in _TABLES if reason in left_out]
-    table = next((path for path in tables if are_no_classes or _LABEL_HINT.search(os.path.basename(path))), None)
+    lacks_classes = layout.names == [SINGLE_CLASS] or len(layout.names) > len(parts.records) / 10
+    tables = [left_out[reason][1] for reason in _TABLE_REASONS if reason in left_out]
+    table = next((path for path in tables if lacks_classes or _LABEL_HINT.search(os.path.basename(path))), None)
     if table and not any(layout.lists.used.values()):
         yield f"{table} is not used; if it holds the labels, name it with data.label_file"
 
 
-def of_patients(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Iterator[str]:
+def patient_warnings(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Iterator[str]:
     """Warn of sub-folders that may be patients, and that span the training and test sets."""
     if data.group_by is None and not any(parts.patients) and (layout.lists.labels or layout.tested is None):
         trained, tested = ({layout.folder_of(one.file) for one in parts.of(is_test)} for is_test in (False, True))
         # A small number of sub-folders more often means image types than patients.
-        least = len(parts.names) if layout.lists.labels else max(len(parts.names), _FEW_FOLDERS)
-        if len(trained) > least and (trained & tested) - {""} and not all(map(PIECE.fullmatch, trained)):
+        min_folders = len(parts.names) if layout.lists.labels else max(len(parts.names), _FEW_FOLDERS)
+        if (
+            len(trained) > min_folders
+            and (trained & tested) - {""}
+            and not all(map(STYLEGAN_FOLDER.fullmatch, trained))
+        ):
             yield (
                 f"the images are in {len(trained | tested):,} folders, and test images come from folders that are "
                 "trained on; if each folder is a patient, set data.group_by: folder"
             )
 
 
-def of_files(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) -> Iterator[str]:
+def file_warnings(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) -> Iterator[str]:
     """Yield warnings about the files, and about their values."""
     paths: dict[tuple[int, int], str] = {}
     if linked := [file for file in files if file.inode and paths.setdefault(file.place, file.path) != file.path]:
@@ -98,27 +105,31 @@ def of_files(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) ->
         second = shown(linked[0].path)
         yield f"{len(linked):,} images are there under two names by links, as {first} and {second}"
 
-    if moving := [file for file, facts in files.items() if facts.is_animation]:
-        yield f"{len(moving):,} files hold several images, of which only the first is used ({shown(moving[0].path)})"
+    if animated := [file for file, metadata in files.items() if metadata.is_animation]:
+        yield (
+            f"{len(animated):,} files hold several images, of which only the first is used ({shown(animated[0].path)})"
+        )
 
-    if with_text := [file for file, facts in files.items() if facts.has_text]:
+    if with_text := [file for file, metadata in files.items() if metadata.has_text]:
         yield (
             f"{len(with_text):,} DICOM files have text in their pixels (BurnedInAnnotation), which a model can learn; "
             f"remove it if it identifies a patient ({shown(with_text[0].path)})"
         )
 
-    decoded = [(file, facts.kind, facts.values) for file, facts in files.items() if facts.values]
+    decoded = [(file, metadata.kind, metadata.values) for file, metadata in files.items() if metadata.values]
     if decoded and all(values.is_constant for _, _, values in decoded):
         yield f"all {len(decoded):,} decoded images are constant: each has one value everywhere"
 
-    if narrow := [values for _, kind, values in decoded if kind not in WIDE]:
+    if narrow := [values for _, kind, values in decoded if kind not in WIDE_KINDS]:
         low, high = min(values.low for values in narrow), max(values.high for values in narrow)
         if 0 < high - low < _MIN_SPAN:
             yield f"the 8-bit images have values from {low:g} to {high:g} of 0 to 255: are they masks or labels?"
 
-    for kind, scale in ((kind, scales[kind]) for kind in WIDE if kind in scales):
-        wide = [(file, values) for file, its_kind, values in decoded if its_kind == kind]
-        if dark := [(file, values) for file, values in wide if _is_smaller(kind, values.low, values.high, scale)]:
+    for kind, scale in ((kind, scales[kind]) for kind in WIDE_KINDS if kind in scales):
+        wide = [(file, values) for file, file_kind, values in decoded if file_kind == kind]
+        if dark := [
+            (file, values) for file, values in wide if _has_smaller_range(kind, values.low, values.high, scale)
+        ]:
             file, values = dark[0]
             yield (
                 f"{kind} of mixed ranges: all are scaled by {scale}, but {len(dark):,} of {len(wide):,} images hold "
@@ -126,12 +137,12 @@ def of_files(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) ->
             )
 
 
-def _names_inside(folder: Folder) -> list[str]:
+def _subfolder_names(folder: Folder) -> list[str]:
     """Return the printable names of the sub-folders with images; [] if the folder also has images directly."""
     return [] if folder.files else [shown(inner.name) for inner in folder.filled]
 
 
-def _is_smaller(kind: str, low: float, high: float, scale: Scale) -> bool:
+def _has_smaller_range(kind: str, low: float, high: float, scale: Scale) -> bool:
     """Whether an image on its own would get a smaller standard range, in which it would look very different."""
-    alone = scale_of(kind, low, high)
-    return alone != scale and alone.is_usual and 0 < _MIN_SPAN * (high - low) <= scale.high - scale.low
+    image_scale = choose_scale(kind, low, high)
+    return image_scale != scale and image_scale.is_usual and 0 < _MIN_SPAN * (high - low) <= scale.high - scale.low

@@ -25,7 +25,7 @@ from degan.settings.schema.data import Data
 # A mask has at most this many distinct values.
 _MAX_VALUES = 32
 # Those values cover at least this fraction of its pixels, even after JPEG compression or smooth resizing.
-_MIN_SHARE = 0.85
+_MIN_FRACTION = 0.85
 # Volumes are slow to read. If this many give the same result, it is reused for all files with similar names.
 _ENOUGH_VOLUMES = 6
 
@@ -33,7 +33,7 @@ _ENOUGH_VOLUMES = 6
 def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: Guesses) -> None:
     """Remove the masks from a folder and its sub-folders, and count them in `left_out`."""
     if data.masks is None:
-        masks = _guessed(tree, data, rules, guesses)
+        masks = _guess_masks(tree, data, rules, guesses)
     else:
         by_pattern = {
             one: [file for file in tree.all_images() if patterns.matches(one, file.path)] for one in data.masks
@@ -47,34 +47,37 @@ def remove(tree: Folder, left_out: LeftOut, data: Data, rules: Rules, guesses: G
     tree.remove(set(masks))
 
 
-def _guessed(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[ImageFile]:
-    is_flat = functools.partial(_is_flat, tree.root, defaultdict(list) if rules == Rules.CURRENT else None)
+def _guess_masks(tree: Folder, data: Data, rules: Rules, guesses: Guesses) -> list[ImageFile]:
+    is_flat = functools.partial(_has_few_values, tree.root, defaultdict(list) if rules == Rules.CURRENT else None)
     declared = {*data.class_names, *map(str, data.label_map)}
-    candidates = {file.path: file for file in released_rules.masks(tree, declared, is_flat)}
+    candidates = {file.path: file for file in released_rules.find_masks(tree, declared, is_flat)}
     if not candidates:
         return []
-    described = patterns.describe(
+    paths_by_pattern = patterns.infer_patterns(
         list(candidates), [file.path for file in tree.all_images() if file.path not in candidates]
     )
 
-    kept = []
-    for pattern, paths in described.items() if rules == Rules.CURRENT else ():
-        if all(_is_ordinary(tree.root, file) for file in released_rules.spread([candidates[path] for path in paths])):
-            kept.append(pattern)
-    masks = [pattern for pattern in described if pattern not in kept]
-    if paths := [path for pattern in kept for path in described[pattern]]:
+    image_patterns = []
+    for pattern, paths in paths_by_pattern.items() if rules == Rules.CURRENT else ():
+        if all(
+            _is_ordinary(tree.root, file)
+            for file in released_rules.representatives([candidates[path] for path in paths])
+        ):
+            image_patterns.append(pattern)
+    masks = [pattern for pattern in paths_by_pattern if pattern not in image_patterns]
+    if paths := [path for pattern in image_patterns for path in paths_by_pattern[pattern]]:
         guess = (
             f"{len(paths):,} images are named like masks ({shown(paths[0])}), but look like images, so they are used "
             "as samples"
         )
-        guesses.note(guess, "masks", masks, f"if they are masks, write {line('masks', list(described))}")
-    if paths := [path for pattern in masks for path in described[pattern]]:
+        guesses.note(guess, "masks", masks, f"if they are masks, write {line('masks', list(paths_by_pattern))}")
+    if paths := [path for pattern in masks for path in paths_by_pattern[pattern]]:
         guess = f"{len(paths):,} images are assumed to be masks, and are left out ({shown(paths[0])})"
         guesses.note(guess, "masks", masks, f"if they are samples, write {line('masks', [])}")
     return [candidates[path] for path in paths]
 
 
-def _is_flat(root: Path, seen: dict[str, list[bool | None]] | None, file: ImageFile) -> bool | None:
+def _has_few_values(root: Path, seen: dict[str, list[bool | None]] | None, file: ImageFile) -> bool | None:
     """Whether an image has only a few distinct values; None if it is unreadable, which `check` reports.
 
     Args:
@@ -82,21 +85,21 @@ def _is_flat(root: Path, seen: dict[str, list[bool | None]] | None, file: ImageF
     """
     if file.reader != PILLOW and seen is None:
         return False
-    kind = repr((released_rules.HINT.findall(file.path.casefold()), re.sub(r"^.*/|\d", "", file.path)))
-    answers = [] if seen is None or file.reader == PILLOW else seen[kind]
-    if len(answers) < _ENOUGH_VOLUMES or len(set(answers)) > 1:
-        counts = _counts(root, file)
-        answers.append(None if counts is None else len(counts) <= min(_MAX_VALUES, max(2, int(counts.sum()) // 4)))
-    return answers[-1]
+    name_pattern = repr((released_rules.MASK_HINT.findall(file.path.casefold()), re.sub(r"^.*/|\d", "", file.path)))
+    results = [] if seen is None or file.reader == PILLOW else seen[name_pattern]
+    if len(results) < _ENOUGH_VOLUMES or len(set(results)) > 1:
+        counts = _value_counts(root, file)
+        results.append(None if counts is None else len(counts) <= min(_MAX_VALUES, max(2, int(counts.sum()) // 4)))
+    return results[-1]
 
 
 def _is_ordinary(root: Path, file: ImageFile) -> bool:
     """Whether an image has too many values to be a mask."""
-    counts = _counts(root, file)
-    return counts is not None and bool(np.sort(counts)[-_MAX_VALUES:].sum() < _MIN_SHARE * counts.sum())
+    counts = _value_counts(root, file)
+    return counts is not None and bool(np.sort(counts)[-_MAX_VALUES:].sum() < _MIN_FRACTION * counts.sum())
 
 
-def _counts(root: Path, file: ImageFile) -> np.ndarray | None:
+def _value_counts(root: Path, file: ImageFile) -> np.ndarray | None:
     """Count the pixels of each value or colour in an image or volume; None if it is unreadable."""
     path = root / file.path
     try:
@@ -104,7 +107,7 @@ def _counts(root: Path, file: ImageFile) -> np.ndarray | None:
             with Image.open(path) as image:
                 values = np.asarray(image)[None]
         elif file.reader == DICOM:
-            values = np.stack(list(dicom.values(path, Reading())))
+            values = np.stack(list(dicom.read_values(path, Reading())))
         else:
             values = nifti.read(path, Reading()).slices
     except Exception:  # The decoders raise many exception types.

@@ -17,7 +17,7 @@ from degan.data.folder.parts import OTHER_CLASS, ImageRecord, LabelledFiles
 from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, MASK, SCREEN, SECTION, Reading
 from degan.data.folder.tree import DICOM, PILLOW, ImageFile
 from degan.data.names import shown
-from degan.data.pixels import CT, HOUNSFIELD, WIDE, Scale, pixels_of
+from degan.data.pixels import CT, HOUNSFIELD, WIDE_KINDS, Scale, to_pixels
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own
 
@@ -43,26 +43,28 @@ def select(
         DataError: no image is in `data.plane`.
     """
     images = _images(labelled.records, facts)
-    extras = _extras(images, data)
+    extras = _auxiliary_images(images, data)
     if reading.is_first:
         return labelled._replace(warnings=[*labelled.warnings, *_version_1_warnings(extras, data)])
 
-    reasons = _reasons(images, extras, data)
+    reasons = _skip_reasons(images, extras, data)
     if images and len(reasons) == len(images):
         raise DataError(f"data.plane: none of the images is {data.plane}; set it to their plane, or remove it")
-    records = _without(labelled.records, reasons, left_out)
+    records = _drop_records(labelled.records, reasons, left_out)
 
-    emptied = {one.label for one in labelled.records} - {one.label for one in records}
-    kept = [label for label in range(len(labelled.names)) if data.classes or label not in emptied]
-    numbers = {label: number for number, label in enumerate(kept)}
-    valid = _without(
-        labelled.valid, {one.file: OTHER_CLASS for one in labelled.valid if one.label not in numbers}, left_out
+    emptied = {record.label for record in labelled.records} - {record.label for record in records}
+    kept_labels = [label for label in range(len(labelled.names)) if data.classes or label not in emptied]
+    new_labels = {label: number for number, label in enumerate(kept_labels)}
+    valid = _drop_records(
+        labelled.valid,
+        {record.file: OTHER_CLASS for record in labelled.valid if record.label not in new_labels},
+        left_out,
     )
-    samples = {file: known for file, known in images.items() if known and file not in reasons}
+    samples = {file: header for file, header in images.items() if header and file not in reasons}
     return labelled._replace(
-        names=tuple(labelled.names[label] for label in kept),
-        records=[one._replace(label=numbers[one.label]) for one in records],
-        valid=[one._replace(label=numbers[one.label]) for one in valid],
+        names=tuple(labelled.names[label] for label in kept_labels),
+        records=[record._replace(label=new_labels[record.label]) for record in records],
+        valid=[record._replace(label=new_labels[record.label]) for record in valid],
         warnings=[*labelled.warnings, *_type_warnings(samples, extras, facts, data), *_plane_warnings(samples, data)],
     )
 
@@ -78,7 +80,9 @@ def select_valid(
     if reading.is_first:
         return labelled
     images = _images([*labelled.records, *labelled.valid], facts)
-    return labelled._replace(valid=_without(labelled.valid, _reasons(images, _extras(images, data), data), left_out))
+    return labelled._replace(
+        valid=_drop_records(labelled.valid, _skip_reasons(images, _auxiliary_images(images, data), data), left_out)
+    )
 
 
 def ct_scale(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> dict[str, Scale]:
@@ -87,17 +91,17 @@ def ct_scale(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Read
     This is the files' window if all have the same one. A site cannot know the other sites' windows, so it uses the full
     Hounsfield range.
     """
-    windows = {facts.window for facts in files.values() if facts.window}
+    windows = {metadata.window for metadata in files.values() if metadata.window}
     if not windows or data.window or reading.is_first:
         return {}
     return {CT: HOUNSFIELD if len(windows) > 1 or isinstance(data.split, Own) else Scale(*windows.pop())}
 
 
-def revision(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> bytes:
+def digest_suffix(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> bytes:
     """Return what the decoding rules add to the data's digest; nothing if version 1 gives the same samples."""
     scale = ct_scale(files, data, reading).get(CT)
-    is_rescaled = scale and any(facts.window and Scale(*facts.window) != scale for facts in files.values())
-    is_revised = is_rescaled or any(facts.is_revised for facts in files.values())
+    is_rescaled = scale and any(metadata.window and Scale(*metadata.window) != scale for metadata in files.values())
+    is_revised = is_rescaled or any(metadata.is_revised for metadata in files.values())
     return f"reading {reading.version} {reading.plane}\0".encode() if is_revised else b""
 
 
@@ -127,11 +131,11 @@ def _in_other_unit(files: Sequence[ImageFile]) -> str:
     return f"{len(files):,} CT files ({shown(files[0].path)}) have no window, and their RescaleType is not HU"
 
 
-def of_ranges(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
+def range_warnings(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
     """Yield warnings about ranges that `data.window` should replace."""
     if data.window:
         return
-    windows = {Scale(*facts.window) for facts in files.values() if facts.window}
+    windows = {Scale(*metadata.window) for metadata in files.values() if metadata.window}
     is_site = isinstance(data.split, Own)
     if CT in scales and windows - {scales[CT]}:
         yield (
@@ -143,7 +147,7 @@ def of_ranges(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str, Sca
     elif CT not in scales and is_site and windows - {HOUNSFIELD}:
         yield "CT is scaled by the window of this site's files; a new run would scale it identically at all sites"
 
-    for kind in WIDE if is_site else ():
+    for kind in WIDE_KINDS if is_site else ():
         if kind in scales and not scales[kind].is_usual:
             yield (
                 f"{kind} are scaled by {scales[kind]}, the range of this site's images, but other sites have other "
@@ -162,83 +166,90 @@ def decode(
     """Decode frames of a file, each as uint8 `sample_shape`. The decoders may raise any exception."""
     channels, size, _ = sample_shape
     images = (dicom.images if reader == DICOM else nifti.images)(path, scales, frames, reading)
-    return [pixels_of(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
+    return [to_pixels(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
 
 
 def _images(
-    records: Sequence[ImageRecord], facts: Mapping[ImageFile, ImageMetadata]
+    records: Sequence[ImageRecord], metadata: Mapping[ImageFile, ImageMetadata]
 ) -> dict[ImageFile, ImageMetadata | None]:
     """Return the files that have pixels, with their metadata; None for ordinary images, which are scanned later."""
-    known = {one.file: None if one.file.reader == PILLOW else facts[one.file] for one in records}
-    return {file: each for file, each in known.items() if each is None or each.frames}
+    by_file = {one.file: None if one.file.reader == PILLOW else metadata[one.file] for one in records}
+    return {file: header for file, header in by_file.items() if header is None or header.frames}
 
 
-def _reasons(
+def _skip_reasons(
     images: Mapping[ImageFile, ImageMetadata | None], extras: Mapping[ImageFile, str], data: Data
 ) -> dict[ImageFile, str]:
-    elsewhere = [file for file, facts in images.items() if data.plane and facts and set(facts.planes) - {data.plane}]
-    return dict.fromkeys(elsewhere, OTHER_PLANE) | {file: REASONS[its_type] for file, its_type in extras.items()}
+    off_plane = [
+        file for file, metadata in images.items() if data.plane and metadata and set(metadata.planes) - {data.plane}
+    ]
+    return dict.fromkeys(off_plane, OTHER_PLANE) | {file: REASONS[image_type] for file, image_type in extras.items()}
 
 
-def _without(records: Sequence[ImageRecord], reasons: Mapping[ImageFile, str], left_out: LeftOut) -> list[ImageRecord]:
-    for one in records:
-        if one.file in reasons:
-            left_out.add(reasons[one.file], one.file.path)
-    return [one for one in records if one.file not in reasons]
+def _drop_records(
+    records: Sequence[ImageRecord], reasons: Mapping[ImageFile, str], left_out: LeftOut
+) -> list[ImageRecord]:
+    for record in records:
+        if record.file in reasons:
+            left_out.add(reasons[record.file], record.file.path)
+    return [record for record in records if record.file not in reasons]
 
 
-def _extras(images: Mapping[ImageFile, ImageMetadata | None], data: Data) -> dict[ImageFile, str]:
+def _auxiliary_images(images: Mapping[ImageFile, ImageMetadata | None], data: Data) -> dict[ImageFile, str]:
     """Return the image type of each file that is not a sample."""
-    types = {file: facts.image_type if facts else ACQUIRED for file, facts in images.items()}
+    types = {file: metadata.image_type if metadata else ACQUIRED for file, metadata in images.items()}
     present = set(types.values())
     main = next((each for each in (SECTION, ACQUIRED, *REASONS) if each in present), ACQUIRED)
-    taken = {SECTION, ACQUIRED, main, *data.extra_images}
-    extras = {file: its_type for file, its_type in types.items() if its_type not in taken}
+    sample_types = {SECTION, ACQUIRED, main, *data.extra_images}
+    extras = {file: image_type for file, image_type in types.items() if image_type not in sample_types}
     if main != ACQUIRED:
         return extras
 
     # Converted radiographs and photos are secondary captures too; keep those whose patient has no acquired image.
     acquired = {
-        who for file, facts in images.items() if facts and types[file] == ACQUIRED for who in _patient_ids(facts)
+        patient
+        for file, metadata in images.items()
+        if metadata and types[file] == ACQUIRED
+        for patient in _patient_ids(metadata)
     }
-    for file, facts in images.items():
-        if facts and extras.get(file) == CAPTURE and acquired.isdisjoint(_patient_ids(facts)):
+    for file, metadata in images.items():
+        if metadata and extras.get(file) == CAPTURE and acquired.isdisjoint(_patient_ids(metadata)):
             del extras[file]
     return extras
 
 
-def _patient_ids(facts: ImageMetadata) -> list[str]:
+def _patient_ids(metadata: ImageMetadata) -> list[str]:
     """Return a DICOM file's patient and study IDs. All files that have neither count as one patient."""
-    return list(filter(None, facts.identifiers[:2])) or [""] * bool(facts.identifiers)
+    return list(filter(None, metadata.identifiers[:2])) or [""] * bool(metadata.identifiers)
 
 
 def _type_warnings(
     samples: Mapping[ImageFile, ImageMetadata],
     extras: Mapping[ImageFile, str],
-    facts: Mapping[ImageFile, ImageMetadata],
+    metadata: Mapping[ImageFile, ImageMetadata],
     data: Data,
 ) -> Iterator[str]:
     """Warn if selecting by image type may be wrong: a patient loses all images, or auxiliary images are samples."""
-    patients = {who for known in samples.values() for who in _patient_ids(known)}
-    is_mixed = any(known.image_type != CAPTURE for known in samples.values())
-    for its_type, reason in REASONS.items():
-        whose = {file: _patient_ids(facts[file]) for file in extras if extras[file] == its_type}
-        lost = [file for file, who in whose.items() if who and patients.isdisjoint(who)]
+    patients = {patient for header in samples.values() for patient in _patient_ids(header)}
+    is_mixed = any(header.image_type != CAPTURE for header in samples.values())
+    for image_type, reason in REASONS.items():
+        patients_by_file = {file: _patient_ids(metadata[file]) for file in extras if extras[file] == image_type}
+        lost = [file for file, patient in patients_by_file.items() if patient and patients.isdisjoint(patient)]
         if lost:
             yield (
                 f"{len(lost):,} files of the type {reason} are left out, and their patients have no other image "
-                f"({shown(lost[0].path)}); if they are samples, set data.extra_images: [{its_type}]"
+                f"({shown(lost[0].path)}); if they are samples, set data.extra_images: [{image_type}]"
             )
-        taken = [file for file, known in samples.items() if known.image_type == its_type]
-        if taken and its_type not in data.extra_images and (its_type != CAPTURE or is_mixed):
+        used = [file for file, header in samples.items() if header.image_type == image_type]
+        if used and image_type not in data.extra_images and (image_type != CAPTURE or is_mixed):
             yield (
-                f"{len(taken):,} files of the type {reason} are samples, because no acquired image accompanies them "
-                f"({shown(taken[0].path)}); check that they show no names, and set data.extra_images: [{its_type}]"
+                f"{len(used):,} files of the type {reason} are samples, because no acquired image accompanies them "
+                f"({shown(used[0].path)}); check that they show no names, and set data.extra_images: [{image_type}]"
             )
 
 
 def _plane_warnings(samples: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterator[str]:
-    planes = Counter(plane for facts in samples.values() for plane in facts.planes)
+    planes = Counter(plane for metadata in samples.values() for plane in metadata.planes)
     if len(planes) > 1:
         counts = ", ".join(f"{count:,} {plane}" for plane, count in planes.most_common())
         yield f"the files have slices of several planes ({counts}); data.plane selects one"

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from degan.data.extras import library
+from degan.data.extras import import_extra
 from degan.data.folder.geometry import AXIAL, PLANES, SliceView, view_of
 from degan.data.folder.reading import ACQUIRED, DEFAULT, MASK, SECTION, Reading
 from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale
@@ -24,9 +24,9 @@ _BIDS = re.compile(r"(?:^|/)(sub-[A-Za-z0-9]+)(?:_[^/]*)?\.nii(?:\.gz)?$")
 # NIFTI_INTENT_LABEL and NIFTI_INTENT_NEURONAME: each value is the index of a label.
 _LABEL_INTENTS = (1002, 1003)
 # A slice is thick if its voxels are at least this many times as long as they are wide.
-_THICK = 1.5
+_THICK_SLICE_RATIO = 1.5
 # A volume is a slab if it is at least this many times as wide as it is deep.
-_SLAB = 4
+_SLAB_RATIO = 4
 
 
 class Volume(NamedTuple):
@@ -51,8 +51,8 @@ class Volume(NamedTuple):
 
 def subject(path: str) -> str:
     """Return the BIDS subject in a file name, such as sub-01; "" if there is none."""
-    found = _BIDS.search(path)
-    return found[1] if found else ""
+    match = _BIDS.search(path)
+    return match[1] if match else ""
 
 
 def read(path: Path, reading: Reading = DEFAULT) -> Volume:
@@ -62,14 +62,14 @@ def read(path: Path, reading: Reading = DEFAULT) -> Volume:
         raise ValueError("it holds no volume")
     stored = np.atleast_3d(image.dataobj[(..., *[0] * (len(image.shape) - 3))])
 
-    first = _version_1_slices(stored, image.affine)
-    slices, view = (first, SliceView()) if reading.is_first else _slices(stored, image.affine, reading.plane)
+    v1_slices = _version_1_slices(stored, image.affine)
+    slices, view = (v1_slices, SliceView()) if reading.is_first else _slices(stored, image.affine, reading.plane)
     # Both are views of one array.
-    is_revised = view.aspect != 1 or slices.__array_interface__ != first.__array_interface__
+    is_revised = view.aspect != 1 or slices.__array_interface__ != v1_slices.__array_interface__
     is_mask = int(image.header["intent_code"]) in _LABEL_INTENTS
     image_type = MASK if is_mask else SECTION if len(slices) > 1 else ACQUIRED
     is_series = any(length > 1 for length in image.shape[3:])
-    return Volume(*_real(slices), is_series, view, image_type, is_revised)
+    return Volume(*_to_finite_real(slices), is_series, view, image_type, is_revised)
 
 
 def images(
@@ -77,14 +77,14 @@ def images(
 ) -> Iterator[tuple[np.ndarray, float]]:
     """Yield these slices as uint8 (height, width) or (height, width, 3), each with its pixel aspect ratio."""
     volume = read(path, reading)
-    for number in numbers:
-        one = volume.slices[number]
+    for index in numbers:
+        image_slice = volume.slices[index]
         scale = scales.get(volume.kind)
-        yield np.ascontiguousarray(scale.apply(one) if scale else one), volume.view.aspect
+        yield np.ascontiguousarray(scale.apply(image_slice) if scale else image_slice), volume.view.aspect
 
 
 def _nibabel() -> Any:
-    return library("nibabel", "NIfTI files")
+    return import_extra("nibabel", "NIfTI files")
 
 
 def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[np.ndarray, SliceView]:
@@ -96,18 +96,18 @@ def _slices(values: np.ndarray, affine: np.ndarray, plane: str | None) -> tuple[
     extents = lengths * values.shape
 
     if values.shape.count(1) == 1:
-        across = values.shape.index(1)
-    elif plane is None and lengths.max() >= _THICK * np.median(lengths):
-        across = int(lengths.argmax())
-    elif plane is None and np.median(extents) >= _SLAB * extents.min():
-        across = int(extents.argmin())
+        slice_axis = values.shape.index(1)
+    elif plane is None and lengths.max() >= _THICK_SLICE_RATIO * np.median(lengths):
+        slice_axis = int(lengths.argmax())
+    elif plane is None and np.median(extents) >= _SLAB_RATIO * extents.min():
+        slice_axis = int(extents.argmin())
     else:
-        across = int(np.abs(directions[:, PLANES.index(plane or AXIAL)]).argmax())
-    columns, rows = (axis for axis in range(3) if axis != across)
+        slice_axis = int(np.abs(directions[:, PLANES.index(plane or AXIAL)]).argmax())
+    columns, rows = (axis for axis in range(3) if axis != slice_axis)
     view = view_of([*directions[columns], *directions[rows]], lengths[[rows, columns]].tolist())
 
-    slices = view.apply(values.transpose(across, rows, columns), rows_axis=1)
-    is_reversed = view.plane and directions[across, PLANES.index(view.plane)] < 0
+    slices = view.apply(values.transpose(slice_axis, rows, columns), rows_axis=1)
+    is_reversed = view.plane and directions[slice_axis, PLANES.index(view.plane)] < 0
     return slices[::-1] if is_reversed else slices, SliceView(view.plane, aspect=view.aspect)
 
 
@@ -118,7 +118,7 @@ def _version_1_slices(values: np.ndarray, affine: np.ndarray) -> np.ndarray:
     return values.transpose(2, 1, 0)
 
 
-def _real(values: np.ndarray) -> tuple[np.ndarray, str]:
+def _to_finite_real(values: np.ndarray) -> tuple[np.ndarray, str]:
     """Convert values of any dtype to finite real numbers, and return them with their kind."""
     if values.dtype.names:
         return np.stack([values[band] for band in "RGB"], axis=-1), COLOUR
@@ -126,7 +126,7 @@ def _real(values: np.ndarray) -> tuple[np.ndarray, str]:
         values = np.abs(values)
     if values.dtype.kind == "f":
         # Some tools write NaN outside their mask.
-        is_known = np.isfinite(values)
-        values = np.where(is_known, values, values[is_known].min() if is_known.any() else 0)
-    is_whole = values.dtype.kind in "ui" or bool((values == values.round()).all())
-    return values, GREY if values.dtype == np.uint8 else INTEGERS if is_whole else FLOATS
+        is_finite = np.isfinite(values)
+        values = np.where(is_finite, values, values[is_finite].min() if is_finite.any() else 0)
+    is_integral = values.dtype.kind in "ui" or bool((values == values.round()).all())
+    return values, GREY if values.dtype == np.uint8 else INTEGERS if is_integral else FLOATS

@@ -15,13 +15,13 @@ from typing import NamedTuple
 
 from degan.data import overlap
 from degan.data.dataset_summary import NO_PART, LeftOut
-from degan.data.declared import class_among, class_map
+from degan.data.declared import class_map, find_class_index
 from degan.data.folder.check import ImageMetadata
 from degan.data.folder.layout import FolderLayout
-from degan.data.folder.patients import Patients
+from degan.data.folder.patients import PatientResolver
 from degan.data.folder.tree import ImageFile
-from degan.data.history import History, Matches, Rules, hashed, match
-from degan.data.holdout import hold_out, independently
+from degan.data.history import History, Matches, Rules, match, short_hash
+from degan.data.holdout import hold_out, hold_out_independently
 from degan.data.names import normal, shown
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own
@@ -31,7 +31,7 @@ BLANK = "blank slice"
 OTHER_CLASS = "validation image of a class that is not trained on"
 
 # The metrics of a GAN need at least two test images.
-_MIN_AT_A_SITE = 2
+_MIN_SITE_TEST_IMAGES = 2
 
 
 class ImageRecord(NamedTuple):
@@ -76,34 +76,34 @@ class AssignedSamples:
 
     def of(self, is_test: bool) -> list[ImageRecord]:
         """Return the samples of the test set or of the training set."""
-        return [record for record, its in zip(self.records, self.is_test, strict=True) if its == is_test]
+        return [record for record, in_test in zip(self.records, self.is_test, strict=True) if in_test == is_test]
 
     def groups(self, is_test: bool, joins_copies: bool = True) -> list[int]:
         """Return a group number for each image of one split, shared within a patient or file, and by duplicates."""
         numbers: dict[bytes, int] = {}
-        samples = zip(self.joined(self.of_patients) if joins_copies else self.of_patients, self.is_test, strict=True)
+        samples = zip(self.joined(self.group_names) if joins_copies else self.group_names, self.is_test, strict=True)
         return [numbers.setdefault(group, len(numbers)) for group, part in samples if part == is_test]
 
     @property
-    def of_patients(self) -> list[bytes]:
+    def group_names(self) -> list[bytes]:
         """Each image's group name: its patient, or else its file."""
         samples = zip(self.patients, self.records, strict=True)
         return [b"\0" + normal(patient) if patient else record.file.key for patient, record in samples]
 
     def joined(self, groups: Sequence[bytes]) -> list[bytes]:
         """Merge the groups that contain duplicates of the same image."""
-        return overlap.joined(groups, self.pixels, {group for group in groups if group.startswith(b"\0")})
+        return overlap.merge_groups(groups, self.pixels, {group for group in groups if group.startswith(b"\0")})
 
     def without(self, is_left_out: Sequence[bool]) -> AssignedSamples:
         """Return a copy without the marked samples."""
         return replace(
             self,
-            records=overlap.others(self.records, is_left_out),
-            is_test=overlap.others(self.is_test, is_left_out),
-            matches=self.matches._replace(entries=overlap.others(self.matches.entries, is_left_out)),
-            patients=overlap.others(self.patients, is_left_out),
-            contents=overlap.others(self.contents, is_left_out),
-            pixels=overlap.others(self.pixels, is_left_out),
+            records=overlap.drop_marked(self.records, is_left_out),
+            is_test=overlap.drop_marked(self.is_test, is_left_out),
+            matches=self.matches._replace(entries=overlap.drop_marked(self.matches.entries, is_left_out)),
+            patients=overlap.drop_marked(self.patients, is_left_out),
+            contents=overlap.drop_marked(self.contents, is_left_out),
+            pixels=overlap.drop_marked(self.pixels, is_left_out),
         )
 
 
@@ -149,7 +149,7 @@ def label(layout: FolderLayout, data: Data, left_out: LeftOut) -> LabelledFiles:
     if data.is_external:
         return LabelledFiles(classes.classes, records, dict.fromkeys(is_test, False), classes.warnings)
 
-    valid = _validated(layout, classes.classes, data, left_out)
+    valid = _validation_records(layout, classes.classes, data, left_out)
     has_test = layout.tested is not None
     if column := layout.lists.parts:
         test = "test" if "test" in column.values() or has_test and "valid" not in column.values() else "valid"
@@ -165,14 +165,16 @@ def label(layout: FolderLayout, data: Data, left_out: LeftOut) -> LabelledFiles:
     return LabelledFiles(classes.classes, records, is_test if has_test else None, classes.warnings, valid)
 
 
-def _validated(layout: FolderLayout, names: tuple[str, ...], data: Data, left_out: LeftOut) -> list[ImageRecord]:
+def _validation_records(
+    layout: FolderLayout, names: tuple[str, ...], data: Data, left_out: LeftOut
+) -> list[ImageRecord]:
     """Return the files of the validation folder. They add no class, so they cannot change the networks."""
     valid = []
     for folder in layout.validated:
         name = shown(folder.name)
         files = folder.all_images()
         prefix = normal(f"{folder.path}/")
-        number = class_among(names, name, data)
+        number = find_class_index(names, name, data)
         if number is None:
             left_out.add(OTHER_CLASS, *(file.path for file in files))
         else:
@@ -181,7 +183,7 @@ def _validated(layout: FolderLayout, names: tuple[str, ...], data: Data, left_ou
 
 
 @dataclass(frozen=True)
-class Divider:
+class PartAssigner:
     """Assigns each sample to a split.
 
     Attributes:
@@ -192,7 +194,7 @@ class Divider:
 
     labelled: LabelledFiles
     layout: FolderLayout
-    patients: Patients
+    patients: PatientResolver
     data: Data
     earlier: History | None
     is_resumed: bool
@@ -208,27 +210,29 @@ class Divider:
         Raises:
             DataError: `data.group_by` leaves no test images.
         """
-        parts = self._undivided(self.labelled.records, facts, left_out)
+        parts = self._unassigned(self.labelled.records, facts, left_out)
         parts.warnings += self.labelled.warnings
         if self.earlier is not None:
-            parts.matches = match(self.earlier, [hashed(one.key) for one in parts.records], parts.contents)
+            parts.matches = match(self.earlier, [short_hash(one.key) for one in parts.records], parts.contents)
 
         if (is_test := self.labelled.is_test) is None:
             self._hold_out(parts)
         else:
-            given = [is_test[record.file.path] for record in parts.records]
-            parts.is_test, warnings = overlap.after_warm_start(
-                given, parts.contents, self._inherited(parts), parts.matches.entries, self.is_resumed
+            provided = [is_test[record.file.path] for record in parts.records]
+            parts.is_test, warnings = overlap.adjust_for_warm_start(
+                provided, parts.contents, self._inherited(parts), parts.matches.entries, self.is_resumed
             )
             parts.warnings += warnings
             if self.layout.rules == Rules.CURRENT:
-                parts = _without_copies(parts, parts.is_test, overlap.trained(parts.pixels, parts.is_test), left_out)
+                parts = _drop_duplicates(
+                    parts, parts.is_test, overlap.training_digests(parts.pixels, parts.is_test), left_out
+                )
         used = self.layout.lists.used
         parts.origin += "".join(f"; {' and '.join(uses)}: {shown(path)}" for path, uses in used.items() if uses)
 
-        parts.warnings += self._seen(parts, parts.is_test, parts, "test")
+        parts.warnings += self._leakage_warnings(parts, parts.is_test, parts, "test")
         named = self.patients.named([record.file for record in parts.records], facts)
-        parts.warnings += overlap.of_patients(parts.patients, parts.is_test) or overlap.of_patients(
+        parts.warnings += overlap.patient_warnings(parts.patients, parts.is_test) or overlap.patient_warnings(
             named, parts.is_test
         )
         if any(parts.patients) and not all(parts.patients):
@@ -244,11 +248,11 @@ class Divider:
         left_out: LeftOut,
     ) -> AssignedSamples:
         """Return the frames of the provided validation set, none of which is marked as a test sample."""
-        valid = self._undivided(files, facts, left_out)
-        valid = _without_copies(
+        valid = self._unassigned(files, facts, left_out)
+        valid = _drop_duplicates(
             valid, [True] * len(valid.records), {*parts.pixels, *self._inherited_pixels(valid)}, left_out
         )
-        valid.warnings += self._seen(valid, [True] * len(valid.records), parts, "validation")
+        valid.warnings += self._leakage_warnings(valid, [True] * len(valid.records), parts, "validation")
         for name, is_test in (("training", False), ("test", True)):
             others = {who for who, part in zip(parts.patients, parts.is_test, strict=True) if who and part == is_test}
             if shared := sum(patient in others for patient in valid.patients):
@@ -267,38 +271,38 @@ class Divider:
         samples = zip(parts.contents, parts.pixels, strict=True)
         return self.inherited.union(content for content, pixels in samples if pixels in self.inherited)
 
-    def _seen(
-        self, samples: AssignedSamples, is_measured: Sequence[bool], parts: AssignedSamples, name: str
+    def _leakage_warnings(
+        self, samples: AssignedSamples, is_evaluated: Sequence[bool], parts: AssignedSamples, name: str
     ) -> list[str]:
         """Warn of evaluated samples that this run, or its initial weights, train on."""
-        measured = list(itertools.compress(samples.pixels, is_measured))
-        trained = overlap.trained(parts.pixels, parts.is_test)
-        return overlap.warnings(measured, trained, self._inherited_pixels(samples), name)
+        evaluated = list(itertools.compress(samples.pixels, is_evaluated))
+        trained = overlap.training_digests(parts.pixels, parts.is_test)
+        return overlap.warnings(evaluated, trained, self._inherited_pixels(samples), name)
 
-    def _undivided(
-        self, files: Sequence[ImageRecord], facts: Mapping[ImageFile, ImageMetadata], left_out: LeftOut
+    def _unassigned(
+        self, files: Sequence[ImageRecord], metadata: Mapping[ImageFile, ImageMetadata], left_out: LeftOut
     ) -> AssignedSamples:
-        records = _frames(files, facts, left_out)
-        contents = [content_of(one, facts) if one.file in facts else f"/{one.file.path}" for one in records]
-        of_files = [facts[one.file].pixels if one.file in facts else "" for one in records]
+        records = _expand_frames(files, metadata, left_out)
+        contents = [content_digest(one, metadata) if one.file in metadata else f"/{one.file.path}" for one in records]
+        file_digests = [metadata[one.file].pixels if one.file in metadata else "" for one in records]
         return AssignedSamples(
             names=self.labelled.names,
             records=records,
             is_test=[False] * len(records),
             matches=Matches([None] * len(records)),
             origin=self.layout.origin,
-            patients=self.patients.of([record.file for record in records], facts),
+            patients=self.patients.of([record.file for record in records], metadata),
             contents=contents,
             pixels=[
                 f"{digest}.{one.frame}" if digest else content
-                for one, digest, content in zip(records, of_files, contents, strict=True)
+                for one, digest, content in zip(records, file_digests, contents, strict=True)
             ],
         )
 
     def _hold_out(self, parts: AssignedSamples) -> None:
         """Hold out whole patients. If that gives no test image, fall back to whole files, and then to single slices."""
         if self.data.is_private:
-            parts.is_test = independently(parts.of_patients)
+            parts.is_test = hold_out_independently(parts.group_names)
             parts.origin += "; about a tenth of the patients, or files, is held out for testing"
             return
 
@@ -306,7 +310,7 @@ class Divider:
         labels = [record.label for record in parts.records]
         fixed = overlap.fixed_parts(parts.matches.entries, parts.contents, self._inherited(parts), self.is_resumed)
         files = [record.file.key for record in parts.records]
-        units = [("patient", parts.of_patients)] if any(parts.patients) else []
+        units = [("patient", parts.group_names)] if any(parts.patients) else []
         units += [("file", files), ("slice", [record.key for record in parts.records])]
         if self.layout.rules == Rules.CURRENT and len(set(parts.pixels)) < len(parts.pixels):
             units = [(unit, one) for unit, groups in units for one in (parts.joined(groups), groups)]
@@ -317,11 +321,11 @@ class Divider:
                     "data.group_by: no patient can be held out for testing, because no class has a second patient; "
                     "add patients, or set data.group_by: none"
                 )
-            parts.is_test = hold_out(labels, groups, fixed, _MIN_AT_A_SITE if is_site else 0)
+            parts.is_test = hold_out(labels, groups, fixed, _MIN_SITE_TEST_IMAGES if is_site else 0)
             if any(parts.is_test):
                 break
         if is_site and unit != "patient":
-            _top_up(parts, fixed, files)
+            _top_up_test_set(parts, fixed, files)
 
         parts.origin += "; a tenth of each class is held out for testing"
         if unit == "patient":
@@ -334,43 +338,43 @@ class Divider:
             parts.origin += f"; copies of an image ({copies:,}) are in its part"
 
 
-def content_of(record: ImageRecord, facts: Mapping[ImageFile, ImageMetadata]) -> str:
+def content_digest(record: ImageRecord, facts: Mapping[ImageFile, ImageMetadata]) -> str:
     """Return the digest of a sample's content."""
     return facts[record.file].digest + (f".{record.frame}" if record.frame else "")
 
 
-def _frames(
-    records: Sequence[ImageRecord], facts: Mapping[ImageFile, ImageMetadata], left_out: LeftOut
+def _expand_frames(
+    records: Sequence[ImageRecord], metadata: Mapping[ImageFile, ImageMetadata], left_out: LeftOut
 ) -> list[ImageRecord]:
     """Expand each file into one sample per frame or slice."""
     frames = []
     for record in records:
-        known = facts.get(record.file)
-        if known is None or (known.frames == 1 and not known.blank):
+        header = metadata.get(record.file)
+        if header is None or (header.frames == 1 and not header.blank):
             frames.append(record)
             continue
         left_out.add(
-            BLANK if known.frames else NO_IMAGE, *[record.file.path] * (len(known.blank) if known.frames else 1)
+            BLANK if header.frames else NO_IMAGE, *[record.file.path] * (len(header.blank) if header.frames else 1)
         )
-        frames += [record._replace(frame=number) for number in range(known.frames) if number not in known.blank]
+        frames += [record._replace(frame=number) for number in range(header.frames) if number not in header.blank]
     return frames
 
 
-def _without_copies(
-    parts: AssignedSamples, is_measured: Sequence[bool], used: Collection[str], left_out: LeftOut
+def _drop_duplicates(
+    parts: AssignedSamples, is_evaluated: Sequence[bool], used: Collection[str], left_out: LeftOut
 ) -> AssignedSamples:
-    are_copies = overlap.copies(parts.pixels, is_measured, used)
+    are_copies = overlap.mark_copies(parts.pixels, is_evaluated, used)
     paths = [record.file.path for record, is_copy in zip(parts.records, are_copies, strict=True) if is_copy]
     parts.warnings += overlap.leave_out(paths, left_out)
     return parts.without(are_copies)
 
 
-def _top_up(parts: AssignedSamples, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
+def _top_up_test_set(parts: AssignedSamples, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
     """If a site has too few test images, also hold out a class's only image; other sites train on that class."""
     frames = Counter(files)
     copies = Counter(parts.pixels)
-    wanted = min(_MIN_AT_A_SITE, len(files) // 2)
+    target = min(_MIN_SITE_TEST_IMAGES, len(files) // 2)
     for number, file in enumerate(files):
-        if sum(parts.is_test) >= wanted:
+        if sum(parts.is_test) >= target:
             return
         parts.is_test[number] |= fixed[number] is None and frames[file] == copies[parts.pixels[number]] == 1

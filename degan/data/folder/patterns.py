@@ -21,23 +21,25 @@ _MAX_PATTERNS = 20
 
 def matches(pattern: str, path: str) -> bool:
     """Whether a pattern matches this root-relative path, or one of its parent folders."""
-    return _compiled(pattern).search(unicodedata.normalize("NFC", path)) is not None
+    return _compile(pattern).search(unicodedata.normalize("NFC", path)) is not None
 
 
-def describe(paths: Sequence[str], others: Sequence[str]) -> dict[str, list[str]]:
+def infer_patterns(paths: Sequence[str], others: Sequence[str]) -> dict[str, list[str]]:
     """Return a few patterns that match all `paths` and no `others`, each with the paths that it newly matches."""
-    found: dict[str, list[str]] = {}
+    by_pattern: dict[str, list[str]] = {}
     rest = list(paths)
-    while rest and len(found) < _MAX_PATTERNS:
-        fitting = [one for one in dict.fromkeys(_candidates(rest[0])) if not any(matches(one, path) for path in others)]
-        pattern = max(fitting, key=lambda one: sum(matches(one, path) for path in rest))
-        found[pattern] = [path for path in rest if matches(pattern, path)]
+    while rest and len(by_pattern) < _MAX_PATTERNS:
+        exclusive = [
+            one for one in dict.fromkeys(_candidates(rest[0])) if not any(matches(one, path) for path in others)
+        ]
+        pattern = max(exclusive, key=lambda one: sum(matches(one, path) for path in rest))
+        by_pattern[pattern] = [path for path in rest if matches(pattern, path)]
         rest = [path for path in rest if not matches(pattern, path)]
-    return found | {f"/{glob.escape(path)}": [path] for path in rest}
+    return by_pattern | {f"/{glob.escape(path)}": [path] for path in rest}
 
 
 @functools.cache
-def _compiled(pattern: str) -> re.Pattern[str]:
+def _compile(pattern: str) -> re.Pattern[str]:
     pattern = re.sub(r"^\./", "/", unicodedata.normalize("NFC", pattern))
     tokens = _TOKEN.findall(pattern.strip("/"))
     body = "".join(_WILDCARDS.get(token) or fnmatch.translate(token)[:-2] for token in tokens)

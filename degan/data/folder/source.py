@@ -14,21 +14,21 @@ import numpy as np
 import torch
 
 from degan.data import history, npz
-from degan.data.base import Content, Indices, Source, scaled, sha256_of
+from degan.data.base import Content, Indices, Source, scale_pixels, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet, Part, root_of
 from degan.data.dataset_summary import UNREADABLE, LeftOut
 from degan.data.declared import UNUSED_WINDOW
 from degan.data.extras import BY_CODE
 from degan.data.folder import layout, layout_warnings, medical, patients
-from degan.data.folder.check import Checker, ImageMetadata, unreadable
-from degan.data.folder.parts import AssignedSamples, Divider, ImageRecord, LabelledFiles, content_of, label
+from degan.data.folder.check import ImageMetadata, ImageScanner, unreadable_error
+from degan.data.folder.parts import AssignedSamples, ImageRecord, LabelledFiles, PartAssigner, content_digest, label
 from degan.data.folder.reading import FIRST, LATEST, Reading
 from degan.data.folder.tree import PILLOW, ImageFile, read_tree
 from degan.data.guesses import Guesses
 from degan.data.history import History, Rules, SampleRecord
-from degan.data.holdout import NONE_DRAWN
+from degan.data.holdout import EMPTY_HOLDOUT_HINT
 from degan.data.names import few, shown
-from degan.data.pixels import COLOUR, CT, OWN_RANGE, RULE_OF_8_BITS, WIDE, Ranges, Scale, decode
+from degan.data.pixels import COLOUR, CT, FILE_RANGE, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, decode
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.utils import memory
@@ -59,51 +59,51 @@ def folder(data: Data) -> DataSet:
             "downloaded: put your images there, or set data.root to their folder"
         )
 
-    before = history.of_run(data)
+    before = history.load_for_run(data)
     if data.is_external:
         # The history provides the scaling. Its rules for folders and lists apply only to the run's own data.
-        return _read(root, data, before, Rules.CURRENT)
-    if before is None and (stored := history.first_release(data)):
-        before = _recovered(root, data, *stored)
+        return _build(root, data, before, Rules.CURRENT)
+    if before is None and (stored := history.first_release_info(data)):
+        before = _recover_history(root, data, *stored)
     elif before is None and (classes := history.unrecorded_classes(data)):
         with contextlib.suppress(UsageError):
-            found = _read(root, data, None, Rules.WITHOUT_LISTS).history
-            before = found if found is not None and found.classes == classes else None
+            recovered = _build(root, data, None, Rules.WITHOUT_LISTS).history
+            before = recovered if recovered is not None and recovered.classes == classes else None
     if before is not None:
-        return _read(root, data, before, before.rules)
+        return _build(root, data, before, before.rules)
 
     stored = history.ancestor_without_history(data, root)
-    ancestor = _recovered(root, data, *stored) if stored else None
-    whole = _read(root, data, None, Rules.CURRENT, ancestor=ancestor, is_new=not history.first_release(data))
-    return replace(whole, warnings=[*whole.warnings, _UNKNOWN_ANCESTOR]) if stored and not ancestor else whole
+    ancestor = _recover_history(root, data, *stored) if stored else None
+    data_set = _build(root, data, None, Rules.CURRENT, ancestor=ancestor, is_new=not history.first_release_info(data))
+    return replace(data_set, warnings=[*data_set.warnings, _UNKNOWN_ANCESTOR]) if stored and not ancestor else data_set
 
 
-def _recovered(root: Path, data: Data, digest: str, started_ns: int) -> History | None:
+def _recover_history(root: Path, data: Data, digest: str, started_ns: int) -> History | None:
     """Reconstruct the history of a first-release run, which kept none, from the files that reproduce its digest."""
     candidates: list[Callable[[ImageFile], bool]] = [
         lambda file: True,
         lambda file: file.ctime_ns <= started_ns,
         lambda file: file.mtime_ns <= started_ns,
     ]
-    for was_there, rules in itertools.product(candidates, (Rules.FIRST_LISTS, Rules.WITHOUT_LISTS)):
+    for existed, rules in itertools.product(candidates, (Rules.FIRST_LISTS, Rules.WITHOUT_LISTS)):
         with contextlib.suppress(UsageError):
-            candidate = _read(root, data, None, rules, was_there).history
+            candidate = _build(root, data, None, rules, existed).history
             if candidate is not None and candidate.digests[-1] == digest:
                 return candidate
     # A later run whose history was removed.
     with contextlib.suppress(UsageError):
-        candidate = _read(root, data, None, Rules.GUESSED, version=FIRST).history
+        candidate = _build(root, data, None, Rules.GUESSED, version=FIRST).history
         if candidate is not None and candidate.digests[-1] == digest:
             return candidate
     return None
 
 
-def _read(
+def _build(
     root: Path,
     data: Data,
     before: History | None,
     rules: Rules,
-    was_there: Callable[[ImageFile], bool] | None = None,
+    existed: Callable[[ImageFile], bool] | None = None,
     version: int = LATEST,
     ancestor: History | None = None,
     is_new: bool = False,
@@ -112,7 +112,7 @@ def _read(
 
     Args:
         before: the run's history.
-        was_there: selects the files to use; None for all.
+        existed: selects the files to use; None for all.
         version: the version of the DICOM and NIfTI rules, unless the history has one.
         ancestor: the reconstructed history of `init_from`, if that run kept none.
         is_new: whether the run has not trained yet, so that no scaling has to be kept.
@@ -124,27 +124,29 @@ def _read(
     if unmatched := sorted(set(data.exclude).difference(*(each.excluded for each in tree.walk()))):
         guesses.warn(f"data.exclude: nothing matches {few(unmatched)}; correct it, or remove it")
     reading = Reading(before.reading if before else version, data.plane)
-    checker = Checker(root, tree.all_images(), reading)
-    for each in tree.walk() if was_there else ():
-        each.files = list(filter(was_there, each.files))
-    folder_layout = patients.with_folders(
-        layout.find(tree, left_out, data, rules, guesses), data, checker.check, guesses
+    scanner = ImageScanner(root, tree.all_images(), reading)
+    for each in tree.walk() if existed else ():
+        each.files = list(filter(existed, each.files))
+    folder_layout = patients.merge_patient_folders(
+        layout.find(tree, left_out, data, rules, guesses), data, scanner.check, guesses
     )
 
-    earlier = before or ancestor or history.of_ancestor(data)
-    inherited = sorted(ancestor.trained) if ancestor else history.inherited(data, before)
-    labelled = _readable(label(folder_layout, data, left_out), checker, left_out, guesses)
-    headers = checker.check([one.file for one in labelled.records if earlier or inherited or one.file.reader != PILLOW])
+    earlier = before or ancestor or history.load_for_ancestor(data)
+    inherited = sorted(ancestor.trained) if ancestor else history.inherited_digests(data, before)
+    labelled = _drop_unreadable(label(folder_layout, data, left_out), scanner, left_out, guesses)
+    headers = scanner.check([one.file for one in labelled.records if earlier or inherited or one.file.reader != PILLOW])
     labelled = medical.select(labelled, headers, data, reading, left_out)
     labels = {record.file: record.label for record in labelled.records}
-    patient_ids = patients.Patients(labels, folder_layout, headers, data, guesses)
-    divider = Divider(labelled, folder_layout, patient_ids, data, earlier, before is not None, frozenset(inherited))
+    patient_ids = patients.PatientResolver(labels, folder_layout, headers, data, guesses)
+    assigner = PartAssigner(
+        labelled, folder_layout, patient_ids, data, earlier, before is not None, frozenset(inherited)
+    )
 
     # Split once before duplicates are known, so that test files can be decoded the first time that they are opened.
     if labels.keys() - headers.keys():
-        tested = divider.divide(headers, LeftOut()).of(is_test=True)
-        headers |= checker.check(list(labels), [record.file for record in tested])
-    parts = divider.divide(headers, left_out)
+        tested = assigner.divide(headers, LeftOut()).of(is_test=True)
+        headers |= scanner.check(list(labels), [record.file for record in tested])
+    parts = assigner.divide(headers, left_out)
     records = {"train": parts.of(is_test=False), "test": parts.of(is_test=True)}
     if not records["train"]:
         raise DataError(f"data.root: {shown(root)} leaves no images for training; mark some as train, or add some")
@@ -152,7 +154,7 @@ def _read(
     if not records["test"] and earlier and any(one.is_test for one in earlier.entries) and not data.is_external:
         raise DataError(f"data.root: {shown(root)} has none of the run's test images; restore them, or add new images")
     if not records["test"] and not may_lack_test and data.is_private:
-        raise DataError(f"data.root: {shown(root)} leaves no images for testing; {NONE_DRAWN}")
+        raise DataError(f"data.root: {shown(root)} leaves no images for testing; {EMPTY_HOLDOUT_HINT}")
     if not records["test"] and not may_lack_test:
         other = ", or set data.label_column: none if the folders are not classes" * (len(folder_layout.classes) > 1)
         raise DataError(
@@ -160,33 +162,35 @@ def _read(
         )
 
     train, test = (list(dict.fromkeys(record.file for record in records[part])) for part in PARTS)
-    files = checker.check([*train, *test], test or train)
+    files = scanner.check([*train, *test], test or train)
     if is_new:
         medical.check_units(files, data)
-    revision = medical.revision(files, data, reading)
-    contents = {part: revision + _content(records[part], parts.names, files) for part in PARTS}
-    whole = [b"\0part\0" + content for content in contents.values()]
+    revision = medical.digest_suffix(files, data, reading)
+    contents = {part: revision + _digest_input(records[part], parts.names, files) for part in PARTS}
+    digest_input = [b"\0part\0" + content for content in contents.values()]
 
     # A resumed run keeps its number of channels and its scaling.
-    has_colour = any(facts.kind == COLOUR for facts in files.values())
+    has_colour = any(metadata.kind == COLOUR for metadata in files.values())
     scales = _scales(files, data, is_site=isinstance(data.split, Own) and not is_first_release)
     scales |= medical.ct_scale(files, data, reading)
-    common = _FolderProperties(
+    properties = _FolderProperties(
         root=root,
         classes=parts.names,
         channels=data.channels or (before.channels if before else 3 if has_colour else 1),
         scales=scales | before.scales if before and not data.window else scales,
-        digest=sha256_of(whole)[:DIGEST_DIGITS],
+        digest=sha256_of(digest_input)[:DIGEST_DIGITS],
         reading=reading,
     )
-    now, changes = history.continued(before, _history(parts, common, rules, inherited), parts.matches)
-    sizes = sorted({facts.size for facts in files.values()}, key=lambda size: (math.prod(size), size))
+    current, changes = history.update_history(
+        before, _build_history(parts, properties, rules, inherited), parts.matches
+    )
+    sizes = sorted({metadata.size for metadata in files.values()}, key=lambda size: (math.prod(size), size))
 
     def read(part: Part) -> FolderSource:
-        source = FolderSource(records[part], contents[part], common, image_size=min(sizes[0]))
+        source = FolderSource(records[part], contents[part], properties, image_size=min(sizes[0]))
         source.groups = np.array(parts.groups(part == "test", joins_copies=not data.is_private), dtype=np.int64)
         source.patient_keys = [
-            key for key, is_test in zip(parts.of_patients, parts.is_test, strict=True) if is_test == (part == "test")
+            key for key, is_test in zip(parts.group_names, parts.is_test, strict=True) if is_test == (part == "test")
         ]
         source.file_sizes = [files[one.file].size for one in records[part]]
         return source
@@ -196,37 +200,37 @@ def _read(
     try:
         if labelled.valid:
             valid_files = list(dict.fromkeys(one.file for one in labelled.valid))
-            facts = checker.check(valid_files, valid_files)
-            labelled = medical.select_valid(labelled, headers | facts, data, reading, left_out)
-            facts = {one.file: facts[one.file] for one in labelled.valid}
-            valid_samples = divider.validation_part(labelled.valid, facts, parts, left_out)
-            valid = _valid_source(valid_samples, facts, common, min(sizes[0]))
+            metadata = scanner.check(valid_files, valid_files)
+            labelled = medical.select_valid(labelled, headers | metadata, data, reading, left_out)
+            metadata = {one.file: metadata[one.file] for one in labelled.valid}
+            valid_samples = assigner.validation_part(labelled.valid, metadata, parts, left_out)
+            valid = _valid_source(valid_samples, metadata, properties, min(sizes[0]))
             valid_warnings = valid_samples.warnings
     except DataError as error:
         # The weights do not depend on the validation set, so a problem with it is only a warning.
         valid_warnings = [f"the validation part is not used: {error}"]
 
-    windows = Counter(facts.window for facts in files.values() if facts.window)
+    windows = Counter(metadata.window for metadata in files.values() if metadata.window)
     return DataSet(
         read,
         parts=parts.origin,
-        values=_values(files, common.scales),
+        values=_describe_scaling(files, properties.scales),
         root=root,
         sizes=(sizes[0], sizes[-1]),
-        scales=common.scales,
+        scales=properties.scales,
         left_out=left_out,
         warnings=[
             *guesses.warnings,
-            *layout_warnings.of_folders(folder_layout, parts, left_out),
+            *layout_warnings.class_warnings(folder_layout, parts, left_out),
             *valid_warnings,
-            *layout_warnings.of_patients(folder_layout, parts, data),
-            *layout_warnings.of_files(files, common.scales),
+            *layout_warnings.patient_warnings(folder_layout, parts, data),
+            *layout_warnings.file_warnings(files, properties.scales),
             *medical.of_units(files, data),
-            *medical.of_ranges(files, common.scales, data),
+            *medical.range_warnings(files, properties.scales, data),
             *([UNUSED_WINDOW] if data.window and not scales else []),
         ],
-        content=lambda: whole,
-        history=now,
+        content=lambda: digest_input,
+        history=current,
         changes=changes,
         ct_window=windows.most_common(1)[0][0] if windows else None,
         valid=valid,
@@ -237,49 +241,56 @@ def _read(
 
 
 def _valid_source(
-    valid: AssignedSamples, files: dict[ImageFile, ImageMetadata], common: _FolderProperties, image_size: int
+    valid: AssignedSamples, files: dict[ImageFile, ImageMetadata], properties: _FolderProperties, image_size: int
 ) -> FolderSource | None:
     """Build the validation source. Raises DataError if the training images give no scale for its values."""
-    if kinds := {facts.kind for facts in files.values() if facts.kind in WIDE} - common.scales.keys():
+    if (
+        kinds := {metadata.kind for metadata in files.values() if metadata.kind in WIDE_KINDS}
+        - properties.scales.keys()
+    ):
         raise DataError(f"it has {min(kinds)}, but the other parts have none; save all images in the same format")
-    source = FolderSource(valid.records, _content(valid.records, valid.names, files), common, image_size)
+    source = FolderSource(valid.records, _digest_input(valid.records, valid.names, files), properties, image_size)
     source.groups = np.array(valid.groups(is_test=False))
-    source.patient_keys = valid.of_patients
+    source.patient_keys = valid.group_names
     source.file_sizes = [files[one.file].size for one in valid.records]
     return source if len(source) else None
 
 
-def _readable(labelled: LabelledFiles, checker: Checker, left_out: LeftOut, guesses: Guesses) -> LabelledFiles:
+def _drop_unreadable(
+    labelled: LabelledFiles, scanner: ImageScanner, left_out: LeftOut, guesses: Guesses
+) -> LabelledFiles:
     """Drop unreadable DICOM and NIfTI files if every class has ordinary images, on which earlier releases trained."""
     medical = [record.file for record in labelled.records if record.file.reader != PILLOW]
     classes = {record.label for record in labelled.records}
     if classes != {record.label for record in labelled.records if record.file.reader == PILLOW}:
         return labelled
     try:
-        checker.check(medical)
+        scanner.check(medical)
     except DataError as error:
-        failed = {file for file in medical if not checker.knows(file)}
+        failed = {file for file in medical if not scanner.is_scanned(file)}
         left_out.add(UNREADABLE, *(file.path for file in medical if file in failed))
         guesses.warn(f"{len(failed):,} DICOM or NIfTI files are left out: {error}")
         return labelled._replace(records=[record for record in labelled.records if record.file not in failed])
     return labelled
 
 
-def _history(parts: AssignedSamples, common: _FolderProperties, rules: Rules, inherited: list[str]) -> History:
+def _build_history(
+    parts: AssignedSamples, properties: _FolderProperties, rules: Rules, inherited: list[str]
+) -> History:
     return History(
-        digests=(common.digest,),
+        digests=(properties.digest,),
         classes=parts.names,
-        channels=common.channels,
-        scales=common.scales,
+        channels=properties.channels,
+        scales=properties.scales,
         entries=[
-            SampleRecord(history.hashed(record.key), content, record.label, is_test)
+            SampleRecord(history.short_hash(record.key), content, record.label, is_test)
             for record, content, is_test in zip(parts.records, parts.contents, parts.is_test, strict=True)
         ],
         is_first_release=rules <= Rules.FIRST_LISTS,
         version=rules,
         inherited=inherited,
         pixels={one: pixels for one, pixels in zip(parts.contents, parts.pixels, strict=True) if one != pixels},
-        reading=common.reading.version,
+        reading=properties.reading.version,
     )
 
 
@@ -315,7 +326,7 @@ class FolderSource(Source):
         self._is_decoded = memory.shared_bytes([len(records)]).view(bool)
 
     def take(self, indices: Indices) -> torch.Tensor:
-        return scaled(self.compact(indices))
+        return scale_pixels(self.compact(indices))
 
     def compact(self, indices: Indices) -> torch.Tensor:
         chosen = np.asarray(indices, dtype=np.int64)
@@ -325,9 +336,9 @@ class FolderSource(Source):
         for index in np.unique(chosen[~self._is_decoded[chosen]]):
             if not self._is_decoded[index]:
                 # A volume is read in one piece, so cache all its slices.
-                together = self._indices_in_same_file(int(index) % len(self))
-                self._pixels[together] = self._decode(together)
-                self._is_decoded[together] = True
+                same_file = self._indices_in_same_file(int(index) % len(self))
+                self._pixels[same_file] = self._decode(same_file)
+                self._is_decoded[same_file] = True
         return torch.from_numpy(self._pixels[chosen])
 
     def content(self) -> Content:
@@ -358,7 +369,7 @@ class FolderSource(Source):
         try:
             return decode_file(path, file.reader, frames, self.sample_shape, scales, self._common.reading)
         except Exception as error:  # The decoders raise many exception types.
-            raise unreadable(path, error) from None
+            raise unreadable_error(path, error) from None
 
 
 def decode_file(
@@ -375,31 +386,33 @@ def decode_file(
     return medical.decode(path, reader, frames, sample_shape, scales, reading)
 
 
-def _content(records: Sequence[ImageRecord], classes: Sequence[str], files: dict[ImageFile, ImageMetadata]) -> bytes:
+def _digest_input(
+    records: Sequence[ImageRecord], classes: Sequence[str], files: dict[ImageFile, ImageMetadata]
+) -> bytes:
     """Return the input of the digest: each image's class, name, size and sampled bytes."""
     return b"".join(
-        b"%s\0%s\0%d\0%s" % (classes[one.label].encode(), one.name, one.file.size, content_of(one, files).encode())
+        b"%s\0%s\0%d\0%s" % (classes[one.label].encode(), one.name, one.file.size, content_digest(one, files).encode())
         for one in records
     )
 
 
 def _scales(files: dict[ImageFile, ImageMetadata], data: Data, is_site: bool) -> dict[str, Scale]:
     ranges = Ranges()
-    for facts in files.values():
-        if facts.values:
-            ranges.widen(facts.kind, facts.values.low, facts.values.high)
+    for metadata in files.values():
+        if metadata.values:
+            ranges.widen(metadata.kind, metadata.values.low, metadata.values.high)
     scales = ranges.scales(data.window, is_site)
-    if data.window and any(facts.kind == OWN_RANGE for facts in files.values()):
-        scales[OWN_RANGE] = Scale(*data.window)
+    if data.window and any(metadata.kind == FILE_RANGE for metadata in files.values()):
+        scales[FILE_RANGE] = Scale(*data.window)
     return scales
 
 
-def _values(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) -> str:
+def _describe_scaling(files: dict[ImageFile, ImageMetadata], scales: dict[str, Scale]) -> str:
     """Describe how the values are scaled, with counts if the data mixes kinds."""
-    rules = {OWN_RANGE: f"{OWN_RANGE}, the window or the range of each file becomes -1 to 1"}
+    rules = {FILE_RANGE: f"{FILE_RANGE}, the window or the range of each file becomes -1 to 1"}
     rules |= {kind: scale.rule(kind, "images") for kind, scale in scales.items()}
-    kinds = Counter(CT if facts.window and CT in scales else facts.kind for facts in files.values())
-    narrow = sum(count for kind, count in kinds.items() if kind not in rules)
-    counts = {RULE_OF_8_BITS: narrow} if narrow else {}
+    kinds = Counter(CT if metadata.window and CT in scales else metadata.kind for metadata in files.values())
+    count_8_bit = sum(count for kind, count in kinds.items() if kind not in rules)
+    counts = {RULE_OF_8_BITS: count_8_bit} if count_8_bit else {}
     counts |= {rule: kinds[kind] for kind, rule in rules.items() if kinds[kind]}
     return "; ".join(rule if len(counts) == 1 else f"{rule} ({count:,} images)" for rule, count in counts.items())

@@ -12,15 +12,15 @@ from typing import Any
 
 import msgspec
 
-from degan.data.extras import library
-from degan.data.folder.tree import names_a_file
-from degan.data.names import few, reason_of, shown
+from degan.data.extras import import_extra
+from degan.data.folder.tree import has_file_suffix
+from degan.data.names import error_line, few, shown
 from degan.errors import DataError, UsageError
 from degan.utils import text_files
 
 # How a spreadsheet, R or pandas writes an empty cell.
 _EMPTY = re.compile(r"#(N/A|NV|REF!|VALUE!|NAME\?|DIV/0!|NUM!|NULL!)|N/A|n/a|NA|NaN|nan|NULL|\?")
-_WHOLE = re.compile(r"(-?[0-9]+)(?:[.,]0{1,2})?")
+_INTEGER = re.compile(r"(-?[0-9]+)(?:[.,]0{1,2})?")
 _SCIENTIFIC = re.compile(r"-?[0-9](?:[.,][0-9]+)?[eE]\+0[0-4]")
 # The header is searched for in this many rows.
 _HEADER_SEARCH_ROWS = 30
@@ -44,9 +44,9 @@ class LabelTable:
 
     def named(self, names: Sequence[str]) -> list[int]:
         """Return the non-empty columns that have one of these normalised headers, in the order of `names`."""
-        titles = list(map(plain, self.titles))
-        found = [column for name in dict.fromkeys(names) for column, title in enumerate(titles) if title == name]
-        return [column for column in found if self.values(column)]
+        titles = list(map(normalise_header, self.titles))
+        columns = [column for name in dict.fromkeys(names) for column, title in enumerate(titles) if title == name]
+        return [column for column in columns if self.values(column)]
 
     def values(self, column: int) -> set[str]:
         """Return the distinct non-empty values of a column."""
@@ -58,7 +58,7 @@ class LabelTable:
         return ", ".join(shown(self.titles[column]) for column in chosen[:20] if self.titles[column])
 
 
-def plain(title: str) -> str:
+def normalise_header(title: str) -> str:
     """Normalise a header: lower case, without spaces and punctuation."""
     return re.sub(r"[\W_]", "", title.casefold())
 
@@ -73,7 +73,7 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
     Raises:
         UsageError: the file cannot be read, or is damaged.
     """
-    known = set(map(plain, wanted))
+    known = set(map(normalise_header, wanted))
     undecoded = None
     if path.suffix.lower() in (".xls", ".ods"):
         raise DataError(f"{where}: degan does not read this format; save the list as .xlsx or .csv")
@@ -83,17 +83,17 @@ def read(path: Path, where: str, wanted: Collection[str], labels: Collection[str
         try:
             text = text_files.read(path, where)
         except UsageError as error:
-            text = _in_code_page(path, error)
+            text = _read_cp1252(path, error)
             undecoded = error
         rows = raw_rows(text, path, where) if path.suffix.lower() == ".jsonl" else _csv_rows(text, where, known)
-    rows = [cells for row in rows if any(cells := [_cell(value, labels) for value in row])]
+    rows = [cells for row in rows if any(cells := [_normalise_cell(value, labels) for value in row])]
     if not rows:
         return None
 
-    top = _header(rows, known)
-    titles = ["file", "label"] if top is None else rows[top]
-    below = [row for row in rows[0 if top is None else top + 1 :] if row != titles]
-    return LabelTable(where, titles, [(row + [""] * len(titles))[: len(titles)] for row in below], undecoded)
+    header_row = _find_header_row(rows, known)
+    titles = ["file", "label"] if header_row is None else rows[header_row]
+    body = [row for row in rows[0 if header_row is None else header_row + 1 :] if row != titles]
+    return LabelTable(where, titles, [(row + [""] * len(titles))[: len(titles)] for row in body], undecoded)
 
 
 def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
@@ -103,7 +103,7 @@ def raw_rows(text: str, path: Path, where: str) -> list[list[Any]]:
     try:
         lines = [msgspec.json.decode(line, type=dict[str, Any]) for line in text.split("\n") if line.strip()]
     except msgspec.MsgspecError as error:
-        raise DataError(f"{where} is not a label list ({reason_of(error)}); correct it, or move it away") from None
+        raise DataError(f"{where} is not a label list ({error_line(error)}); correct it, or move it away") from None
     keys = list(dict.fromkeys(key for line in lines for key in line))
     return [keys, *([line.get(key) for key in keys] for line in lines)]
 
@@ -113,7 +113,7 @@ def _csv_rows(text: str, where: str, known: set[str]) -> list[list[str]]:
     # `#` is also the header of a column that numbers the rows, and NumPy writes the header as a comment.
     text = re.sub(r"(?m)^#(?=[\t;,][^\t;,\n])", '"no."', text, count=1)
     first, second, *_ = [re.split("[\t;,]", line) for line in (*text.split("\n", 2)[:2], "")]
-    if text.startswith("#") and plain(first[0]) in known and any(map(names_a_file, second)):
+    if text.startswith("#") and normalise_header(first[0]) in known and any(map(has_file_suffix, second)):
         text = text.lstrip("# ")
 
     lines = [line for line in re.sub('"[^"]*"', "", text[:100_000]).split("\n") if not line.startswith("#")]
@@ -122,35 +122,37 @@ def _csv_rows(text: str, where: str, known: set[str]) -> list[list[str]]:
     return [row for _, row in text_files.rows(text, where, separators if any(counts.values()) else "| ")]
 
 
-def _header(rows: list[list[str]], known: set[str]) -> int | None:
+def _find_header_row(rows: list[list[str]], known: set[str]) -> int | None:
     """Return the index of the header row; None for two columns without a header."""
     first = rows[:_HEADER_SEARCH_ROWS]
     widths = [sum(map(bool, row)) for row in first]
     wide = [number for number, width in enumerate(widths) if width >= min(2, max(widths))]
-    titled = [number for number in wide if not any(map(names_a_file, first[number]))]
-    if (not titled or titled[0] > wide[0]) and widths[wide[0]] == 2 and names_a_file(first[wide[0]][0]):
+    titled = [number for number in wide if not any(map(has_file_suffix, first[number]))]
+    if (not titled or titled[0] > wide[0]) and widths[wide[0]] == 2 and has_file_suffix(first[wide[0]][0]):
         return None
-    scores = {number: (len(known.intersection(map(plain, first[number]))), widths[number]) for number in titled}
+    scores = {
+        number: (len(known.intersection(map(normalise_header, first[number]))), widths[number]) for number in titled
+    }
     return max(scores, key=scores.__getitem__, default=wide[0])
 
 
-def _text(value: Any) -> str:
+def _to_text(value: Any) -> str:
     return "" if value is None else " ".join(str(value).replace("\u200b", "").split("\u00a0")).strip()
 
 
-def _cell(value: Any, labels: Collection[str]) -> str:
+def _normalise_cell(value: Any, labels: Collection[str]) -> str:
     """Normalise a cell to text. An integer is the same whether it was saved as 1, 1.0, 1,00 or 1E+00."""
-    text = _text(value)
+    text = _to_text(value)
     if _EMPTY.fullmatch(text) and text not in labels:
         return ""
     number = unicodedata.normalize("NFKC", text)
     if _SCIENTIFIC.fullmatch(number) and (value := float(number.replace(",", "."))).is_integer():
         return str(int(value))
-    whole = _WHOLE.fullmatch(number)
-    return whole[1] if whole else text
+    integer = _INTEGER.fullmatch(number)
+    return integer[1] if integer else text
 
 
-def _in_code_page(path: Path, error: UsageError) -> str:
+def _read_cp1252(path: Path, error: UsageError) -> str:
     """Decode a file as Windows-1252, Excel's Western default. Raises `error` if it is not text."""
     try:
         content = path.read_bytes() if path.is_file() else b"\0"
@@ -163,7 +165,7 @@ def _in_code_page(path: Path, error: UsageError) -> str:
 
 def _workbook_rows(path: Path, where: str, known: set[str]) -> list[list[Any]]:
     """Return the rows of the only visible sheet that holds a list. Raises DataError."""
-    openpyxl = library("openpyxl", "a label list in .xlsx")
+    openpyxl = import_extra("openpyxl", "a label list in .xlsx")
     try:
         # It warns of styles and extensions that it drops.
         with warnings.catch_warnings():
@@ -171,18 +173,18 @@ def _workbook_rows(path: Path, where: str, known: set[str]) -> list[list[Any]]:
             with open(path, "rb") as stream:
                 book = openpyxl.load_workbook(stream, data_only=True)
     except Exception as error:  # openpyxl raises many exception types
-        raise DataError(f"{where} is not a readable workbook ({reason_of(error)}); save it again as .xlsx") from None
+        raise DataError(f"{where} is not a readable workbook ({error_line(error)}); save it again as .xlsx") from None
 
     sheets = {sheet.title: _sheet_rows(sheet) for sheet in book.worksheets if sheet.sheet_state == "visible"}
     lists = {name: rows for name, rows in sheets.items() if any(sum(map(bool, row)) > 1 for row in rows)}
-    for is_list in (lambda cell: plain(cell) in known, names_a_file):
+    for is_list in (lambda cell: normalise_header(cell) in known, has_file_suffix):
         if len(lists) > 1:
-            fitting = {
+            matching = {
                 name: rows
                 for name, rows in lists.items()
                 if any(any(map(is_list, row)) for row in rows[:_HEADER_SEARCH_ROWS])
             }
-            lists = fitting or lists
+            lists = matching or lists
     if len(lists) > 1:
         raise DataError(f"{where} has several sheets with lists ({few(list(lists))}); keep one of them, or merge them")
     return next(iter(lists.values()), [])
@@ -190,7 +192,7 @@ def _workbook_rows(path: Path, where: str, known: set[str]) -> list[list[Any]]:
 
 def _sheet_rows(sheet: Any) -> list[list[str]]:
     """Return a sheet's cells as text. Vertically merged cells all get the displayed value."""
-    rows = [[_text(value) for value in row] for row in sheet.iter_rows(min_row=1, min_col=1, values_only=True)]
+    rows = [[_to_text(value) for value in row] for row in sheet.iter_rows(min_row=1, min_col=1, values_only=True)]
     for merged in sheet.merged_cells.ranges:
         for row in rows[merged.min_row : merged.max_row]:
             row[merged.min_col - 1] = rows[merged.min_row - 1][merged.min_col - 1]

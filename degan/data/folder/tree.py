@@ -29,13 +29,21 @@ _FORMATS = {
     *("TIFF", "WEBP", "XBM", "XPM"),
 }
 # The names of label lists; see `degan.data.folder.label_lists`.
-LISTS = re.compile(r"dataset\.json|(?:labels|metadata)\.(?:csv|tsv|jsonl|xlsx?|ods)")
+LABEL_LIST_NAME = re.compile(r"dataset\.json|(?:labels|metadata)\.(?:csv|tsv|jsonl|xlsx?|ods)")
 EXCLUDED = "file or folder in data.exclude"
 # The image readers.
 PILLOW, DICOM, NIFTI = "pillow", "dicom", "nifti"
-_SYSTEM = {"thumbs.db", "desktop.ini", "__macosx", "@eadir", "$recycle.bin", "system volume information", "lost+found"}
+_SYSTEM_NAMES = {
+    "thumbs.db",
+    "desktop.ini",
+    "__macosx",
+    "@eadir",
+    "$recycle.bin",
+    "system volume information",
+    "lost+found",
+}
 # The suffixes of files that commonly accompany images.
-_ORDINARY = re.compile(
+_COMMON_SUFFIX = re.compile(
     r"\.(?:7z|avi|bin|bz2|cfg|csv|db|docx?|gz|h5|hdf5|hei[cf]|html|ini|ipynb|jsonl?|lock|log|mat|md|mov|mp4|npy|npz"
     r"|parquet|pdf|pkl|pth?|py|raw|rst|sh|sqlite|svg|tar|tgz|toml|tsv|txt|xlsx?|xml|xz|ya?ml|zip|zst)"
 )
@@ -110,10 +118,10 @@ class Folder:
     def remove(self, files: Collection[ImageFile]) -> None:
         """Remove these images recursively, along with the folders that become empty."""
         self.files = [file for file in self.files if file not in files]
-        filled = self.filled
-        for folder in filled:
+        with_images = self.filled
+        for folder in with_images:
             folder.remove(files)
-        emptied = {folder.path for folder in filled if not folder.has_images}
+        emptied = {folder.path for folder in with_images if not folder.has_images}
         self.folders = [folder for folder in self.folders if folder.path not in emptied]
 
     def walk(self) -> Iterator[Folder]:
@@ -128,7 +136,7 @@ def read_tree(
     left_out: LeftOut,
     exclude: Sequence[str] = (),
     path: str = "",
-    above: frozenset[tuple[int, int]] = frozenset(),
+    ancestor_ids: frozenset[tuple[int, int]] = frozenset(),
     failed: Callable[[str, DataError], None] | None = None,
 ) -> Folder:
     """List a folder recursively. Entries that are not images are counted in `left_out`.
@@ -136,79 +144,79 @@ def read_tree(
     Args:
         exclude: patterns of the files and folders that are not read.
         path: the folder's path, relative to `root`.
-        above: device and inode of the folders that contain this one.
+        ancestor_ids: device and inode of the folders that contain this one.
         failed: called with the path and error of an unreadable entry; without it, the error is raised.
 
     Raises:
         DataError: a folder or file is unreadable, or two names differ only in Unicode normalisation.
     """
     folder = Folder(root, path, os.path.basename(path))
-    entries, own_place = _listed(folder)
-    above |= {own_place}
+    entries, folder_id = _list_entries(folder)
+    ancestor_ids |= {folder_id}
 
-    def add(entry: os.DirEntry[str], inner: str) -> None:
-        if matching := [pattern for pattern in exclude if patterns.matches(pattern, inner)]:
+    def add(entry: os.DirEntry[str], entry_path: str) -> None:
+        if matching := [pattern for pattern in exclude if patterns.matches(pattern, entry_path)]:
             folder.excluded.update(matching)
-            left_out.add(EXCLUDED, inner)
-        elif entry.name.startswith((".", "~$")) or entry.name.lower() in _SYSTEM:
-            left_out.add("hidden, or the system's own", inner)
-        elif (status := _status(entry)) is None:
-            folder.broken.append(inner)
-            left_out.add("link to nothing", inner)
-        elif (status.st_dev, status.st_ino) in above and stat.S_ISDIR(status.st_mode):
-            left_out.add("link to a folder that contains the link", inner)
+            left_out.add(EXCLUDED, entry_path)
+        elif entry.name.startswith((".", "~$")) or entry.name.lower() in _SYSTEM_NAMES:
+            left_out.add("hidden, or the system's own", entry_path)
+        elif (status := _stat(entry)) is None:
+            folder.broken.append(entry_path)
+            left_out.add("link to nothing", entry_path)
+        elif (status.st_dev, status.st_ino) in ancestor_ids and stat.S_ISDIR(status.st_mode):
+            left_out.add("link to a folder that contains the link", entry_path)
         elif stat.S_ISDIR(status.st_mode):
-            folder.folders.append(read_tree(root, left_out, exclude, inner, above, failed))
+            folder.folders.append(read_tree(root, left_out, exclude, entry_path, ancestor_ids, failed))
         elif not stat.S_ISREG(status.st_mode):
-            left_out.add("no file (a socket, a pipe or a device)", inner)
+            left_out.add("no file (a socket, a pipe or a device)", entry_path)
         elif reader := _reader(entry):
-            folder.files.append(_file(inner, status, reader))
+            folder.files.append(_image_file(entry_path, status, reader))
         else:
-            folder.others.append(inner)
-            if LISTS.fullmatch(entry.name.lower()):
-                folder.lists.append(inner)
+            folder.others.append(entry_path)
+            if LABEL_LIST_NAME.fullmatch(entry.name.lower()):
+                folder.lists.append(entry_path)
             else:
-                left_out.add(_reason(_suffix(entry.name)), inner)
+                left_out.add(_skip_reason(_suffix(entry.name)), entry_path)
 
     for entry in entries:
-        inner = os.path.join(path, entry.name)
+        entry_path = os.path.join(path, entry.name)
         try:
-            add(entry, inner)
+            add(entry, entry_path)
         except DataError as error:
             if failed is None:
                 raise
-            failed(inner, error)
+            failed(entry_path, error)
     return folder
 
 
 def file_at(path: Path) -> ImageFile | None:
     """Describe a single file; None if it is not an image. Raises DataError or OSError if it is unreadable."""
     reader = _reader(path)
-    return None if reader is None else _file(path.name, path.stat(), reader)
+    return None if reader is None else _image_file(path.name, path.stat(), reader)
 
 
-def names_a_file(path: str) -> bool:
+def has_file_suffix(path: str) -> bool:
     """Whether a path has the suffix of an image or another common file type; n02.fox does not."""
     suffix = _suffix(path)
     is_medical = suffix in (*dicom.SUFFIXES, *nifti.SUFFIXES)
-    return is_medical or suffix in Image.registered_extensions() or _ORDINARY.fullmatch(suffix) is not None
+    return is_medical or suffix in Image.registered_extensions() or _COMMON_SUFFIX.fullmatch(suffix) is not None
 
 
 def stem_of(path: str) -> str:
     """Strip a known file suffix from a path. A UID such as 1.2.840.5 has none."""
     if path.lower().endswith(".nii.gz"):
         return path[: -len(".nii.gz")]
-    return os.path.splitext(path)[0] if names_a_file(path) else path
+    return os.path.splitext(path)[0] if has_file_suffix(path) else path
 
 
-def _listed(folder: Folder) -> tuple[list[os.DirEntry[str]], tuple[int, int]]:
+def _list_entries(folder: Folder) -> tuple[list[os.DirEntry[str]], tuple[int, int]]:
     """Return a folder's entries sorted by normalised name, and its device and inode. Raises DataError."""
     try:
         with os.scandir(folder.root / folder.path) as listing:
             entries = sorted(listing, key=lambda entry: normal(entry.name))
         status = os.stat(folder.root / folder.path)
     except OSError as error:
-        raise _denied(str(folder), error, "listed") from None
+        raise _access_error(str(folder), error, "listed") from None
     for one, other in itertools.pairwise(entries):
         if normal(one.name) == normal(other.name):
             raise DataError(
@@ -218,17 +226,17 @@ def _listed(folder: Folder) -> tuple[list[os.DirEntry[str]], tuple[int, int]]:
     return entries, (status.st_dev, status.st_ino)
 
 
-def _status(entry: os.DirEntry[str]) -> os.stat_result | None:
+def _stat(entry: os.DirEntry[str]) -> os.stat_result | None:
     """Stat an entry; None for a broken link. Raises DataError."""
     try:
         return entry.stat()
     except OSError as error:
         if entry.is_symlink() and error.errno in (errno.ENOENT, errno.ELOOP, errno.ENOTDIR):
             return None
-        raise _denied(entry.path, error, "read") from None
+        raise _access_error(entry.path, error, "read") from None
 
 
-def _file(path: str, status: os.stat_result, reader: str) -> ImageFile:
+def _image_file(path: str, status: os.stat_result, reader: str) -> ImageFile:
     times = status.st_mtime_ns, status.st_ctime_ns
     return ImageFile(path, normal(path), status.st_size, *times, status.st_dev, status.st_ino, reader)
 
@@ -240,14 +248,14 @@ def _reader(entry: os.DirEntry[str] | Path) -> str | None:
     if _suffix(entry.name) in dicom.SUFFIXES:
         return DICOM
     # Archives name DICOM files by numbers, or by UIDs with dots.
-    if not names_a_file(entry.name):
+    if not has_file_suffix(entry.name):
         try:
             with open(os.fspath(entry), "rb") as stream:
-                if dicom.begins_like(stream.read(132)):
+                if dicom.looks_like_dicom(stream.read(132)):
                     return DICOM
         except OSError as error:
             if not _suffix(entry.name):
-                raise _denied(os.fspath(entry), error, "read") from None
+                raise _access_error(os.fspath(entry), error, "read") from None
     return PILLOW if _is_image(entry) else None
 
 
@@ -260,7 +268,7 @@ def _is_image(entry: os.DirEntry[str] | Path) -> bool:
             return image.format in _FORMATS
     except OSError as error:
         if error.errno is not None:
-            raise _denied(os.fspath(entry), error, "read") from None
+            raise _access_error(os.fspath(entry), error, "read") from None
         return False  # Pillow's own OSErrors have no errno.
     except Image.DecompressionBombError:
         return True  # It is an image; the scan will refuse it with the reason.
@@ -272,14 +280,14 @@ def _suffix(path: str) -> str:
     return os.path.splitext(path)[1].lower()
 
 
-def _reason(suffix: str) -> str:
+def _skip_reason(suffix: str) -> str:
     """Return the reason for skipping a file by its suffix. Numeric suffixes share one reason, as each may be unique."""
     if not suffix:
         return "no suffix, and not an image"
     return f"suffix {suffix}" if re.fullmatch(r"\.[a-z][a-z0-9_]{0,9}", suffix) else "another suffix"
 
 
-def _denied(path: str, error: OSError, verb: str) -> DataError:
+def _access_error(path: str, error: OSError, verb: str) -> DataError:
     return DataError(
         f"{shown(path)} cannot be {verb} ({error.strerror}), and may hold images; give this user read permission, or "
         "move it out of data.root"

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from degan.reports import svg
 from degan.reports.blocks import Block, Cell, Figure, Grid, Heading, Row, Table
-from degan.reports.matrix import Matrix, by_place
-from degan.reports.text import DASH, count, finite, or_dash, pretty, short
+from degan.reports.matrix import Matrix, by_position
+from degan.reports.text import DASH, count, finite, metric_label, or_dash, short
 from degan.storage.runs import attacks, facts
 from degan.storage.runs.attacks import AttackFinding
 from degan.storage.runs.folder import Run
@@ -17,9 +17,9 @@ def section(run: Run) -> list[Block]:
     """A summary sentence, a table for each set of measures, the ROC curves, and the AUC by class."""
     if not run.attacks:
         return []
-    whole = [finding for finding in run.attacks if finding.is_whole]
+    overall = [finding for finding in run.attacks if finding.is_whole]
     rows: dict[tuple[str, str], dict[str, AttackFinding]] = {}
-    for finding in whole:
+    for finding in overall:
         if finding.measure != "roc":
             rows.setdefault((finding.attack, finding.case), {})[finding.measure] = finding
     by_measures: dict[tuple[str, ...], list[dict[str, AttackFinding]]] = {}
@@ -28,20 +28,20 @@ def section(run: Run) -> list[Block]:
     return [
         Heading("Attacks"),
         "Attackers tried to tell the data of the workers from held-out data, by the vectors that neighbours received. "
-        f"{_utility(run)}An AUC of 0.5 is chance level. In brackets: the 95% interval.",
+        f"{_utility_sentence(run)}An AUC of 0.5 is chance level. In brackets: the 95% interval.",
         *map(_table, by_measures.values()),
-        Grid([_roc(rows, [finding for finding in whole if finding.points]), _by_class(run.attacks)], "wide"),
+        Grid([_roc(rows, [finding for finding in overall if finding.points]), _by_class(run.attacks)], "wide"),
     ]
 
 
-def _utility(run: Run) -> str:
+def _utility_sentence(run: Run) -> str:
     """A sentence with the run's utility and the primary attack's success; "" if that attack was not run."""
-    success = attacks.success(run.attacks)
-    name = facts.principal(run) or ""
+    success = attacks.strongest_finding(run.attacks)
+    name = facts.primary_metric(run) or ""
     if success is None:
         return ""
     curve = facts.curve(run, name)
-    utility = f"{pretty(name)} {finite(curve[-1].value)}" if curve else "no metric"
+    utility = f"{metric_label(name)} {finite(curve[-1].value)}" if curve else "no metric"
     return f"Utility against attack: {utility}, and an AUC of {interval(success)} for the {success.attack} attack. "
 
 
@@ -70,15 +70,15 @@ def _roc(rows: Mapping[tuple[str, str], Mapping[str, AttackFinding]], curves: Se
     Low false positive rates matter most: an attack that identifies a few members with confidence endangers them.
     """
     best: dict[str, tuple[float, AttackFinding]] = {}
-    for each in curves:
-        auc = rows.get((each.attack, each.case), {}).get("auc")
-        if each.case == attacks.CONTROL or auc is None or auc.value is None:
+    for curve in curves:
+        auc = rows.get((curve.attack, curve.case), {}).get("auc")
+        if curve.case == attacks.CONTROL or auc is None or auc.value is None:
             continue
-        if each.attack not in best or auc.value > best[each.attack][0]:
-            best[each.attack] = auc.value, each
+        if curve.attack not in best or auc.value > best[curve.attack][0]:
+            best[curve.attack] = auc.value, curve
     if not best:
         return None
-    named = {" ".join(filter(None, (each.attack, each.case))): each.points for _, each in best.values()}
+    named = {" ".join(filter(None, (curve.attack, curve.case))): curve.points for _, curve in best.values()}
     left = min(x for points in named.values() for x, _ in points)
     named["a guess"] = ((left, left), (1.0, 1.0))
     chart = svg.chart(
@@ -101,5 +101,5 @@ def _by_class(findings: Sequence[AttackFinding]) -> Table | None:
         if finding.label is not None:
             rows.setdefault(f"{finding.attack} {finding.case}".strip(), {})[finding.label] = finding.value
     labels = list(dict.fromkeys(label for row in rows.values() for label in row))
-    values = by_place([[row.get(label) for label in labels] for row in rows.values()])
+    values = by_position([[row.get(label) for label in labels] for row in rows.values()])
     return Matrix(list(rows), labels, values, darkest=1.0, merge=max).table("AUC by class")

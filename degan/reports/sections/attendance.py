@@ -16,26 +16,26 @@ def sentences(run: Run) -> list[str]:
     """A few sentences for each worker whose records are in the folder."""
     settings = run.experiment
     # The organiser's folder has only the records that it has polled; the study's sections use the sites' own records.
-    if settings is None or not attendance.is_kept(settings) or run.study is not None:
+    if settings is None or not attendance.has_dynamic_membership(settings) or run.study is not None:
         return []
 
     labels = Labels(settings.seats, settings.unit)
-    found = []
+    lines = []
     for number in run.workers:
         home = run.folder / f"w{number}"
         if home.is_dir():
             record = attendance.read(home, run.log_every)
-            found.append(_describe(record, number, labels, run.planned_steps or 0))
+            lines.append(_describe(record, number, labels, run.planned_steps or 0))
     sums = (contributors.sentence(settings, contributors.read(run.folder / f"w{one}") or ()) for one in run.workers)
-    return [*found, *filter(None, dict.fromkeys(sums))]
+    return [*lines, *filter(None, dict.fromkeys(sums))]
 
 
 def _describe(record: Attendance, number: int, labels: Labels, steps: int) -> str:
     unit = labels.step
-    text = f"{labels.title([number])} took part in {_listed(record.took_part, unit)}"
+    text = f"{labels.title([number])} took part in {_format_spans(record.took_part, unit)}"
     text += f" ({count(attendance.size(record.took_part))} of {count(steps)})."
     if record.alone:
-        text += f" It trained alone in {_listed(record.alone, unit)}."
+        text += f" It trained alone in {_format_spans(record.alone, unit)}."
     if record.giver is not None:
         text += f" It was away at the end, and has the final model from {labels.name(record.giver)}"
         alone = f", which trained {count(record.giver_alone_steps)} of the {unit}s alone"
@@ -43,7 +43,7 @@ def _describe(record: Attendance, number: int, labels: Labels, steps: int) -> st
     return text
 
 
-def _listed(spans: Spans, unit: str) -> str:
+def _format_spans(spans: Spans, unit: str) -> str:
     """`rounds 1 to 3, 7`."""
     if not spans:
         return f"no {unit}"

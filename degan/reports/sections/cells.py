@@ -13,7 +13,7 @@ from degan.reports.sections.tolerant import as_list, as_map, newest_line
 from degan.reports.text import percent, short
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import as_count, number
+from degan.storage.runs.records import as_count, as_finite
 
 
 def section(run: Run) -> list[Block]:
@@ -48,10 +48,10 @@ def _tooltip(cell: int, line: Mapping[str, object]) -> str:
     parent = _parent(line)
     if parent is None:
         return f"cell {cell} has no records"
-    shares = {other: number(share) for other, share in as_map(line.get("mixture")).items()}
+    shares = {other: as_finite(share) for other, share in as_map(line.get("mixture")).items()}
     mixed = ", ".join(f"{percent(share)} of cell {other}" for other, share in shares.items() if share)
-    born = f"cell {cell}: its generator is a child of cell {parent[0]}, generation {parent[1]}"
-    return f"{born}; its mixture: {mixed}" if mixed else born
+    origin = f"cell {cell}: its generator is a child of cell {parent[0]}, generation {parent[1]}"
+    return f"{origin}; its mixture: {mixed}" if mixed else origin
 
 
 def _grid(run: Run, scores: Mapping[int, float]) -> Table | None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from degan.reports.blocks import Block, Fold, Grid, Table
 from degan.reports.labels import Labels
-from degan.reports.matrix import Matrix, by_place
+from degan.reports.matrix import Matrix, by_position
 from degan.reports.sections.tolerant import as_list
-from degan.reports.text import count, dotted, many, percent
+from degan.reports.text import count, join_dotted, many, percent
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import as_count, number
+from degan.storage.runs.records import as_count, as_finite
 
 # The maximum number of confusion matrices on a page, and the cell budget for all but the first matrix.
 MAX_CONFUSIONS, MAX_CELLS = 16, 20_000
@@ -25,8 +25,8 @@ def other_confusions(run: Run) -> list[Block]:
     first_with: dict[str, int] = {}
     for worker, record in run.confusions.items():
         first_with.setdefault(str(record.get("counts")), worker)
-    fields = max((len(as_list(record.get("counts"))) ** 2 for record in run.confusions.values()), default=0)
-    workers = list(first_with.values())[1 : min(MAX_CONFUSIONS, 1 + MAX_CELLS // max(1, fields))]
+    cells = max((len(as_list(record.get("counts"))) ** 2 for record in run.confusions.values()), default=0)
+    workers = list(first_with.values())[1 : min(MAX_CONFUSIONS, 1 + MAX_CELLS // max(1, cells))]
     tables = [_confusion(run, worker) for worker in workers]
     return [Fold("Confusion matrices of other workers", [Grid(tables, "wide")])] if any(tables) else []
 
@@ -35,12 +35,12 @@ def _confusion(run: Run, worker: int) -> Table | None:
     record = run.confusions[worker]
     step = as_count(record.get("step")) or 0
     accuracy, auroc = (run.measures.get(name, {}).get(worker, {}).get(step) for name in ("accuracy", "auroc"))
-    title = dotted(
+    title = join_dotted(
         "" if accuracy is None else f"Accuracy {accuracy:.1%}", "" if auroc is None else f"AUROC {auroc:.3f}"
     )
     labels = Labels.of(run.experiment)
-    whose = f"{labels.name(worker)} at {labels.step} {count(step)}"
-    aside = f"Confusion matrix of {whose}: rows are true classes, columns predicted ones."
+    subject = f"{labels.name(worker)} at {labels.step} {count(step)}"
+    aside = f"Confusion matrix of {subject}: rows are true classes, columns predicted ones."
     if auroc is None:
         aside += " AUROC needs test samples of two classes, and finite outputs."
     return confusion_table(run, record.get("counts"), title, aside)
@@ -48,13 +48,13 @@ def _confusion(run: Run, worker: int) -> Table | None:
 
 def confusion_table(run: Run, counts: object, title: str, aside: str) -> Table | None:
     """A confusion matrix from a record; None unless it is square."""
-    rows = [[number(value) for value in as_list(row)] for row in as_list(counts)]
+    rows = [[as_finite(value) for value in as_list(row)] for row in as_list(counts)]
     if any(len(row) != len(rows) for row in rows):
         return None
     names = class_names(run, len(rows))
     # A class without test samples has no result.
     tested = [row if any(row) else [] for row in rows]
-    return Matrix(names, names, by_place(tested), count, merge=sum).table(title, aside)
+    return Matrix(names, names, by_position(tested), count, merge=sum).table(title, aside)
 
 
 def utilities(run: Run) -> list[Block]:
@@ -62,15 +62,15 @@ def utilities(run: Run) -> list[Block]:
     labels = Labels.of(run.experiment)
     kinds = {"samples": metrics.UTILITY, "real data": metrics.ON_REAL_DATA}
     rows = {
-        (worker, place, f"{labels.short(worker)} {word}"): values
-        for place, (word, kind) in enumerate(kinds.items())
+        (worker, order, f"{labels.short(worker)} {source}"): values
+        for order, (source, kind) in enumerate(kinds.items())
         for worker, (_, values) in facts.by_class(run, kind.key + metrics.BY_CLASS).items()
     }
     if not rows:
         return []
     keys = sorted(rows)
     names = class_names(run, max(map(len, rows.values())))
-    matrix = Matrix([name for *_, name in keys], names, by_place([rows[key] for key in keys]), percent, darkest=1.0)
+    matrix = Matrix([name for *_, name in keys], names, by_position([rows[key] for key in keys]), percent, darkest=1.0)
     aside = "Accuracy on each class of held-out data, after training on samples or real data. A dash: no test samples."
     return [matrix.table("Utility by class", aside)]
 
@@ -95,7 +95,7 @@ def accuracies(run: Run) -> list[Block]:
     }
     if len(counts[0]) == len(names) and all(row == counts[0] for row in counts):
         names = [f"{name} ({count(as_count(tested) or 0)})" for name, tested in zip(names, counts[0], strict=True)]
-    matrix = Matrix(list(map(labels.short, newest)), names, by_place(rows), percent, darkest=1.0, tips=tips)
+    matrix = Matrix(list(map(labels.short, newest)), names, by_position(rows), percent, darkest=1.0, tips=tips)
     step = max(step for step, _ in newest.values())
     aside = f"The newest evaluation of each {labels.worker}, up to {labels.step} {count(step)}."
     return [matrix.table("Accuracy by class", aside)]

@@ -10,10 +10,10 @@ from degan.reports import svg
 from degan.reports.blocks import Block, Figure, Grid, Heading
 from degan.reports.figures import figure, series_of
 from degan.reports.labels import Labels
-from degan.reports.text import count, finite, pretty, short
+from degan.reports.text import count, finite, metric_label, short
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import number
+from degan.storage.runs.records import as_finite
 
 # Chart titles by statistics key. A value that an algorithm logs uses its key as the title.
 TITLES = {
@@ -25,22 +25,24 @@ TITLES = {
     "rmse": "Training RMSE",
 }
 # The other keys that degan logs: progress, network traffic and cellular-mode statistics. They get no chart here.
-NO_FIGURE = re.compile(
+UNCHARTED_KEYS = re.compile(
     r".*_(s|bytes)|step|images|staleness_(mean|max)|parts|live_peers|heard_of|alone_steps|retries"
     r"|absences|absent_weight|clipped|distance|gap"
     r"|round|leader|cohort|answered|void_rounds|late|swaps|swaps_missed"
     r"|[gd]_rate|g_generation|score"
 )
 # The height of a chart that fills the space beside the samples.
-BESIDE_SAMPLES = 340
+HEIGHT_BESIDE_SAMPLES = 340
 
 
 def quality(run: Run) -> list[Block]:
     """Chart the primary metric with its last and best value; a loss if no metric was measured."""
     if run.study is not None:
         return []
-    name = facts.principal(run)
-    chart = None if name is None else _metric_chart(run, name, BESIDE_SAMPLES if _has_samples(run) else svg.HEIGHT)
+    name = facts.primary_metric(run)
+    chart = (
+        None if name is None else _metric_chart(run, name, HEIGHT_BESIDE_SAMPLES if _has_samples(run) else svg.HEIGHT)
+    )
     if name is None or chart is None:
         return [next(_training_charts(run), "No evaluation yet.")]
 
@@ -48,8 +50,8 @@ def quality(run: Run) -> list[Block]:
     last = points[-1]
     best = facts.best(run, name)
     labels = Labels.of(run.experiment)
-    whose = f"The worst {labels.worker} has" if len(run.measures[name]) > 1 else "The model has"
-    caption = f"{metrics.kind_of(name).better.capitalize()} is better. {whose} {finite(last.value)}"
+    subject = f"The worst {labels.worker} has" if len(run.measures[name]) > 1 else "The model has"
+    caption = f"{metrics.kind_of(name).better.capitalize()} is better. {subject} {finite(last.value)}"
     if best is not None and finite(best.value) != finite(last.value):
         chosen = "chosen on validation data" if run.best_steps else "optimistic: chosen on the test data"
         caption += f"; the best was {short(best.value)} at {labels.step} {count(best.step)} ({chosen})"
@@ -58,7 +60,7 @@ def quality(run: Run) -> list[Block]:
 
 def _baseline_clause(run: Run, name: str) -> str:
     """A caption clause with the range of the real-data baseline across workers; "" if the metric has no baseline."""
-    span = " to ".join(dict.fromkeys(map(short, facts.span(run, metrics.kind_of(name).beside))))
+    span = " to ".join(dict.fromkeys(map(short, facts.last_value_range(run, metrics.kind_of(name).beside))))
     return span and f"; trained on a worker's own real data, the same classifier has {span}"
 
 
@@ -69,12 +71,12 @@ def _has_samples(run: Run) -> bool:
 
 def training(run: Run) -> list[Block]:
     """The losses, the values that the algorithm logs, and the metrics that are not at the top of the report."""
-    principal = facts.principal(run) or ""
-    on_first_screen = principal, metrics.kind_of(principal).beside
-    names = [name for name in facts.measured(run) if name not in on_first_screen]
+    primary = facts.primary_metric(run) or ""
+    shown_at_top = primary, metrics.kind_of(primary).beside
+    names = [name for name in facts.metric_names(run) if name not in shown_at_top]
     if run.study is not None:
         # The sites' own curves are complete, and have their own section.
-        names = [] if any(site.history for site in run.study.sites) else facts.measured(run)
+        names = [] if any(site.history for site in run.study.sites) else facts.metric_names(run)
     others = [_metric_chart(run, name) for name in names]
     figures = [*_training_charts(run), *filter(None, others)]
     if not figures:
@@ -85,7 +87,7 @@ def training(run: Run) -> list[Block]:
 
 def _metric_chart(run: Run, name: str, height: int = svg.HEIGHT) -> Figure | None:
     return figure(
-        f"{pretty(name)} {facts.doubt(run, name)}".strip(),
+        f"{metric_label(name)} {facts.small_test_caveat(run, name)}".strip(),
         run.measured(name),
         floor=facts.floor(run, name),
         may_be_log=metrics.is_distance(name),
@@ -95,7 +97,9 @@ def _metric_chart(run: Run, name: str, height: int = svg.HEIGHT) -> Figure | Non
 
 
 def _training_charts(run: Run) -> Iterator[Figure]:
-    logged = {key for worker in run.workers.values() for key, value in worker.line.items() if number(value) is not None}
-    for key in [*TITLES, *sorted(key for key in logged - TITLES.keys() if not NO_FIGURE.fullmatch(key))]:
-        if drawn := figure(TITLES.get(key, key), series_of(run, key), labels=Labels.of(run.experiment), smooth=True):
-            yield drawn
+    logged = {
+        key for worker in run.workers.values() for key, value in worker.line.items() if as_finite(value) is not None
+    }
+    for key in [*TITLES, *sorted(key for key in logged - TITLES.keys() if not UNCHARTED_KEYS.fullmatch(key))]:
+        if chart := figure(TITLES.get(key, key), series_of(run, key), labels=Labels.of(run.experiment), smooth=True):
+            yield chart

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 
 from degan.reports.blocks import Block, Fold, Grid, Heading, Table
 from degan.reports.labels import Labels
-from degan.reports.matrix import Matrix, by_place
+from degan.reports.matrix import Matrix, by_position
 from degan.reports.sections.tolerant import as_list, as_map
 from degan.reports.text import count
 from degan.storage.runs.folder import Run, Shards
-from degan.storage.runs.records import number
+from degan.storage.runs.records import as_finite
 
 
 def section(run: Run) -> list[Block]:
@@ -31,10 +31,10 @@ def section(run: Run) -> list[Block]:
     blocks: list[Block] = [Heading("Data"), _shards(run.shards, labels) if run.shards else None]
     for workers in workers_by_data.values():
         record = run.data[workers[0]]
-        by = labels.names(workers) if len(workers_by_data) > 1 or labels.seats else "the workers"
+        loaded_by = labels.names(workers) if len(workers_by_data) > 1 or labels.seats else "the workers"
         tables = Grid([Table([], list(_summary_rows(record))), _class_counts(record)], "wide")
-        is_odd = bool(record.get("left_out") or record.get("warnings"))
-        blocks.append(Fold(f"The dataset as found by {by}", [tables], is_open=is_odd))
+        has_problems = bool(record.get("left_out") or record.get("warnings"))
+        blocks.append(Fold(f"The dataset as found by {loaded_by}", [tables], is_open=has_problems))
     return blocks
 
 
@@ -43,12 +43,12 @@ def _shards(shards: Shards, labels: Labels) -> Table | None:
     aside = f"Training samples of each class in each {labels.worker}'s shard; the total is in brackets."
     if not all(shards.counts):
         aside += f" An empty row's counts are on that {labels.worker}'s host."
-    matrix = Matrix(names, shards.classes, by_place(shards.counts), count, merge=sum)
+    matrix = Matrix(names, shards.classes, by_position(shards.counts), count, merge=sum)
     return matrix.table(f"Classes by {labels.worker}", aside)
 
 
 def _counts(record: Mapping[str, object], part: str) -> list[float]:
-    return [number(value) or 0.0 for value in as_list(record.get(part))]
+    return [as_finite(value) or 0.0 for value in as_list(record.get(part))]
 
 
 def _summary_rows(record: Mapping[str, object]) -> Iterator[tuple[str, str]]:
@@ -72,5 +72,5 @@ def _summary_rows(record: Mapping[str, object]) -> Iterator[tuple[str, str]]:
 
 def _class_counts(record: Mapping[str, object]) -> Table | None:
     classes = [str(name) for name in as_list(record.get("classes"))]
-    counts = by_place([_counts(record, part)[: len(classes)] for part in ("train", "test")])
+    counts = by_position([_counts(record, part)[: len(classes)] for part in ("train", "test")])
     return Matrix(["training", "test"], classes, counts, count, merge=sum).table("Samples of each class")

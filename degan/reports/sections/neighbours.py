@@ -11,9 +11,9 @@ from degan.reports.figures import figure, series_of
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
 from degan.reports.sections.tolerant import as_map, by_peer, newest_line
-from degan.reports.text import octets, short
+from degan.reports.text import byte_size, short
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import SeriesPoint, number
+from degan.storage.runs.records import SeriesPoint, as_finite
 
 
 def charts(run: Run) -> Iterator[Figure | Table | None]:
@@ -22,12 +22,12 @@ def charts(run: Run) -> Iterator[Figure | Table | None]:
     yield _edges(run)
     yield figure("Distance to the neighbours", series_of(run, "distance"), labels=labels, from_zero=True)
     title = f"Distance to the mean of all {labels.worker}s"
-    bound = figure(title, {0: apart(run)}, names={0: "at most"}, labels=labels, from_zero=True)
+    bound = figure(title, {0: consensus_distance_bound(run)}, names={0: "at most"}, labels=labels, from_zero=True)
     if bound is not None:
         yield replace(bound, aside="A bound from the distances between neighbours and the graph's spectral gap.")
 
 
-def apart(run: Run) -> list[SeriesPoint]:
+def consensus_distance_bound(run: Run) -> list[SeriesPoint]:
     """A bound on the workers' distance to their mean, as a root mean square, at each step that all have logged.
 
     With symmetric weights w and the gap g, the sum of the squared distances to the mean is at most 1 / (2 g) times the
@@ -52,10 +52,10 @@ def _edges(run: Run) -> Table | None:
     tips = {}
     for reader in range(run.size):
         for sender, edge in by_peer(newest_line(run, reader).get("neighbours"), run.size).items():
-            states, size, ages = (number(as_map(edge).get(key)) for key in ("states", "received_bytes", "staleness"))
+            states, size, ages = (as_finite(as_map(edge).get(key)) for key in ("states", "received_bytes", "staleness"))
             if states and size is not None and ages is not None:
                 sizes[reader, sender] = size
-                tips[reader, sender] = f"{sender} to {reader}: {octets(size)}, {short(ages / states)} rounds old"
+                tips[reader, sender] = f"{sender} to {reader}: {byte_size(size)}, {short(ages / states)} rounds old"
     names = Labels.of(run.experiment).first(run.size)
     aside = "Bytes that the row's worker received from the column's worker. Hover to see their age."
-    return Matrix(names, names, sizes, octets, tips=tips).table("Traffic between workers", aside)
+    return Matrix(names, names, sizes, byte_size, tips=tips).table("Traffic between workers", aside)

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 
 from degan.reports import svg
 from degan.reports.blocks import Block, Figure, Fold, Grid, Heading, Table
-from degan.reports.figures import figure, is_wide, series_of
+from degan.reports.figures import figure, needs_log_scale, series_of
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
 from degan.reports.sections import faults, neighbours, rounds
-from degan.reports.text import by_all, octets, pretty, seconds, short
+from degan.reports.text import byte_size, metric_label, seconds, short, total_qualifier
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import Run
 
@@ -21,47 +21,47 @@ def traffic(run: Run) -> list[Block]:
     sent = facts.total(run, "sent_bytes")
     if not sent:
         return []
-    sentence = f"{octets(sent)} sent {by_all(run)}"
+    sentence = f"{byte_size(sent)} sent {total_qualifier(run)}"
     if full := facts.total(run, "full_exchange_bytes"):
-        sentence += f", 1/{short(full / sent)} of the {octets(full)} of a full exchange"
-    formula = " ".join(_versus_prediction(run, way) for way in ("sent", "received")).strip()
+        sentence += f", 1/{short(full / sent)} of the {byte_size(full)} of a full exchange"
+    formula = " ".join(_versus_prediction(run, direction) for direction in ("sent", "received")).strip()
     return [Heading("Bytes"), f"{sentence}. {formula}".strip()]
 
 
-def _versus_prediction(run: Run, way: str) -> str:
+def _versus_prediction(run: Run, direction: str) -> str:
     """Compare measured and predicted bytes; "" if a worker has no prediction, as a partial sum is not comparable."""
     workers = [worker for worker in run.workers.values() if worker.lines]
-    measured = facts.complete_total(workers, f"{way}_bytes")
-    predicted = facts.complete_total(workers, f"predicted_{way}_bytes")
+    measured = facts.complete_total(workers, f"{direction}_bytes")
+    predicted = facts.complete_total(workers, f"predicted_{direction}_bytes")
     if measured is None or not predicted:
         return ""
-    return f"They {way} {measured / predicted:.3f} times the {octets(predicted)} of the mode's formula."
+    return f"They {direction} {measured / predicted:.3f} times the {byte_size(predicted)} of the mode's formula."
 
 
 def charts(run: Run) -> list[Block]:
     """Charts of time, bytes, staleness, rounds and neighbours; expanded if the run has a fault."""
-    drawn = [_lags(run), *rounds.charts(run), *neighbours.charts(run), *_statistics(run), _over_bytes(run)]
+    drawn = [_lags(run), *rounds.charts(run), *neighbours.charts(run), *_stats_charts(run), _metric_over_bytes(run)]
     if not any(drawn):
         return []
     blocks: list[Block] = [rounds.leaders(run), Grid(drawn)]
-    return [Fold("Traffic and timing", blocks, is_open=any(faults.of_the_workers(run)))]
+    return [Fold("Traffic and timing", blocks, is_open=any(faults.fault_sentences(run)))]
 
 
-def _statistics(run: Run) -> Iterator[Figure | None]:
+def _stats_charts(run: Run) -> Iterator[Figure | None]:
     labels = Labels.of(run.experiment)
 
-    def of(title: str, key: str, text: Callable[[float], str], smooth: bool = True) -> Figure | None:
+    def chart(title: str, key: str, text: Callable[[float], str], smooth: bool = True) -> Figure | None:
         return figure(title, series_of(run, key), text, labels=labels, from_zero=True, smooth=smooth)
 
-    yield of(f"Time per {labels.step}", "step_s", seconds)
-    yield of(f"Waiting per {labels.step}", "wait_s", seconds)
-    yield of(f"Waiting for data per {labels.step}", "data_s", seconds)
-    yield of("Sent so far", "sent_bytes", octets, smooth=False)
-    yield of("Received so far", "received_bytes", octets, smooth=False)
+    yield chart(f"Time per {labels.step}", "step_s", seconds)
+    yield chart(f"Waiting per {labels.step}", "wait_s", seconds)
+    yield chart(f"Waiting for data per {labels.step}", "data_s", seconds)
+    yield chart("Sent so far", "sent_bytes", byte_size, smooth=False)
+    yield chart("Received so far", "received_bytes", byte_size, smooth=False)
     # Rounds with a leader have no staleness: they complete or are void.
     if not facts.has_rounds(run):
-        yield of("Staleness, mean (rounds)", "staleness_mean", short)
-        yield of("Staleness, maximum (rounds)", "staleness_max", short)
+        yield chart("Staleness, mean (rounds)", "staleness_mean", short)
+        yield chart("Staleness, maximum (rounds)", "staleness_max", short)
 
 
 def _lags(run: Run) -> Table | None:
@@ -79,9 +79,9 @@ def _lags(run: Run) -> Table | None:
     return Matrix(names, names, lags).table("Lag between workers", aside)
 
 
-def _over_bytes(run: Run) -> Figure | None:
+def _metric_over_bytes(run: Run) -> Figure | None:
     """The worst worker's primary metric against the total bytes sent."""
-    name = facts.principal(run)
+    name = facts.primary_metric(run)
     # The total is unknown if some workers' records are on other hosts.
     if name is None or run.absent:
         return None
@@ -92,8 +92,8 @@ def _over_bytes(run: Run) -> Figure | None:
     ]
     if len(points) < 2 or not points[-1][0]:
         return None
-    log = metrics.is_distance(name) and is_wide([value for _, value in points], None)
-    title = f"{pretty(name)} over bytes{', log scale' if log else ''}"
+    log = metrics.is_distance(name) and needs_log_scale([value for _, value in points], None)
+    title = f"{metric_label(name)} over bytes{', log scale' if log else ''}"
     curve = (0, "the worst worker", points)
-    chart = svg.chart([curve], x_label="sent by all workers", x_text=octets, y_text=short, describe=title, log=log)
+    chart = svg.chart([curve], x_label="sent by all workers", x_text=byte_size, y_text=short, describe=title, log=log)
     return Figure(title, chart, [(0, "the worst worker", short(points[-1][1]))])

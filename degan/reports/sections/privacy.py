@@ -7,15 +7,17 @@ from collections.abc import Iterator, Mapping
 
 from degan.reports.blocks import Alert, Block, Cell, Grid, Heading, Row, Table
 from degan.reports.labels import Labels
-from degan.reports.matrix import Matrix, by_place
+from degan.reports.matrix import Matrix, by_position
 from degan.reports.sections.tolerant import as_list, as_map
 from degan.reports.text import or_dash, short
 from degan.research.privacy.resumes import RESUMES
 from degan.storage.runs import identities, protection
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import as_count, number
+from degan.storage.runs.records import as_count, as_finite
 
-DEFECT = "An attack has proven more than the bound, with 95% confidence. This is a defect of degan; please report it."
+DEFECT_WARNING = (
+    "An attack has proven more than the bound, with 95% confidence. This is a defect of degan; please report it."
+)
 
 
 def section(run: Run) -> list[Block]:
@@ -25,17 +27,17 @@ def section(run: Run) -> list[Block]:
         return hidden(run)
     gaps = [str(gap) for gap in as_list(record.get("gaps"))]
     resumes = [str(step) for step in map(as_count, as_list(record.get(RESUMES))) if step is not None]
-    reached = _proven_epsilon(run)
-    epsilon = number(record.get("epsilon"))
-    is_defect = reached is not None and epsilon is not None and reached[0] > epsilon and not resumes
+    lower_bound = _proven_epsilon(run)
+    epsilon = as_finite(record.get("epsilon"))
+    is_defect = lower_bound is not None and epsilon is not None and lower_bound[0] > epsilon and not resumes
     labels = Labels.of(run.experiment)
-    rows = list(_bounds(record, reached, labels))
+    rows = list(_bounds(record, lower_bound, labels))
     return [
         Heading("Privacy"),
         Alert([f"The noise guarantees nothing: {'; '.join(gaps)}."])
         if gaps
         else " ".join(_guarantee_sentences(record, resumes)),
-        Alert([DEFECT]) if is_defect else None,
+        Alert([DEFECT_WARNING]) if is_defect else None,
         Table(["who learns", "", "epsilon"], rows) if rows else None,
         f"The bounds for single workers are unknown: {record['why']}." if record.get("why") and not gaps else None,
         Grid([_by_distance(record), _by_pair(record, labels)], "wide"),
@@ -54,7 +56,7 @@ def hidden(run: Run) -> list[Block]:
 
 
 def _guarantee_sentences(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:
-    std, clip, delta = (or_dash(number(record.get(key))) for key in ("std", "clip", "delta"))
+    std, clip, delta = (or_dash(as_finite(record.get(key))) for key in ("std", "clip", "delta"))
     yield (
         f"The noise ({record.get('noise')}, std {std}, clip {clip}) bounds what other workers learn about the data of "
         f"one worker. The smaller epsilon, the less they learn; delta is {delta}."
@@ -73,27 +75,31 @@ def _guarantee_sentences(record: Mapping[str, object], resumes: list[str]) -> It
         )
 
 
-def _value(given: object) -> float:
+def _parse_epsilon(raw: object) -> float:
     """Read an epsilon from the record; null means that there is no bound."""
-    value = number(given)
+    value = as_finite(raw)
     return math.inf if value is None else value
 
 
-def _text(epsilon: float) -> str:
+def _format_epsilon(epsilon: float) -> str:
     return short(epsilon) if math.isfinite(epsilon) else "no bound"
 
 
-def _bounds(record: Mapping[str, object], reached: tuple[float, str] | None, labels: Labels) -> Iterator[Row]:
+def _bounds(record: Mapping[str, object], lower_bound: tuple[float, str] | None, labels: Labels) -> Iterator[Row]:
     """The bounds on epsilon: upper bounds from the guarantee, and lower bounds from attacks."""
     if not record.get("gaps"):
-        yield [Cell("all other workers together", is_strong=True), "at most", _text(_value(record.get("epsilon")))]
+        yield [
+            Cell("all other workers together", is_strong=True),
+            "at most",
+            _format_epsilon(_parse_epsilon(record.get("epsilon"))),
+        ]
     for key, who in (("worst", "the worst single worker"), ("coalition", "the worst neighbours together")):
         worst = as_map(record.get(key))
         if attackers := " and ".join(labels.name(str(attacker)) for attacker in as_list(worst.get("attackers"))):
-            epsilon = _text(_value(worst.get("epsilon")))
+            epsilon = _format_epsilon(_parse_epsilon(worst.get("epsilon")))
             yield [f"{who}: {attackers} about {labels.name(str(worst.get('worker')))}", "at most", epsilon]
-    if reached is not None:
-        yield [f"the attack {reached[1]}", "at least", short(reached[0])]
+    if lower_bound is not None:
+        yield [f"the attack {lower_bound[1]}", "at least", short(lower_bound[0])]
 
 
 def _proven_epsilon(run: Run) -> tuple[float, str] | None:
@@ -101,24 +107,28 @@ def _proven_epsilon(run: Run) -> tuple[float, str] | None:
     if not run.attacks:
         return None
     # SciPy is slow to import, and most runs have no attacks.
-    from degan.research.privacy.proven import proven
+    from degan.research.privacy.proven import epsilon_lower_bound
 
-    return proven(run.attacks, number(run.privacy.get("delta")) or 0.0)
+    return epsilon_lower_bound(run.attacks, as_finite(run.privacy.get("delta")) or 0.0)
 
 
 def _by_distance(record: Mapping[str, object]) -> Table | None:
     """The mean and the largest epsilon by graph distance."""
     pairs = {distance: as_list(pair) for distance, pair in as_map(record.get("by_distance")).items()}
-    rows = [[distance, *(_text(_value(each)) for each in pair)] for distance, pair in pairs.items() if len(pair) == 2]
+    rows = [
+        [distance, *(_format_epsilon(_parse_epsilon(each)) for each in pair)]
+        for distance, pair in pairs.items()
+        if len(pair) == 2
+    ]
     return Table(["edges between two workers", "mean epsilon", "largest"], rows) if rows else None
 
 
 def _by_pair(record: Mapping[str, object], labels: Labels) -> Table | None:
     """The epsilon of each pair; None unless the record has a square matrix."""
-    rows = [[_value(each) for each in as_list(row)] for row in as_list(record.get("pairs"))]
+    rows = [[_parse_epsilon(each) for each in as_list(row)] for row in as_list(record.get("pairs"))]
     if any(len(row) != len(rows) for row in rows):
         return None
     names = labels.first(len(rows))
-    others = {(row, column): value for (row, column), value in by_place(rows).items() if row != column}
+    others = {(row, column): value for (row, column), value in by_position(rows).items() if row != column}
     aside = "How much the column's worker can learn about the row's worker."
-    return Matrix(names, names, others, _text, merge=max).table("Epsilon of each pair", aside)
+    return Matrix(names, names, others, _format_epsilon, merge=max).table("Epsilon of each pair", aside)

@@ -13,7 +13,7 @@ from degan.reports.sections.workers import COUNTERS
 from degan.reports.text import count, many
 from degan.storage.runs import facts
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import number
+from degan.storage.runs.records import as_finite
 
 
 def leaders(run: Run) -> str:
@@ -36,7 +36,7 @@ def charts(run: Run) -> Iterator[Figure | Table | None]:
     """The cohort of each round, and the counters that are not zero."""
     if not facts.has_rounds(run):
         return
-    series = {0: facts.of_the_leader(run, "cohort"), 1: facts.of_the_leader(run, "answered", by_others=False)}
+    series = {0: facts.leader_series(run, "cohort"), 1: facts.leader_series(run, "answered", by_others=False)}
     labels = Labels.of(run.experiment)
     title = f"{labels.worker.capitalize()}s asked and answering per round"
     yield figure(title, series, names={0: "asked", 1: "answered in time"}, labels=labels, from_zero=True)
@@ -48,10 +48,10 @@ def charts(run: Run) -> Iterator[Figure | Table | None]:
 
 def _swaps(run: Run) -> Table | None:
     swaps = {
-        (index, giver): times
+        (index, sender): times
         for index in range(run.size)
-        for giver, given in by_peer(newest_line(run, index).get("swapped_from"), run.size).items()
-        if (times := number(given))
+        for sender, raw_count in by_peer(newest_line(run, index).get("swapped_from"), run.size).items()
+        if (times := as_finite(raw_count))
     }
     names = Labels.of(run.experiment).first(run.size)
     aside = "How often the row's worker received the discriminator of the column's worker."

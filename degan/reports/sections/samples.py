@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from degan.reports.blocks import Block, CaptionedImage, Grid, Heading, SampleSlider
 from degan.reports.labels import Labels
-from degan.reports.text import count, dotted, many, short, word
-from degan.settings.schema.data import OF_SITES
+from degan.reports.text import count, join_dotted, many, short, word
+from degan.settings.schema.data import SITE_DATASETS
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.folder import NEAREST, REALS, Run
 from degan.storage.runs.images import RunImage
@@ -16,11 +16,11 @@ from degan.storage.runs.images import RunImage
 MAX_NAMES = 100
 
 
-def film(run: Run) -> list[Block]:
+def sample_slider(run: Run) -> list[Block]:
     """A slider over the first worker's samples, each with the primary metric at that step."""
     if not run.sample_grids or _has_only_reals(run):
         return []
-    name = facts.principal(run) or ""
+    name = facts.primary_metric(run) or ""
     by_worker = run.measures.get(name, {})
     values = by_worker[min(by_worker)] if by_worker else {}
 
@@ -31,16 +31,20 @@ def film(run: Run) -> list[Block]:
             reals = CaptionedImage(image, "reals", "Real samples")
             continue
         value = None if image.step is None else values.get(image.step)
-        remark = dotted(image.remark, "" if value is None else f"{word(name)} {short(value)}")
+        remark = join_dotted(image.remark, "" if value is None else f"{word(name)} {short(value)}")
         frames.append(CaptionedImage(image, f"frame-{len(frames)}", _step(image, Labels.of(run.experiment)), remark))
-    between = f"{many(run.sample_grids_left_out, 'image')} in between not shown; they are in the run folder."
-    block = SampleSlider(frames, reals, f"{between if run.sample_grids_left_out else ''} {_row_names(run)}".strip())
-    return [replace(block, empty="No samples were drawn; see run.snapshot_every.") if _draws_none(run) else block]
+    omitted_note = f"{many(run.sample_grids_left_out, 'image')} in between not shown; they are in the run folder."
+    block = SampleSlider(
+        frames, reals, f"{omitted_note if run.sample_grids_left_out else ''} {_row_names(run)}".strip()
+    )
+    return [
+        replace(block, empty="No samples were drawn; see run.snapshot_every.") if _has_snapshots_off(run) else block
+    ]
 
 
 def has_private_reals(run: Run) -> bool:
     """Whether the real images of a run may be the user's private data rather than a public dataset."""
-    return run.experiment is None or run.experiment.data.name in OF_SITES
+    return run.experiment is None or run.experiment.data.name in SITE_DATASETS
 
 
 def without_reals(run: Run) -> Run:
@@ -62,32 +66,32 @@ def _has_only_reals(run: Run) -> bool:
     return bool(run.plain.get("classifier")) and all(image.is_reals for image in run.sample_grids)
 
 
-def _draws_none(run: Run) -> bool:
+def _has_snapshots_off(run: Run) -> bool:
     return run.experiment is not None and not run.experiment.run.snapshot_every
 
 
 def _row_names(run: Run) -> str:
     """The class names that the grid's font may not render; the grid shows their numbers instead."""
     names = run.shards.classes if run.shards and run.experiment and run.experiment.conditional else []
-    rare = [f"class {label} is {name}" for label, name in enumerate(names[:MAX_NAMES]) if not name.isascii()]
-    return f"Rows: {'; '.join(rare)}." if rare else ""
+    non_ascii = [f"class {label} is {name}" for label, name in enumerate(names[:MAX_NAMES]) if not name.isascii()]
+    return f"Rows: {'; '.join(non_ascii)}." if non_ascii else ""
 
 
-def of_workers(run: Run) -> list[Block]:
+def worker_samples(run: Run) -> list[Block]:
     """Each worker's latest samples, with identical grids shown once; for a classifier, real samples."""
     if run.sample_grids and _has_only_reals(run):
         return [
             Heading("Training data"),
             Grid([CaptionedImage(run.sample_grids[0], "reals", "Real samples")], "pictures"),
         ]
-    same: dict[bytes, list[int]] = {}
+    workers_by_image: dict[bytes, list[int]] = {}
     for worker, image in run.newest.items():
-        same.setdefault(image.data, []).append(worker)
-    if len(same) < 2:
+        workers_by_image.setdefault(image.data, []).append(worker)
+    if len(workers_by_image) < 2:
         return []
     labels = Labels.of(run.experiment)
     shown = []
-    for workers in same.values():
+    for workers in workers_by_image.values():
         image = run.newest[workers[0]]
         shown.append(CaptionedImage(image, f"worker-{workers[0]}", labels.title(workers), _step(image, labels)))
     return [
@@ -102,7 +106,9 @@ def nearest(run: Run) -> list[Block]:
     if not run.nearest:
         return []
     shown = [
-        CaptionedImage(image, f"nearest-{worker}", Labels.of(run.experiment).title([worker]), _copies(run, worker))
+        CaptionedImage(
+            image, f"nearest-{worker}", Labels.of(run.experiment).title([worker]), _copies_caption(run, worker)
+        )
         for worker, image in run.nearest.items()
     ]
     return [
@@ -113,14 +119,14 @@ def nearest(run: Run) -> list[Block]:
     ]
 
 
-def _copies(run: Run, worker: int) -> str:
-    name = next(iter(facts.measured(run, metrics.COPIES)), "")
-    copies = facts.measure(run, name, worker).last
-    floor = facts.measure(run, name + metrics.FLOOR, worker).last
-    return dotted(
+def _copies_caption(run: Run, worker: int) -> str:
+    name = next(iter(facts.metric_names(run, metrics.COPIES)), "")
+    copies = facts.summarise_metric(run, name, worker).last
+    floor = facts.summarise_metric(run, name + metrics.FLOOR, worker).last
+    return join_dotted(
         "" if copies is None else f"{short(100 * copies)}% of the samples are copies",
         "" if floor is None else f"floor {short(100 * floor)}%",
-        facts.searched(run, worker),
+        facts.copy_search_note(run, worker),
     )
 
 

@@ -10,17 +10,17 @@ from degan.reports.sections import attendance, faults
 from degan.reports.text import many
 from degan.storage.runs import events, state, symptoms
 from degan.storage.runs.folder import Run
-from degan.storage.runs.verdict import listed
+from degan.storage.runs.verdict import short_list
 
 MAX_WARNINGS = 5
 
 
 def line(run: Run) -> list[Block]:
     """The status line, advice for each symptom, the workers' warnings, and each site's attendance."""
-    sentences = [symptom.sentence for symptom in symptoms.of_run(run, run.experiment)]
+    sentences = [symptom.sentence for symptom in symptoms.detect(run, run.experiment)]
     sentences += _warnings(run)
-    status = status_of(run, state.of_run(run))
-    if number := len(list(faults.of_the_workers(run))):
+    status = status_of(run, state.run_state(run))
+    if number := len(list(faults.fault_sentences(run))):
         status = replace(status, faults=many(number, "fault"))
     return [status, Alert(sentences) if sentences else None, *attendance.sentences(run)]
 
@@ -31,7 +31,7 @@ def _warnings(run: Run) -> list[str]:
     for worker in run.workers:
         for text in events.warnings_of(run.folder / f"w{worker}"):
             workers.setdefault(text.removeprefix("warning: "), []).append(run.name_of(worker))
-    lines = [f"Warning of {listed(names)}: {text}" for text, names in workers.items()]
+    lines = [f"Warning of {short_list(names)}: {text}" for text, names in workers.items()]
     more = len(lines) - MAX_WARNINGS
     return lines[:MAX_WARNINGS] + [f"The workers' logs have {many(more, 'more warning')}."] * (more > 0)
 

@@ -9,7 +9,7 @@ from degan.reports import across_sites as across
 from degan.reports import model_advice, verdict_text
 from degan.reports.blocks import Block, Cell, Fold, Row, Table
 from degan.reports.labels import Labels
-from degan.reports.matrix import Matrix, by_place
+from degan.reports.matrix import Matrix, by_position
 from degan.reports.text import DASH, count, percent
 from degan.reports.verdict_text import TONES, Verdicts
 from degan.storage.runs import model_tests, provenance
@@ -17,7 +17,7 @@ from degan.storage.runs.folder import Run
 from degan.storage.runs.verdict import Comparison
 
 # The number of workers shown at the top of the report.
-SHOWN = 4
+MAX_SHOWN_WORKERS = 4
 
 
 def advice(run: Run) -> list[Block]:
@@ -25,23 +25,23 @@ def advice(run: Run) -> list[Block]:
     verdicts = _by_name(run)
     if not (sentence := model_advice.sentence(verdicts)):
         return []
-    head = (*model_advice.HEAD, f"difference{_unit(verdicts)} ({verdict_text.INTERVAL})")
+    head = (*model_advice.HEAD, f"difference{_unit_suffix(verdicts)} ({verdict_text.INTERVAL})")
 
-    def rows(some: Verdicts) -> list[Row]:
+    def rows(subset: Verdicts) -> list[Row]:
         return [
             [
-                Cell(use.title, tip=verdict_text.basis(use.comparison)),
-                use.model,
-                *use.figures,
-                Cell("the same model", css="soft") if use.is_same else _difference(use.comparison),
+                Cell(row.title, tip=verdict_text.sample_size(row.comparison)),
+                row.model,
+                *row.figures,
+                Cell("the same model", css="soft") if row.is_same else _difference(row.comparison),
             ]
-            for use in model_advice.uses(some)
+            for row in model_advice.advice_rows(subset)
         ]
 
-    first = rows(dict(list(verdicts.items())[:SHOWN]))
-    notes = " ".join([*model_advice.notes(verdicts), *_earlier(run)])
+    first = rows(dict(list(verdicts.items())[:MAX_SHOWN_WORKERS]))
+    notes = " ".join([*model_advice.notes(verdicts), *_outdated_note(run)])
     blocks: list[Block] = [Table(head, first, sentence, notes, "verdict")] if first else [sentence, notes]
-    if len(verdicts) > SHOWN:
+    if len(verdicts) > MAX_SHOWN_WORKERS:
         blocks.append(Fold(f"All {count(len(verdicts))} workers", [Table(head, rows(verdicts), css="verdict")]))
     return blocks
 
@@ -52,16 +52,16 @@ def summary(run: Run) -> list[Block]:
         return []
     verdicts = _by_name(run)
     sentence = verdict_text.sentence(verdicts)
-    first = dict(list(verdicts.items())[:SHOWN])
+    first = dict(list(verdicts.items())[:MAX_SHOWN_WORKERS])
     if not any(verdict.overall for verdict in verdicts.values()):
         return [sentence]
 
     notes = [
         verdict_text.method(verdicts, Labels.of(run.experiment).worker),
         *verdict_text.cautions(verdicts),
-        *_earlier(run),
+        *_outdated_note(run),
     ]
-    head = "tested on", "alone", "together", f"difference{_unit(verdicts)} ({verdict_text.INTERVAL})"
+    head = "tested on", "alone", "together", f"difference{_unit_suffix(verdicts)} ({verdict_text.INTERVAL})"
     table = Table(head, list(_rows(first)), sentence, " ".join(notes), "verdict")
     if len(first) == len(verdicts):
         return [table]
@@ -74,30 +74,35 @@ def across_sites(run: Run) -> list[Block]:
     if settings is None or run.study is not None:
         return []
     seats = provenance.seats_of(settings)
-    tests = {seat: own for worker, seat in enumerate(seats) if (own := model_tests.read(run.folder / f"w{worker}"))}
+    tests = {
+        seat: results for worker, seat in enumerate(seats) if (results := model_tests.read(run.folder / f"w{worker}"))
+    }
     testers = seats if settings.run.evaluate_only else [seats[worker] for worker in settings.test_workers]
     matrix = across.matrix(tests)
-    return [across.outside({seat: tests.get(seat, []) for seat in testers}), *([matrix] if matrix else _at_sites(run))]
+    return [
+        across.test_sites_table({seat: tests.get(seat, []) for seat in testers}),
+        *([matrix] if matrix else _local_cross_site_table(run)),
+    ]
 
 
-def _at_sites(run: Run) -> list[Block]:
+def _local_cross_site_table(run: Run) -> list[Block]:
     """The cross-site matrix from the verdicts, if all sites are on one machine."""
-    judged = {worker: verdict for worker, verdict in run.verdicts.items() if verdict.sites}
+    with_sites = {worker: verdict for worker, verdict in run.verdicts.items() if verdict.sites}
     first = next((verdict.overall for verdict in run.verdicts.values() if verdict.overall), None)
     roots = run.experiment.data.site_roots if run.experiment else ()
-    if not judged or first is None or not roots:
+    if not with_sites or first is None or not roots:
         return []
     short = [PurePath(root).name for root in roots]
     names = dict(enumerate(short if len(set(short)) == len(short) and all(short) else roots))
     samples = {
-        site.worker: site.samples for verdict in judged.values() for site in verdict.sites if site.worker in names
+        site.worker: site.samples for verdict in with_sites.values() for site in verdict.sites if site.worker in names
     }
 
     def cells(values: dict[int, float | None]) -> list[str]:
         return [DASH if (value := values.get(site)) is None else verdict_text.value(first, value) for site in samples]
 
-    alone = {worker: cells({site.worker: site.alone for site in one.sites}) for worker, one in judged.items()}
-    together = {worker: cells({site.worker: site.together for site in one.sites}) for worker, one in judged.items()}
+    alone = {worker: cells({site.worker: site.alone for site in one.sites}) for worker, one in with_sites.items()}
+    together = {worker: cells({site.worker: site.together for site in one.sites}) for worker, one in with_sites.items()}
     rows: list[Row] = [[f"{names.get(worker, worker)} alone", *row] for worker, row in alone.items()]
     if len(set(map(tuple, together.values()))) == 1:
         rows.append([Cell("joint", is_strong=True), *next(iter(together.values()))])
@@ -120,7 +125,7 @@ def by_class(run: Run) -> list[Block]:
         if verdict.classes and len(verdict.classes) == len(classes):
             names += [f"{name} alone", f"{name} together"]
             values += [[each.alone for each in verdict.classes], [each.together for each in verdict.classes]]
-    table = Matrix(names, classes, by_place(values), percent, darkest=1.0).table(
+    table = Matrix(names, classes, by_position(values), percent, darkest=1.0).table(
         "", "Accuracy. A dash: no test samples."
     )
     return [Fold("The verdict by class", [table])] if table else []
@@ -131,29 +136,29 @@ def _by_name(run: Run) -> Verdicts:
 
 
 def _rows(verdicts: Verdicts) -> Iterator[Row]:
-    for title, own, each in verdict_text.rows(verdicts):
+    for title, own_classes, comparison in verdict_text.rows(verdicts):
         yield [
             Cell(
-                f"{title}: {own}" if own else title,
-                tip=verdict_text.basis(each),
-                css="own" if own else "",
+                f"{title}: {own_classes}" if own_classes else title,
+                tip=verdict_text.sample_size(comparison),
+                css="own" if own_classes else "",
             ),
-            verdict_text.value(each, each.alone),
-            verdict_text.value(each, each.together),
-            _difference(each),
+            verdict_text.value(comparison, comparison.alone),
+            verdict_text.value(comparison, comparison.together),
+            _difference(comparison),
         ]
 
 
-def _difference(each: Comparison) -> Cell:
-    text = f"{each.outcome} {verdict_text.change(each)}"
-    return Cell(text, is_strong=True, after=f"({verdict_text.interval(each)})", css=TONES[each.outcome])
+def _difference(comparison: Comparison) -> Cell:
+    text = f"{comparison.outcome} {verdict_text.change(comparison)}"
+    return Cell(text, is_strong=True, after=f"({verdict_text.interval(comparison)})", css=TONES[comparison.outcome])
 
 
-def _unit(verdicts: Verdicts) -> str:
+def _unit_suffix(verdicts: Verdicts) -> str:
     return "" if any(verdict.overall and verdict.overall.metric for verdict in verdicts.values()) else " in points"
 
 
-def _earlier(run: Run) -> Iterator[str]:
+def _outdated_note(run: Run) -> Iterator[str]:
     """A note if training has continued after a verdict."""
     for worker, verdict in run.verdicts.items():
         if worker in run.workers and verdict.step < (run.workers[worker].step or 0):

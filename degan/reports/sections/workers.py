@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from degan.reports.blocks import Block, Cell, Heading, Row, Table
 from degan.reports.labels import Labels
-from degan.reports.text import DASH, count, octets, or_dash, percent, pretty, short, word
+from degan.reports.text import DASH, byte_size, count, metric_label, or_dash, percent, short, word
 from degan.storage.runs import facts, metrics, records
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import WorkerRecord
@@ -34,9 +34,9 @@ def section(run: Run) -> list[Block]:
     heading = Heading(f"{labels.worker.capitalize()}s")
     if not run.workers:
         return [heading, "No worker has written anything yet."]
-    principal = facts.principal(run)
+    primary = facts.primary_metric(run)
     # The organiser has polled only some evaluations, so their first and best values would be wrong.
-    names = sorted(facts.measured(run), key=lambda name: name != principal) if run.study is None else []
+    names = sorted(facts.metric_names(run), key=lambda name: name != primary) if run.study is None else []
     present = [worker for worker in run.workers.values() if worker.number not in run.absent]
     columns = [(title, show) for title, show in _columns(run, names) if any(show(each) != DASH for each in present)]
 
@@ -49,23 +49,23 @@ def section(run: Run) -> list[Block]:
         else:
             rows.append([first, *(show(worker) for _, show in columns)])
 
-    fragment = (
+    partial_note = (
         f"The records of {run.seen} of {run.size} {labels.worker}s are in this folder; the others' are on their hosts. "
         f"Every value on this page is for the {labels.worker}s that are here."
     )
     if run.experiment is None or run.experiment.security.study is None:
-        fragment += " `degan collect` joins the folders of all hosts."
+        partial_note += " `degan collect` joins the folders of all hosts."
     table = Table([labels.worker, *(title for title, _ in columns)], rows)
-    return [heading, table, fragment if run.absent else None, _bottleneck(run), " ".join(_notes(run, names))]
+    return [heading, table, partial_note if run.absent else None, _bottleneck(run), " ".join(_notes(run, names))]
 
 
 def _bottleneck(run: Run) -> str | None:
     """Name the workers for which data loading is the bottleneck, and the setting to change."""
-    advised = {one.number: records.number(one.line.get("advised_num_workers")) for one in run.workers.values()}
+    advised = {one.number: records.as_finite(one.line.get("advised_num_workers")) for one in run.workers.values()}
     if not (slow := {number: workers for number, workers in advised.items() if workers}):
         return None
     slowest = max(slow, key=lambda number: slow[number])
-    share = or_dash(facts.waiting_share(run.workers[slowest], "data_s"), percent)
+    share = or_dash(facts.wait_fraction(run.workers[slowest], "data_s"), percent)
     where = Labels.of(run.experiment).name(slowest) + (f" and {len(slow) - 1} more" if len(slow) > 1 else "")
     return (
         f"The data is the bottleneck at {where}: {share} of the training time was waiting for batches. "
@@ -78,10 +78,10 @@ def _columns(run: Run, names: list[str]) -> Iterator[Column]:
     yield f"{step}s", lambda worker: or_dash(worker.step, count)
     for name in names:
         yield from _metric_columns(run, name)
-    yield "sent", lambda worker: or_dash(worker.last("sent_bytes"), octets)
-    yield "received", lambda worker: or_dash(worker.last("received_bytes"), octets)
+    yield "sent", lambda worker: or_dash(worker.last("sent_bytes"), byte_size)
+    yield "received", lambda worker: or_dash(worker.last("received_bytes"), byte_size)
     yield f"{step}s/s", lambda worker: or_dash(facts.steps_per_s(worker))
-    yield "waiting", lambda worker: or_dash(facts.waiting_share(worker), percent)
+    yield "waiting", lambda worker: or_dash(facts.wait_fraction(worker), percent)
     for key, title in COUNTERS.items():
         if any(worker.last(key) for worker in run.workers.values()):
             yield title, _counter(key)
@@ -94,26 +94,26 @@ def _counter(key: str) -> Callable[[WorkerRecord], str]:
 def _metric_columns(run: Run, name: str) -> Iterator[Column]:
     """A metric's columns: the newest value and, for the primary metric, also the first, the best and the baseline."""
     kind = metrics.kind_of(name)
-    is_principal = name == facts.principal(run)
-    classes = facts.newest(run, metrics.CLASSES) if kind.unit == "classes" else None
+    is_primary = name == facts.primary_metric(run)
+    classes = facts.newest_value(run, metrics.CLASSES) if kind.unit == "classes" else None
     # Metrics with the same display name differ in their number of samples.
-    is_unique = sum(word(other) == kind.word for other in facts.measured(run)) == 1
-    title = kind.word if is_unique else pretty(name)
+    is_unique = sum(word(other) == kind.word for other in facts.metric_names(run)) == 1
+    title = kind.word if is_unique else metric_label(name)
 
     def newest(worker: WorkerRecord) -> Cell | str:
-        measure = facts.measure(run, name, worker.number)
+        measure = facts.summarise_metric(run, name, worker.number)
         if measure.last is None:
             return DASH
-        if is_principal and len(run.measures[name][worker.number]) > 1:
+        if is_primary and len(run.measures[name][worker.number]) > 1:
             return Cell(short(measure.last), before=or_dash(measure.first))
         return short(measure.last) + ("" if classes is None else f" of {short(classes)}")
 
     def best(worker: WorkerRecord) -> str:
-        measure = facts.measure(run, name, worker.number)
+        measure = facts.summarise_metric(run, name, worker.number)
         return DASH if measure.best is None else f"{short(measure.best)} ({or_dash(measure.best_step, count)})"
 
     yield title, newest
-    if is_principal:
+    if is_primary:
         floor = facts.floor(run, name)
         yield f"best ({Labels.of(run.experiment).step})", best
         yield "floor", lambda worker: or_dash(floor)
@@ -128,9 +128,9 @@ def _notes(run: Run, names: list[str]) -> Iterator[str]:
     if not names:
         return
     yield from (f"{note[:1].upper()}{note[1:]}." for note in filter(None, [facts.best_note(run)]))
-    yield from (f"{note}." for note in facts.basis_notes(run))
-    if searched := facts.searched(run):
+    yield from (f"{note}." for note in facts.metric_caveats(run))
+    if searched := facts.copy_search_note(run):
         yield f"{searched.capitalize()}."
     for name in names:
-        if doubt := facts.doubt(run, name):
-            yield f"{pretty(name)} {doubt}, and so does its floor."
+        if doubt := facts.small_test_caveat(run, name):
+            yield f"{metric_label(name)} {doubt}, and so does its floor."

@@ -58,28 +58,31 @@ class Presence(NamedTuple):
 
 def forest(effects: Sequence[Effect], tick_text: Callable[[float], str], axis_label: str) -> Markup:
     """Draw the differences with their intervals, on one axis that includes zero."""
-    values = [0.0, *(value for one in effects for value in (one.difference, *(one.interval or ())))]
+    values = [0.0, *(value for effect in effects for value in (effect.difference, *(effect.interval or ())))]
     ticks = svg.ticks(min(values), max(values), 5)
     x_at = svg.scale(ticks[0], ticks[-1], MARGIN, svg.WIDTH - MARGIN)
 
     parts = []
-    for row, one in enumerate(effects):
+    for row, effect in enumerate(effects):
         y = row * ROW_HEIGHT + 25
-        x = x_at(one.difference)
-        parts += [_labels(one.label, one.text, row), f'<path class="grid" d="M{MARGIN} {y}H{svg.WIDTH - MARGIN}"/>']
+        x = x_at(effect.difference)
+        parts += [
+            _labels(effect.label, effect.text, row),
+            f'<path class="grid" d="M{MARGIN} {y}H{svg.WIDTH - MARGIN}"/>',
+        ]
         parts.append(f'<path class="axis" d="M{x_at(0):.1f} {y - 8}v16"/>')
-        if one.interval is None:
-            parts.append(f'<path class="dot {one.css}" d="M{x - 6:.1f} {y}l6 -6l6 6l-6 6Z"/>')
+        if effect.interval is None:
+            parts.append(f'<path class="dot {effect.css}" d="M{x - 6:.1f} {y}l6 -6l6 6l-6 6Z"/>')
         else:
-            low, high = map(x_at, one.interval)
-            parts.append(f'<path class="line {one.css}" d="M{low:.1f} {y - 3}v6v-3H{high:.1f}v-3v6"/>')
-            parts.append(f'<circle class="dot {one.css}" cx="{x:.1f}" cy="{y}" r="4"/>')
+            low, high = map(x_at, effect.interval)
+            parts.append(f'<path class="line {effect.css}" d="M{low:.1f} {y - 3}v6v-3H{high:.1f}v-3v6"/>')
+            parts.append(f'<circle class="dot {effect.css}" cx="{x:.1f}" cy="{y}" r="4"/>')
     return _with_axis(parts, len(effects), [(x_at(tick), tick_text(tick)) for tick in ticks], axis_label)
 
 
 def attendance(rows: Sequence[Presence], last_step: int, unit: str) -> Markup:
     """Draw a bar for each site. Step n fills the axis from n - 1 to n."""
-    last_step = max(1, last_step, *(one.known_until for one in rows))
+    last_step = max(1, last_step, *(presence.known_until for presence in rows))
     x_at = svg.scale(0, last_step, MARGIN, svg.WIDTH - MARGIN)
 
     def bar(first: int, last: int, row: int, css: str) -> str:
@@ -88,14 +91,14 @@ def attendance(rows: Sequence[Presence], last_step: int, unit: str) -> Markup:
         return f'<rect class="{css}" x="{left:.2f}" y="{row * ROW_HEIGHT + 19}" width="{width:.2f}" height="11"/>'
 
     parts = []
-    for row, one in enumerate(rows):
-        parts += [_labels(one.label, one.text, row), bar(1, one.known_until, row, "absent")]
-        parts += [bar(first, last, row, f"dot c{one.style % svg.COLOURS}") for first, last in one.spans]
+    for row, presence in enumerate(rows):
+        parts += [_labels(presence.label, presence.text, row), bar(1, presence.known_until, row, "absent")]
+        parts += [bar(first, last, row, f"dot c{presence.style % svg.COLOURS}") for first, last in presence.spans]
     ticks = [(x_at(tick), f"{tick:,.0f}") for tick in svg.step_ticks(last_step) if tick <= last_step]
     return _with_axis(parts, len(rows), ticks, unit)
 
 
-def standalone(chart: Markup, title: str, legend: Sequence[tuple[int, str, str]] = ()) -> str:
+def standalone_svg(chart: Markup, title: str, legend: Sequence[tuple[int, str, str]] = ()) -> str:
     """Render a chart as a standalone SVG file, with its style, its title above and its legend below."""
     match = re.fullmatch(r'<svg viewBox="0 0 \d+ (\d+)"[^>]*>(.*)</svg>', str(chart), re.DOTALL)
     assert match is not None, "the chart is one of this package"
@@ -113,8 +116,10 @@ def standalone(chart: Markup, title: str, legend: Sequence[tuple[int, str, str]]
 
 
 def _labels(label: str, text: str, row: int) -> str:
-    room = max(8, LINE_LENGTH - len(text) - 2)
-    shown = label if len(label) <= room else f"{label[: room // 2]}…{label[room // 2 + 1 - room :]}"
+    max_length = max(8, LINE_LENGTH - len(text) - 2)
+    shown = (
+        label if len(label) <= max_length else f"{label[: max_length // 2]}…{label[max_length // 2 + 1 - max_length :]}"
+    )
     y = row * ROW_HEIGHT + 13
     return (
         f'<text class="name" x="{MARGIN}" y="{y}"><title>{escape(label)}</title>{escape(shown)}</text>'

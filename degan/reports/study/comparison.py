@@ -12,20 +12,20 @@ from typing import Any, NamedTuple
 
 from degan.reports import cross_validation, svg, text
 from degan.reports.blocks import Block, Figure, Grid, Heading, Legend, Table
-from degan.reports.cross_validation import GAIN, value_text
-from degan.reports.page import page_of, write_page
-from degan.reports.study.page import stacked
+from degan.reports.cross_validation import GAIN, format_value
+from degan.reports.page import render_page, write_page
+from degan.reports.study.page import stacked_table
 from degan.reports.study.results import Results, joined
-from degan.reports.study_table import StudyTable, TableCell, printable, protected_by, whose_data
+from degan.reports.study_table import StudyTable, TableCell, printable, privacy_mechanism, whose_data
 from degan.storage.runs import metrics
-from degan.storage.runs.folds import Combined, CrossValidation
+from degan.storage.runs.folds import CombinedMetric, CrossValidation
 
 MAX_CURVES = svg.COLOURS * svg.DASHES
 # The number of differing settings in a row's label; the table of settings has all.
 MAX_SETTINGS = 4
 
 
-class Submitted(NamedTuple):
+class SubmittedExperiment(NamedTuple):
     """One experiment, with its number and its state in the study's queue."""
 
     number: int
@@ -40,10 +40,10 @@ class Score(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Outcome:
+class ComparisonRow:
     """One row of the comparison: an experiment, or the folds of one cross-validation."""
 
-    members: Sequence[Submitted]
+    members: Sequence[SubmittedExperiment]
 
     @property
     def first(self) -> Results:
@@ -60,14 +60,14 @@ class Outcome:
     @cached_property
     def folds(self) -> CrossValidation | None:
         runs = [one.results.run for one in self.members]
-        return cross_validation.combined(runs) if self.first.settings.data.folds else None
+        return cross_validation.combine_folds(runs) if self.first.settings.data.folds else None
 
     @cached_property
     def metric(self) -> str | None:
         """The metric that ranks models, by its name in `Records`."""
         finals = [cross_validation.final_results(one.results.run) for one in self.members]
-        lines = [line for final in finals for own in final.metrics.values() for line in own.values()]
-        return metrics.deciding(set(map(metrics.name_in, lines)))
+        lines = [line for final in finals for site_lines in final.metrics.values() for line in site_lines.values()]
+        return metrics.primary_metric(set(map(metrics.name_from_record, lines)))
 
     @cached_property
     def scores(self) -> dict[str, Score]:
@@ -77,7 +77,7 @@ class Outcome:
             return {one.site: _score(one) for one in self.folds.rows if one.metric == name}
         final = cross_validation.final_results(self.first.run)
         values = {site: own[name]["value"] for site, own in final.metrics.items() if name in own}
-        return {site: Score(value, value_text(name, value)) for site, value in values.items()}
+        return {site: Score(value, format_value(name, value)) for site, value in values.items()}
 
     @cached_property
     def gains(self) -> dict[str, tuple[str, float]]:
@@ -98,8 +98,8 @@ class Outcome:
         return shared | {name: digest[:8] for name, digest in first.study.digests.items()}
 
 
-def _score(one: Combined) -> Score:
-    return Score(one.mean, cross_validation.formatted(one), one.deviation)
+def _score(one: CombinedMetric) -> Score:
+    return Score(one.mean, cross_validation.format_mean_sd(one), one.deviation)
 
 
 def number_ranges(numbers: Sequence[int]) -> str:
@@ -116,19 +116,19 @@ def number_ranges(numbers: Sequence[int]) -> str:
 class StudyComparison:
     """The tables and the page of a study's experiments."""
 
-    def __init__(self, name: str, experiments: Sequence[Submitted]) -> None:
+    def __init__(self, name: str, experiments: Sequence[SubmittedExperiment]) -> None:
         self._name = name
         self._count = len(experiments)
-        groups = cross_validation.grouped([one.results.run for one in experiments])
+        groups = cross_validation.group_folds([one.results.run for one in experiments])
         groups += [[index] for index, one in enumerate(experiments) if not one.results.settings.data.folds]
-        self.outcomes = [Outcome([experiments[index] for index in group]) for group in sorted(groups)]
+        self.outcomes = [ComparisonRow([experiments[index] for index in group]) for group in sorted(groups)]
         used = {index for group in groups for index in group}
         self._repeated = [one.number for index, one in enumerate(experiments) if index not in used]
 
         keys = dict.fromkeys(key for one in self.outcomes for key in one.settings)
         self._differing = [key for key in keys if len({_text(one.settings.get(key)) for one in self.outcomes}) > 1]
 
-    def _label(self, outcome: Outcome) -> str:
+    def _label(self, outcome: ComparisonRow) -> str:
         """Label a row with its differing settings; if there are too many, keep those with the rarest values."""
 
         def rows_sharing(key: str) -> int:
@@ -136,8 +136,8 @@ class StudyComparison:
 
         keys = [key for key in self._differing if outcome.settings.get(key) is not None]
         shown = sorted(keys, key=rows_sharing)[:MAX_SETTINGS]
-        own = [f"{key}={_text(outcome.settings[key])}" for key in keys if key in shown]
-        return ", ".join([*own, *["…"] * (len(keys) > MAX_SETTINGS)])
+        labels = [f"{key}={_text(outcome.settings[key])}" for key in keys if key in shown]
+        return ", ".join([*labels, *["…"] * (len(keys) > MAX_SETTINGS)])
 
     def _common_sites(self, metric: str | None) -> list[str]:
         """The training sites that have a value in every row that has this metric."""
@@ -153,7 +153,7 @@ class StudyComparison:
         head = [title for title in dict.fromkeys(order) if any(title in row for row in rows)]
         return StudyTable(rows, head, " ".join(filter(None, self._notes(head))))
 
-    def _row(self, outcome: Outcome) -> dict[str, TableCell]:
+    def _row(self, outcome: ComparisonRow) -> dict[str, TableCell]:
         texts = {"experiment": outcome.numbers, "settings": self._label(outcome), "state": outcome.state}
         texts["metric"] = text.word(outcome.metric) if outcome.metric else ""
         row = {title: TableCell(value, {title: value}) for title, value in texts.items() if value}
@@ -166,12 +166,14 @@ class StudyComparison:
         if outcome.scores and len(common) > 1:
             mark = "*" * any(outcome.scores[site].text.endswith("*") for site in common)
             mean = statistics.fmean(outcome.scores[site].value for site in common)
-            row["mean"] = TableCell(value_text(metrics.plain(outcome.metric or ""), mean) + mark, {"mean": mean})
+            row["mean"] = TableCell(format_value(metrics.plain(outcome.metric or ""), mean) + mark, {"mean": mean})
             if outcome.gains.keys() >= set(common):
                 name = outcome.gains[common[0]][0]
                 gain = statistics.fmean(outcome.gains[site][1] for site in common)
                 shown = (
-                    value_text(name, gain) + mark + f" in {name.removesuffix(GAIN)}" * (name != texts["metric"] + GAIN)
+                    format_value(name, gain)
+                    + mark
+                    + f" in {name.removesuffix(GAIN)}" * (name != texts["metric"] + GAIN)
                 )
                 row["mean gain"] = TableCell(shown, {"mean_gain": gain})
         return row
@@ -195,7 +197,7 @@ class StudyComparison:
             yield f"The rows differ in {joined(data)}, so their test data may differ."
         remarks: dict[str, list[int]] = {}
         for number, _, results in (member for one in self.outcomes for member in one.members):
-            if protection := protected_by(results.settings):
+            if protection := privacy_mechanism(results.settings):
                 remarks.setdefault(f"No metrics are shared, under {protection}.", []).append(number)
             if sentence := whose_data(results.study, results.settings):
                 remarks.setdefault(sentence, []).append(number)
@@ -225,25 +227,25 @@ class StudyComparison:
                 "metric": one.metric and metrics.plain(one.metric),
                 "sites": {site: score.value for site, score in one.scores.items()},
                 "gains": {site: gain for site, (_, gain) in one.gains.items()},
-                "cross_validation": one.folds and cross_validation.as_plain(one.folds),
+                "cross_validation": one.folds and cross_validation.to_dict(one.folds),
             }
             for one in self.outcomes
         ]
         return json.dumps({"study": self._name, "results": results}, indent=1, default=str)
 
     def page(self, command: str) -> str:
-        blocks: list[Block] = [stacked(self.table(), "Experiments")]
+        blocks: list[Block] = [stacked_table(self.table(), "Experiments")]
         fold_tables = self.fold_tables()
         for one in self.outcomes:
             if one.numbers in fold_tables:
-                title = text.dotted(f"Cross-validation, experiments {one.numbers}", self._label(one))
-                blocks.append(stacked(fold_tables[one.numbers], title))
+                title = text.join_dotted(f"Cross-validation, experiments {one.numbers}", self._label(one))
+                blocks.append(stacked_table(fold_tables[one.numbers], title))
         blocks += self._curves()
         if len(self._differing) > MAX_SETTINGS:
             rows = [[key, self._values(key)] for key in self._differing]
             blocks.append(Table((), rows, "Settings that differ", "In brackets: the experiments.", "dense prose"))
         subtitle = f"{text.many(self._count, 'experiment')}, {text.many(len(self.outcomes), 'result')}"
-        return page_of(self._name, subtitle, command, blocks)
+        return render_page(self._name, subtitle, command, blocks)
 
     def _values(self, key: str) -> str:
         """Each value of a setting, with the experiments that have it."""
@@ -251,7 +253,7 @@ class StudyComparison:
         for one in self.outcomes:
             if (value := one.settings.get(key)) is not None:
                 numbers.setdefault(_text(value), []).extend(member.number for member in one.members)
-        return text.dotted(*(f"{value} ({number_ranges(found)})" for value, found in numbers.items()))
+        return text.join_dotted(*(f"{value} ({number_ranges(found)})" for value, found in numbers.items()))
 
     def _curves(self) -> Iterator[Block]:
         """For each metric and site, a chart with a curve for each outcome."""
@@ -292,12 +294,12 @@ class StudyComparison:
         return folder / "report.html"
 
 
-def _mean_curves(outcome: Outcome) -> dict[tuple[str, str], list[svg.Point]]:
+def _mean_curves(outcome: ComparisonRow) -> dict[tuple[str, str], list[svg.Point]]:
     """By metric and site, the mean of the members' curves of the ranking metric, at the steps that all have."""
     curves: dict[tuple[str, str], list[dict[int, float | None]]] = {}
     for member in outcome.members:
         for site in member.results.counted:
-            if site.history is not None and (name := metrics.deciding(site.history.curves)):
+            if site.history is not None and (name := metrics.primary_metric(site.history.curves)):
                 curves.setdefault((name, site.name), []).append(dict(site.history.curves[name]))
 
     def mean(values: list[float | None]) -> float | None:

@@ -9,7 +9,7 @@ from markupsafe import Markup
 
 from degan.reports import across_sites, svg, text, verdict_text
 from degan.reports.blocks import Block, Cell, Figure, Row, Table
-from degan.reports.figures import is_wide
+from degan.reports.figures import needs_log_scale
 from degan.reports.study import charts
 from degan.reports.study.results import Results, joined
 from degan.reports.study_table import printable
@@ -76,8 +76,8 @@ def curves(results: Results) -> list[Figure | Table]:
     unit = results.settings.unit
     missing = results.why_missing(lambda site: site.history, "curves", results.trainers)
     histories = [(site, site.history) for site in results.counted if site.history]
-    names = metrics.shown({name for _, history in histories for name in history.curves})
-    names.sort(key=lambda name: name != metrics.deciding(names))
+    names = metrics.displayed_names({name for _, history in histories for name in history.curves})
+    names.sort(key=lambda name: name != metrics.primary_metric(names))
     is_thinned = any(history.is_thinned for _, history in histories)
     aside = _sentences("Long curves omit evaluations." * is_thinned, missing)
 
@@ -88,7 +88,7 @@ def curves(results: Results) -> list[Figure | Table]:
         if not values:
             continue
         is_share = metrics.kind_of(name).unit == "share"
-        is_log = metrics.is_distance(name) and is_wide(values, None)
+        is_log = metrics.is_distance(name) and needs_log_scale(values, None)
         title = printable(text.title(name) + (text.details(name) if metrics.parse(name).samples else ""))
         chart = svg.chart(
             series,
@@ -99,8 +99,8 @@ def curves(results: Results) -> list[Figure | Table]:
             log=is_log,
             has_whole_x=True,
         )
-        shown = "{:.1%}".format if is_share else text.short
-        legend = [(index, site, text.or_dash(points[-1][1], shown)) for index, site, points in series]
+        format_value = "{:.1%}".format if is_share else text.short
+        legend = [(index, site, text.or_dash(points[-1][1], format_value)) for index, site, points in series]
         note = _sentences("On each site's test data.", "" if figures else aside)
         figures.append(Figure(title + ", log scale" * is_log, chart, legend, aside=note))
     unmeasured = "No site has shared an evaluation yet (run.evaluate_every)." * bool(histories)
@@ -163,8 +163,8 @@ def by_class(results: Results) -> Table:
         * any(one.samples is None for one in class_results),
         missing,
     )
-    words = {record.metric for _, record in shared}
-    title = f"{printable(words.pop()).capitalize()} by class" if len(words) == 1 else "Results by class"
+    metric_names = {record.metric for _, record in shared}
+    title = f"{printable(metric_names.pop()).capitalize()} by class" if len(metric_names) == 1 else "Results by class"
     return Table(head, rows, title, _sentences(*notes), "matrix by-class stacked")
 
 
@@ -175,13 +175,13 @@ def across(results: Results) -> list[Block]:
     if testers := [site for site in results.study.sites if not results.trains(site)]:
         missing = results.why_missing(lambda site: site.name in results.tests, sites=testers)
         tests = {site.name: results.tests.get(site.name, []) for site in testers}
-        blocks.append(across_sites.outside(tests, missing) or _note("Tests without training", missing))
+        blocks.append(across_sites.test_sites_table(tests, missing) or _note("Tests without training", missing))
     if run.cross_test:
         missing = results.why_missing(lambda site: site.name in results.tests)
-        owners = {test.owner for own in results.tests.values() for test in own if test.owner}
-        tested = {test.owner for site, own in results.tests.items() for test in own if test.owner != site}
-        if kept := sorted(owners - tested):
-            missing += f" No other site has tested the lone model of {joined(kept)}."
+        owners = {test.owner for site_tests in results.tests.values() for test in site_tests if test.owner}
+        tested = {test.owner for site, site_tests in results.tests.items() for test in site_tests if test.owner != site}
+        if untested := sorted(owners - tested):
+            missing += f" No other site has tested the lone model of {joined(untested)}."
         blocks.append(across_sites.matrix(results.tests, missing.strip()) or _note("Across sites", missing))
     return blocks
 

@@ -13,7 +13,7 @@ import msgspec
 
 from degan.reports import verdict_text
 from degan.reports.study.results import Results, joined
-from degan.reports.study_table import left_out, printable, protected_by, whose_data
+from degan.reports.study_table import left_out, printable, privacy_mechanism, whose_data
 from degan.reports.text import many
 from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
@@ -76,28 +76,30 @@ def _training(results: Results) -> Iterator[str]:
     settings = results.settings
     last = results.last_step
     if settings.run.evaluate_only:
-        yield f"{_model(settings)} with given weights was tested, without training."
+        yield f"{_describe_model(settings)} with given weights was tested, without training."
         if results.test_sites:
             yield f"The organiser declared that the model had never seen the data of {joined(results.test_sites)}."
         yield from _inputs(results)
         return
 
     mode = settings.mode
-    values = "" if settings.is_discriminant else _values(mode, _main_settings(settings))
+    values = "" if settings.is_discriminant else _settings_suffix(mode, _main_settings(settings))
     algorithm = f"the algorithm {mode.__struct_config__.tag}{values}"
     duration = many(last, settings.unit)
     if last < settings.run.steps:
         duration += f" of at most {settings.run.steps:,} (early stopping, patience {settings.run.patience})"
-    yield f"{_model(settings)} was trained with {algorithm} for {duration}, with seed {settings.seed}."
+    yield f"{_describe_model(settings)} was trained with {algorithm} for {duration}, with seed {settings.seed}."
 
     if not (settings.is_script or settings.has_epsilon or settings.is_discriminant):
         rates = ("lr",) if settings.classifier is not None else ("generator_lr", "discriminator_lr")
         optimiser = settings.optimiser
-        values = _values(optimiser, (*rates, *["betas"] * (optimiser.algorithm != "sgd")), without=("algorithm",))
-        own = ", which a site could change" * settings.has_own_batch_size
+        values = _settings_suffix(
+            optimiser, (*rates, *["betas"] * (optimiser.algorithm != "sgd")), without=("algorithm",)
+        )
+        site_note = ", which a site could change" * settings.has_own_batch_size
         yield (
             f"The settings specified the optimiser {optimiser.algorithm}{values} and a batch size of "
-            f"{settings.data.batch_size:,}{own}."
+            f"{settings.data.batch_size:,}{site_note}."
         )
     if settings.keep_local:
         yield f"Tensors that match {joined(settings.keep_local)} stayed at each site."
@@ -127,10 +129,10 @@ def _inputs(results: Results) -> Iterator[str]:
         yield f"The sites ran {files}{precedence}."
 
 
-def _model(settings: Experiment) -> str:
+def _describe_model(settings: Experiment) -> str:
     if settings.is_script:
         return "The model of the study's script"
-    network = settings.model or settings.classifying
+    network = settings.model or settings.required_classifier
     name = str(network.__struct_config__.tag)
     if settings.classifier is not None:
         kind = "custom model" if name == "task" else "classifier"
@@ -138,37 +140,37 @@ def _model(settings: Experiment) -> str:
         kind = "generator" if settings.has_epsilon else "conditional GAN" if settings.conditional else "GAN"
     if name == "task":
         return f"A {kind}"
-    return f"A {kind} ({', '.join(['custom' if name == 'own' else name, *_changed(network)])})"
+    return f"A {kind} ({', '.join(['custom' if name == 'own' else name, *_non_defaults(network)])})"
 
 
-def _changed(block: msgspec.Struct, always: Iterable[str] = (), without: Iterable[str] = ()) -> list[str]:
+def _non_defaults(block: msgspec.Struct, always: Iterable[str] = (), without: Iterable[str] = ()) -> list[str]:
     """Format as `key value` the fields in `always`, and those that differ from their defaults."""
     defaults = {field.name: field.default for field in msgspec.structs.fields(block)}
     values: dict[str, Any] = msgspec.structs.asdict(block)
     keys = dict.fromkeys([*always, *(key for key, value in values.items() if value != defaults[key])])
-    return [f"{key} {_plain(values[key])}" for key in keys if key not in without]
+    return [f"{key} {_format_value(values[key])}" for key in keys if key not in without]
 
 
-def _values(block: msgspec.Struct, always: Iterable[str] = (), without: Iterable[str] = ()) -> str:
-    return f" ({', '.join(changed)})" if (changed := _changed(block, always, without)) else ""
+def _settings_suffix(block: msgspec.Struct, always: Iterable[str] = (), without: Iterable[str] = ()) -> str:
+    return f" ({', '.join(changed)})" if (changed := _non_defaults(block, always, without)) else ""
 
 
-def _plain(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, msgspec.Struct):
-        return f"{value.__struct_config__.tag or ''}{_values(value)}".strip()
+        return f"{value.__struct_config__.tag or ''}{_settings_suffix(value)}".strip()
     if isinstance(value, tuple | list):
-        return f"[{', '.join(map(_plain, value))}]"
+        return f"[{', '.join(map(_format_value, value))}]"
     return f"{value:g}" if isinstance(value, float) else str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _evaluation(results: Results) -> Iterator[str]:
     settings = results.settings
     verdicts = results.verdicts
-    if protected_by(settings):
+    if privacy_mechanism(settings):
         yield "No metric was shared."
         return
-    if settings.deals_samples:
-        yield f"The sites divided one dataset ({settings.data.name}, split {_plain(settings.data.split)})."
+    if settings.splits_one_dataset:
+        yield f"The sites divided one dataset ({settings.data.name}, split {_format_value(settings.data.split)})."
     elif verdicts or results.run.measures:
         yield "Each site evaluated on its own test data."
     if settings.data.folds:
@@ -177,7 +179,7 @@ def _evaluation(results: Results) -> Iterator[str]:
     if has_initial_weights:
         where = "in no fold" if settings.data.folds else "left out of the test data where other test data remained"
         yield f"Samples that a site knew the given weights to have been trained on were {where}."
-    if any(test.owner not in ("", site) for site, own in results.tests.items() for test in own):
+    if any(test.owner not in ("", site) for site, site_tests in results.tests.items() for test in site_tests):
         yield "Models that sites had trained alone were also tested at other sites."
     if best := vote(results.study.sites, BEST).step:
         yield f"The best {settings.unit} on the sites' validation data was {best:,}."
@@ -203,7 +205,7 @@ def _disclosure(results: Results) -> Iterator[str]:
         "class_metrics": [site for site in results.study.sites if site.by_class],
     }
     # A seat that only tests may send different message kinds from a seat that trains.
-    allowed = [kind for site in results.study.sites for kind in outgoing.sent_in(settings.at_site(site.worker))]
+    allowed = [kind for site in results.study.sites for kind in outgoing.allowed_kinds(settings.at_site(site.worker))]
     kinds = [kind for kind in outgoing.KINDS if kind in allowed and kind.names[0] not in received]
     contents = dict.fromkeys(_summary(kind, settings) for kind in kinds if kind.with_noise is not WithNoise.PUBLIC)
     yield "The sites exchanged encrypted messages through a relay, which saw their addresses, times and sizes."
@@ -231,8 +233,8 @@ def _disclosure(results: Results) -> Iterator[str]:
 
 
 def _summary(kind: MessageKind, settings: Experiment) -> str:
-    is_plain = not protected_by(settings) and not settings.mode.is_own
-    return SUMMARIES.get(kind.names[0], kind.words(settings)) if is_plain else kind.words(settings)
+    can_summarise = not privacy_mechanism(settings) and not settings.mode.is_own
+    return SUMMARIES.get(kind.names[0], kind.words(settings)) if can_summarise else kind.words(settings)
 
 
 def _subject(sites: list[SiteRecord], results: Results) -> str:
@@ -243,16 +245,18 @@ def _subject(sites: list[SiteRecord], results: Results) -> str:
 
 
 def _software(results: Results) -> Iterator[str]:
-    users: dict[str, list[SiteRecord]] = {}
+    sites_by_version: dict[str, list[SiteRecord]] = {}
     for site in results.counted:
         if site.history is not None:
             versions = site.history.versions
             named = {"degan": versions.degan, "PyTorch": versions.torch, "Python": versions.python}
-            users.setdefault(joined([f"{name} {number}" for name, number in named.items() if number]), []).append(site)
-    for software, sites in users.items():
+            sites_by_version.setdefault(
+                joined([f"{name} {number}" for name, number in named.items() if number]), []
+            ).append(site)
+    for software, sites in sites_by_version.items():
         yield f"{_subject(sites, results)} last ran {software}." if software else ""
     if unknown := [site.name for site in results.counted if site.history is None and (site.report or site.step)]:
-        yield f"The versions at {joined(unknown) if users else 'the sites'} were not shared."
+        yield f"The versions at {joined(unknown) if sites_by_version else 'the sites'} were not shared."
     if version := version_of("degan"):
         yield f"This report was written with degan {version}."
     if results.study.experiment:

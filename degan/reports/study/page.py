@@ -20,10 +20,10 @@ def site_table(results: Results) -> list[Block]:
     table = results.table
     states = Counter(site.state for site in results.study.sites)
     title = "Sites: " + ", ".join(f"{number} {state}" for state, number in states.most_common())
-    return [stacked(table, title)]
+    return [stacked_table(table, title)]
 
 
-def stacked(table: study_table.StudyTable, title: str) -> Table:
+def stacked_table(table: study_table.StudyTable, title: str) -> Table:
     """A table whose rows become lists on a narrow screen, without their empty cells."""
     classes = verdict_text.TONES | {study_table.UNKNOWN: "none"}
     rows: list[Row] = [[name, *(Cell(one, css=classes.get(one, "")) for one in rest)] for name, *rest in table.texts()]
@@ -84,12 +84,12 @@ def write_files(results: Results) -> None:
     results.table.write(folder)
     paragraphs = methods.paragraphs(results).items()
     contents = {
-        "methods.md": "\n".join(f"**{title}.** {study_table.as_markdown(text)}\n" for title, text in paragraphs),
+        "methods.md": "\n".join(f"**{title}.** {study_table.escape_markdown(text)}\n" for title, text in paragraphs),
         "gains.svg": _svg(figures.gains(results)),
         "curves.svg": _svg(figures.curves(results)[0]),
         "curves.csv": study_table.as_csv(list(_curve_rows(results))),
         "classes.csv": study_table.as_csv(list(_class_rows(results))),
-        "tests.csv": study_table.as_csv(list(across_sites.plain_rows(results.tests))),
+        "tests.csv": study_table.as_csv(list(across_sites.csv_rows(results.tests))),
     }
     for name in FILES:
         if contents[name]:
@@ -99,21 +99,21 @@ def write_files(results: Results) -> None:
 
 
 def _svg(figure: Figure | Table) -> str:
-    return charts.standalone(figure.chart, figure.title, figure.legend) if isinstance(figure, Figure) else ""
+    return charts.standalone_svg(figure.chart, figure.title, figure.legend) if isinstance(figure, Figure) else ""
 
 
-def _curve_rows(results: Results) -> Iterator[study_table.PlainRow]:
+def _curve_rows(results: Results) -> Iterator[study_table.CsvRow]:
     for site in results.counted:
         for name, points in site.history.curves.items() if site.history else ():
             for step, value in points:
                 yield {"site": site.name, "metric": metrics.plain(name), results.settings.unit: step, "value": value}
 
 
-def _class_rows(results: Results) -> Iterator[study_table.PlainRow]:
+def _class_rows(results: Results) -> Iterator[study_table.CsvRow]:
     for site in results.counted:
         if (record := site.by_class) is not None:
             for one in record.classes:
-                where: study_table.PlainRow = {"site": site.name, results.settings.unit: record.step, "class": one.name}
+                where: study_table.CsvRow = {"site": site.name, results.settings.unit: record.step, "class": one.name}
                 yield {
                     **where,
                     "test_samples": one.samples,

@@ -14,7 +14,7 @@ from degan.storage.runs.sites import OTHER_MODEL, SiteRecord, Study, final_step
 from degan.storage.runs.verdict import Verdict
 
 # The setting by which a study asks for each optional message kind.
-CONSENTS = {"verdict": "run.share_verdict", "curves": "run.share_curves", "class_metrics": "run.share_classes"}
+SHARE_SETTINGS = {"verdict": "run.share_verdict", "curves": "run.share_curves", "class_metrics": "run.share_classes"}
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class Results:
 
     @property
     def table(self) -> study_table.StudyTable:
-        return study_table.of(self.study, self.run, self.settings)
+        return study_table.build_table(self.study, self.run, self.settings)
 
     @property
     def test_sites(self) -> list[str]:
@@ -64,22 +64,22 @@ class Results:
         return not (self.settings.run.evaluate_only or self.settings.is_test_site(site.worker))
 
     def why_missing(
-        self, has_it: Callable[[SiteRecord], object], kind: str = "", sites: Sequence[SiteRecord] = ()
+        self, has_result: Callable[[SiteRecord], object], kind: str = "", sites: Sequence[SiteRecord] = ()
     ) -> str:
         """Explain which sites lack a result, and why; "" if there are none.
 
         Args:
-            kind: the result's key in `CONSENTS`, if the study has to ask for it.
+            kind: the result's key in `SHARE_SETTINGS`, if the study has to ask for it.
             sites: the sites that can have the result; all sites by default.
         """
-        if protection := study_table.protected_by(self.settings):
+        if protection := study_table.privacy_mechanism(self.settings):
             return f"Not shared: under {protection}, these results stay at the sites."
-        if kind and not outgoing.is_sent(self.settings, kind) and not any(map(has_it, self.counted)):
-            return f"Not shared: the study does not set {CONSENTS[kind]}."
+        if kind and not outgoing.is_sent(self.settings, kind) and not any(map(has_result, self.counted)):
+            return f"Not shared: the study does not set {SHARE_SETTINGS[kind]}."
 
         sentences = []
         sites = sites or self.study.sites
-        lacking = [site for site in sites if site.state != OTHER_MODEL and not has_it(site)]
+        lacking = [site for site in sites if site.state != OTHER_MODEL and not has_result(site)]
         if names := [site.name for site in lacking if site.state == "finished"]:
             sentences.append(f"Not shared by {joined(names)}.")
         if names := [f"{site.name} ({site.state})" for site in lacking if site.state != "finished"]:

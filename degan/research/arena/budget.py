@@ -12,8 +12,8 @@ from degan.reports import text
 
 # The label and the formatter of each field of `Work`.
 AXES: dict[str, tuple[str, Callable[[float], str]]] = {
-    "batches": ("batches", text.whole_or_short),
-    "received_bytes": ("bytes", text.octets),
+    "batches": ("batches", text.format_step),
+    "received_bytes": ("bytes", text.byte_size),
     "time_s": ("time", text.seconds),
 }
 UNITS = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12, "ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
@@ -43,13 +43,13 @@ class Work(NamedTuple):
         if math.isfinite(self.batches):
             parts.append(f"{self.batches:,.0f} batches")
         if math.isfinite(self.received_bytes):
-            parts.append(text.octets(self.received_bytes) if self.received_bytes else "0 B")
+            parts.append(text.byte_size(self.received_bytes) if self.received_bytes else "0 B")
         if math.isfinite(self.time_s):
             parts.append(text.seconds(self.time_s))
         return ", ".join(parts)
 
 
-def read_bytes(given: str) -> float:
+def parse_bytes(given: str) -> float:
     """Parse the value of `--bytes`, such as `500kB`, `1.5 MB` or `2e6`. Raises UsageError."""
     parts = re.fullmatch(r"(\d+\.?\d*(?:e\+?\d{1,2})?) *([kmgt]i?)?b?", given.strip().lower())
     if parts is None or not float(parts[1]):

@@ -89,8 +89,8 @@ class ArenaCell(NamedTuple):
 
     def path(self, folder: Path) -> Path:
         """The file of the result."""
-        depends_on = repr((msgspec.to_builtins(self.settings), self.conditions, self.budget, self.points, self.sources))
-        return folder / f"{self.settings.mode.algorithm}-{hashlib.sha256(depends_on.encode()).hexdigest()[:16]}.json"
+        inputs = repr((msgspec.to_builtins(self.settings), self.conditions, self.budget, self.points, self.sources))
+        return folder / f"{self.settings.mode.algorithm}-{hashlib.sha256(inputs.encode()).hexdigest()[:16]}.json"
 
     def read(self, folder: Path) -> CellResult | None:
         """Read the result; None if it is missing or damaged."""

@@ -22,7 +22,7 @@ from degan.settings.graph import kind_of
 
 HOLDS, FAILS, OPEN = "Holds", "Fails", "Open"
 # (library algorithm, the baseline in its paper, the measure or cost compared); None stands for the ranking measure.
-PUBLISHED = (
+PUBLISHED_CLAIMS = (
     ("scaffold", "fedavg", "batches"),
     ("fedprox", "fedavg", None),
     ("fedadam", "fedavg", None),
@@ -35,11 +35,11 @@ PUBLISHED = (
     ("choco", "dpsgd", "received_bytes"),
     ("push_sum", "dpsgd", "time_s"),
 )
-SOONER = {"batches": "in fewer batches", "received_bytes": "with fewer bytes", "time_s": "in less simulated time"}
+AXIS_PHRASES = {"batches": "in fewer batches", "received_bytes": "with fewer bytes", "time_s": "in less simulated time"}
 # Results within this relative difference are a tie: rounding alone can cause it.
-TIE = 0.005
+TIE_TOLERANCE = 0.005
 # A side that exceeds the budget by this fraction has had an unfair advantage.
-OVERDRAWN = 0.05
+BUDGET_TOLERANCE = 0.05
 
 
 class Claim(NamedTuple):
@@ -58,17 +58,17 @@ class Claim(NamedTuple):
     rival: str
 
 
-def claims_of(standings: Standings) -> list[Claim]:
+def evaluate_claims(standings: Standings) -> list[Claim]:
     """Compare the user's algorithms with the best rival by each kind of cost, then check the papers' claims."""
     baselines = [row for row in standings.rows if not row.cell.settings.mode.is_own and not row.control_of]
     claims = []
     for row in standings.rows:
         if row.cell.settings.mode.is_own and baselines:
             controls = [one for one in standings.rows if one.control_of == row.cell.label]
-            claims += _of_own(standings, row, baselines, controls)
+            claims += _custom_claims(standings, row, baselines, controls)
     # If an algorithm is entered with several settings, the best entry counts.
     by_name = {kind_of(row.cell.settings.mode): row for row in reversed(baselines)}
-    for name, other, by in PUBLISHED:
+    for name, other, by in PUBLISHED_CLAIMS:
         if name not in by_name or other not in by_name or (by == OWN and OWN not in standings.measures):
             continue
         pair = [by_name[name], by_name[other]]
@@ -80,7 +80,7 @@ def claims_of(standings: Standings) -> list[Claim]:
     return claims
 
 
-def original_of(standings: Standings, row: Standing) -> Standing | None:
+def identical_baseline(standings: Standings, row: Standing) -> Standing | None:
     """The baseline or control that has the same results as one of the user's algorithms, at every point."""
     rivals = [one for one in standings.rows if not one.cell.settings.mode.is_own]
     same = [one for one in rivals if one.control_of in ("", row.cell.label) and _curves(one) == _curves(row)]
@@ -91,42 +91,49 @@ def _curves(row: Standing) -> list[list[Any]]:
     return [[(point.work.batches, point.scores) for point in result.points] for result in row.results]
 
 
-def _of_own(standings: Standings, row: Standing, baselines: list[Standing], controls: list[Standing]) -> list[Claim]:
+def _custom_claims(
+    standings: Standings, row: Standing, baselines: list[Standing], controls: list[Standing]
+) -> list[Claim]:
     def best(rivals: list[Standing], by: str) -> Standing:
         return min(rivals, key=lambda rival: statistics.median(standings.costs(rival, by)))
 
-    ranked = standings.measure
+    ranking_measure = standings.measure
     if not any(math.isfinite(cost) for one in (row, *baselines, *controls) for cost in standings.costs(one, "batches")):
         # No run reaches the target, so use one that this algorithm reaches.
-        standings = Standings(standings.rows, ranked, Standings([row], ranked, None).target)
+        standings = Standings(standings.rows, ranking_measure, Standings([row], ranking_measure, None).target)
     claims = [
         _compare(standings, row, best(baselines + controls, by), by, "the best baseline at that")
-        for by in (ranked, *AXES)
+        for by in (ranking_measure, *AXES)
     ]
-    family = variants.family(row.cell.settings)
-    relatives = [one for one in baselines if variants.family(one.cell.settings) is family] + controls
+    family = variants.family_of(row.cell.settings)
+    same_family = [one for one in baselines if variants.family_of(one.cell.settings) is family] + controls
     # A baseline has no control if it already has the settings of the user's algorithm.
     labels = {one.cell.label for one in controls}
-    alike = [one for one in relatives if f"{one.cell.label}@{row.cell.label}" not in labels]
-    for rivals, why in ((relatives, "the best baseline of its class"), (alike, "the best one with its settings")):
-        if rivals and best(rivals, ranked).cell.label not in {claim.rival for claim in (claims[0], *claims[4:])}:
-            claims.append(_compare(standings, row, best(rivals, ranked), ranked, why))
+    same_settings = [one for one in same_family if f"{one.cell.label}@{row.cell.label}" not in labels]
+    for rivals, why in (
+        (same_family, "the best baseline of its class"),
+        (same_settings, "the best one with its settings"),
+    ):
+        if rivals and best(rivals, ranking_measure).cell.label not in {
+            claim.rival for claim in (claims[0], *claims[4:])
+        }:
+            claims.append(_compare(standings, row, best(rivals, ranking_measure), ranking_measure, why))
     return claims
 
 
 def _compare(standings: Standings, row: Standing, rival: Standing, by: str, why: str) -> Claim:
     ours, theirs = standings.costs(row, by), standings.costs(rival, by)
     # The rival may have reached the target at any step since its previous measurement.
-    soonest = [standings.arrival(result, by)[0] for result in rival.results] if by in AXES else theirs
-    ahead, maybe = sum(map(_is_ahead, ours, soonest)), sum(map(_is_ahead, ours, theirs))
+    soonest = [standings.work_to_target(result, by)[0] for result in rival.results] if by in AXES else theirs
+    ahead, maybe_ahead = sum(map(_is_ahead, ours, soonest)), sum(map(_is_ahead, ours, theirs))
 
     medians = " against ".join(standings.cost_text(statistics.median(costs), by) for costs in (ours, theirs))
     reason = f"ahead with {ahead} of {len(ours)} seeds"
-    outcome = HOLDS if ahead == len(ours) else OPEN if maybe else FAILS
-    if maybe > ahead:
-        reason += f"; with {maybe - ahead} more the measured points are too far apart (--points)"
+    outcome = HOLDS if ahead == len(ours) else OPEN if maybe_ahead else FAILS
+    if maybe_ahead > ahead:
+        reason += f"; with {maybe_ahead - ahead} more the measured points are too far apart (--points)"
     if outcome == FAILS and by in AXES and _curves(row) != _curves(rival):
-        earliest = [standings.arrival(result, by)[0] for result in row.results]
+        earliest = [standings.work_to_target(result, by)[0] for result in row.results]
         if any(map(_is_ahead, earliest, theirs)):
             outcome = OPEN
             reason = "but the measured points are too far apart (--points)"
@@ -137,50 +144,52 @@ def _compare(standings: Standings, row: Standing, rival: Standing, by: str, why:
         outcome = OPEN
         reason = "with one seed only"
     elif outcome != OPEN and ((row if outcome == HOLDS else rival).work or Work(0, 0, 0)).exceeds(
-        row.cell.budget, OVERDRAWN
+        row.cell.budget, BUDGET_TOLERANCE
     ):
         outcome = OPEN
         reason = "but one step of the better one exceeds the budget"
-    elif outcome == HOLDS and (shared := _shared(row) - _shared(rival)):
+    elif outcome == HOLDS and (shared := _shared_state(row) - _shared_state(rival)):
         outcome = OPEN
         reason = f"but its simulated workers share {min(shared)}, which real ones cannot"
 
     verb = "end"
-    rest = f"better than {rival.cell.label}"
+    comparison = f"better than {rival.cell.label}"
     if by in AXES:
         target = value_text(standings.metric, standings.target)
         verb = "reach"
-        rest = f"{target} {SOONER[by]} than {rival.cell.label}"
-    does = f"{verb}es" if verb == "reach" else f"{verb}s"
-    predicate = {HOLDS: does, FAILS: f"does not {verb}", OPEN: f"is not shown to {verb}"}[outcome]
+        comparison = f"{target} {AXIS_PHRASES[by]} than {rival.cell.label}"
+    third_person = f"{verb}es" if verb == "reach" else f"{verb}s"
+    predicate = {HOLDS: third_person, FAILS: f"does not {verb}", OPEN: f"is not shown to {verb}"}[outcome]
     measure = f"{text.word(standings.metric)}, {MEASURES[by if by in MEASURES else standings.measure]}"
-    sentence = f"{row.cell.label} {predicate} {rest} ({why}; {measure}): {medians}, {reason}."
-    return Claim(outcome, sentence, _terms(row, rival), rival.cell.label)
+    sentence = f"{row.cell.label} {predicate} {comparison} ({why}; {measure}): {medians}, {reason}."
+    return Claim(outcome, sentence, _conditions_text(row, rival), rival.cell.label)
 
 
-def _shared(row: Standing) -> set[str]:
+def _shared_state(row: Standing) -> set[str]:
     return {name for result in row.results for name in result.shared}
 
 
 def _is_ahead(cost: float, other: float) -> bool:
-    return cost < other and not math.isclose(cost, other, rel_tol=TIE)
+    return cost < other and not math.isclose(cost, other, rel_tol=TIE_TOLERANCE)
 
 
-def _terms(row: Standing, rival: Standing) -> str:
-    used = " against ".join(str(one.work or "no finished run") for one in (row, rival))
-    ours, theirs = ({"rate": one.cell.rate, **variants.of_algorithm(one.cell.settings)} for one in (row, rival))
+def _conditions_text(row: Standing, rival: Standing) -> str:
+    used = " against ".join(str(side.work or "no finished run") for side in (row, rival))
+    ours, theirs = (
+        {"rate": side.cell.rate, **variants.algorithm_settings(side.cell.settings)} for side in (row, rival)
+    )
     differences = [
         f"{key} {setting_text(ours[key])} against {setting_text(theirs[key])}"
         for key in ours
         if key in theirs and ours[key] != theirs[key]
     ]
-    for one, own, others in ((row, ours, theirs), (rival, theirs, ours)):
+    for side, side_settings, other_settings in ((row, ours, theirs), (rival, theirs, ours)):
         # A setting that only one side has is listed if it is specific to the algorithm, tuned or given, or the graph's
         # kind.
-        base = variants.family(one.cell.settings).__struct_fields__
-        for key in own:
-            if key not in others and (key.partition(".")[0] not in base or key in (*one.shown, "graph.kind")):
-                differences.append(f"{key} {setting_text(own[key])} in {one.cell.label}")
+        base = variants.family_of(side.cell.settings).__struct_fields__
+        for key in side_settings:
+            if key not in other_settings and (key.partition(".")[0] not in base or key in (*side.shown, "graph.kind")):
+                differences.append(f"{key} {setting_text(side_settings[key])} in {side.cell.label}")
     settings = f"Settings that differ: {', '.join(differences)}" if differences else "The settings are the same"
     return f"Budget: {row.cell.budget}. Used: {used}. {settings}."
 

@@ -16,8 +16,8 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.one_shot import OneShot
 
 TASKS = EXPERIMENTS / "arena"
-WORD = re.compile(r"(?:(?P<label>[^:=]+)=)?(?P<name>[^:=]+)(?::(?P<settings>.+))?")
-NEXT_SETTING = re.compile(r",\s*(?=[\w.]+=)")
+ENTRY_PATTERN = re.compile(r"(?:(?P<label>[^:=]+)=)?(?P<name>[^:=]+)(?::(?P<settings>.+))?")
+SETTING_SEPARATOR = re.compile(r",\s*(?=[\w.]+=)")
 
 
 class Contestant(NamedTuple):
@@ -44,7 +44,7 @@ def task_file(task: str) -> Path:
         raise UsageError(f"--task {task}: expected an experiment file, or one of {', '.join(tasks)}") from None
 
 
-def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> list[Contestant]:
+def parse_entries(words: Sequence[str], task: Path, overrides: Sequence[str]) -> list[Contestant]:
     """Collect the algorithms in the files and the named algorithms; add all baselines if none is named.
 
     Args:
@@ -53,56 +53,58 @@ def entries_of(words: Sequence[str], task: Path, overrides: Sequence[str]) -> li
     Raises:
         UsageError: a file, a name or a setting cannot be used.
     """
-    files = [word for word in words if word.endswith(".py")]
+    files = [arg for arg in words if arg.endswith(".py")]
     file_by_name = _files_by_algorithm(files)
     named = []
-    for word in dict.fromkeys(word for word in words if word not in files):
-        if (parts := WORD.fullmatch(word)) is None:
-            raise UsageError(f"{word!r}: expected a file.py, a name, or name:setting=value,setting=value")
-        settings = NEXT_SETTING.split(parts["settings"]) if parts["settings"] else []
-        named.append((parts["label"] or word, parts["name"], settings))
+    for arg in dict.fromkeys(arg for arg in words if arg not in files):
+        if (parts := ENTRY_PATTERN.fullmatch(arg)) is None:
+            raise UsageError(f"{arg!r}: expected a file.py, a name, or name:setting=value,setting=value")
+        settings = SETTING_SEPARATOR.split(parts["settings"]) if parts["settings"] else []
+        named.append((parts["label"] or arg, parts["name"], settings))
 
     mentioned = {algorithms.plain(name) for _, name, _ in named}
-    own_names = {algorithms.plain(name): file for name, file in file_by_name.items()}
-    wanted = [(name, name, list[str]()) for name in file_by_name if algorithms.plain(name) not in mentioned] + named
+    custom_files = {algorithms.plain(name): file for name, file in file_by_name.items()}
+    requested = [(name, name, list[str]()) for name in file_by_name if algorithms.plain(name) not in mentioned] + named
     # The networks, data, loss, metrics and optimiser of a file apply to the baselines too.
-    common = next((file for file in files if _has_parts(file) or _has_task(file)), None)
+    shared_code = next((file for file in files if _has_networks_or_data(file) or _has_task(file)), None)
     entries = []
-    for label, name, settings in wanted:
-        code = own_names.get(algorithms.plain(name), common)
-        entries.append(_entry(label, task, name, overrides, settings, code))
-    for name in (*algorithms.in_library(), "local") if mentioned <= own_names.keys() else ():
-        needs_gan = name != "local" and algorithms.of_library(name).mixes_generators
+    for label, name, settings in requested:
+        code = custom_files.get(algorithms.plain(name), shared_code)
+        entries.append(_build_entry(label, task, name, overrides, settings, code))
+    for name in (*algorithms.library_names(), "local") if mentioned <= custom_files.keys() else ():
+        needs_gan = name != "local" and algorithms.library_settings(name).mixes_generators
         if needs_gan and entries[0].settings.classifier is not None:
             continue
-        baseline = _entry(f"{name} (library)" if name in file_by_name else name, task, name, overrides, [], common)
+        baseline = _build_entry(
+            f"{name} (library)" if name in file_by_name else name, task, name, overrides, [], shared_code
+        )
         if not baseline.settings.mode.is_own:
             entries.append(baseline)
-    _check(entries, overrides)
+    _check_entries(entries, overrides)
     return entries
 
 
 def _files_by_algorithm(files: Sequence[str]) -> dict[str, str]:
     """The file of each algorithm, by its name."""
-    homes: dict[str, str] = {}
+    file_by_name: dict[str, str] = {}
     for file in files:
         names = code_option.algorithms_in(file)
-        if not names and not _has_parts(file):
+        if not names and not _has_networks_or_data(file):
             raise UsageError(f"{file} has no algorithm; python -m launch new --algorithm writes one to begin with")
-        if _has_parts(file) and len(files) > 1:
+        if _has_networks_or_data(file) and len(files) > 1:
             raise UsageError(f"{file} has networks or data, which all must share; put all algorithms into this file")
         for name in names:
-            if homes.setdefault(name, file) != file:
-                raise UsageError(f"{homes[name]} and {file} both have {name}; give one another name")
-    return homes
+            if file_by_name.setdefault(name, file) != file:
+                raise UsageError(f"{file_by_name[name]} and {file} both have {name}; give one another name")
+    return file_by_name
 
 
-def _has_parts(file: str) -> bool:
+def _has_networks_or_data(file: str) -> bool:
     return bool(code_option.overrides(file))
 
 
 def _has_task(file: str) -> bool:
-    return any(name in code_option.TASK for name in code_option.names_in(file))
+    return any(name in code_option.TASK for name in code_option.hooks_in(file))
 
 
 def _mode_key(override: str) -> str | None:
@@ -111,37 +113,37 @@ def _mode_key(override: str) -> str | None:
     return rest.partition(".")[0] if block == "mode" else None
 
 
-def _entry(
-    label: str, task: Path, name: str, overrides: Sequence[str], own: Sequence[str], code: str | None
+def _build_entry(
+    label: str, task: Path, name: str, overrides: Sequence[str], entry_settings: Sequence[str], code: str | None
 ) -> Contestant:
-    """Build one entry; the settings in `own` take precedence over `overrides`."""
+    """Build one entry; the settings in `entry_settings` take precedence over `overrides`."""
     mode = type(degan.settings.load(task, [f"mode.name={name}"], is_start=False, code=code).mode)
     if issubclass(mode, Cellular | OneShot):
         raise UsageError(
             f"{name} makes its result from a run's files, and is not simulated; use python -m launch sweep"
         )
     known = set(mode.__struct_fields__)
-    published = algorithms.own_defaults(mode)
+    paper_defaults = algorithms.overridden_defaults(mode)
     # Such an algorithm is defined by its graph.
-    known -= published & {"graph"}
-    chosen = [override for override in overrides if _mode_key(override) in (None, *known)]
-    chosen += [f"mode.{setting}" for setting in own]
-    given = tuple(one.partition("=")[0].strip().removeprefix("mode.") for one in chosen if _mode_key(one))
-    is_of_library = not mode.is_own and mode.__struct_config__.tag in algorithms.in_library()
-    starts_as_baselines = is_of_library or (mode.is_own and task.parent == TASKS)
-    if starts_as_baselines and issubclass(mode, Gossip) and "local_steps" not in published:
+    known -= paper_defaults & {"graph"}
+    applied = [override for override in overrides if _mode_key(override) in (None, *known)]
+    applied += [f"mode.{setting}" for setting in entry_settings]
+    given = tuple(one.partition("=")[0].strip().removeprefix("mode.") for one in applied if _mode_key(one))
+    is_builtin = not mode.is_own and mode.__struct_config__.tag in algorithms.library_names()
+    starts_as_baselines = is_builtin or (mode.is_own and task.parent == TASKS)
+    if starts_as_baselines and issubclass(mode, Gossip) and "local_steps" not in paper_defaults:
         # The papers on graphs exchange after every step. A built-in task must not handicap the user's algorithm.
-        chosen.insert(0, "mode.local_steps=1")
+        applied.insert(0, "mode.local_steps=1")
     if (
-        "fraction" in known - published
+        "fraction" in known - paper_defaults
         and "fraction" not in degan.settings.load(task, is_start=False).mode.__struct_fields__
     ):
         # All workers train in each round, as they do on a graph.
-        chosen.insert(0, "mode.fraction=1")
-    return Contestant(label, degan.settings.load(task, [f"mode.name={name}", *chosen], code=code), code, given)
+        applied.insert(0, "mode.fraction=1")
+    return Contestant(label, degan.settings.load(task, [f"mode.name={name}", *applied], code=code), code, given)
 
 
-def _check(entries: Sequence[Contestant], overrides: Sequence[str]) -> None:
+def _check_entries(entries: Sequence[Contestant], overrides: Sequence[str]) -> None:
     known = {key for entry in entries for key in entry.settings.mode.__struct_fields__}
     for key in map(_mode_key, overrides):
         if key is not None and key not in known | {"graph"}:

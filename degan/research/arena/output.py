@@ -13,11 +13,11 @@ from markupsafe import Markup
 
 from degan.reports import svg, text
 from degan.reports.blocks import Block, Cell, Code, Figure, Grid, Heading, Row, Table
-from degan.reports.page import page_of, write_page
+from degan.reports.page import render_page, write_page
 from degan.research.arena import tables
 from degan.research.arena.budget import AXES
 from degan.research.arena.cells import AVERAGED, MEAN, MEASURES, OWN, WORST, Point
-from degan.research.arena.claims import FAILS, HOLDS, OPEN, TIE, claims_of
+from degan.research.arena.claims import FAILS, HOLDS, OPEN, TIE_TOLERANCE, evaluate_claims
 from degan.research.arena.standings import Standing, Standings
 from degan.storage.runs.metrics import kind_of, plain
 from degan.utils.atomic import write_atomically
@@ -27,14 +27,14 @@ AXIS_TITLES = {"batches": "batches of a worker", "received_bytes": "bytes to a w
 # The columns of the ranking metric; the column of the mean is named after the metric. Other metrics add their name as a
 # prefix.
 COLUMNS = {WORST: "worst_worker", AVERAGED: "averaged_model", OWN: "own_data"}
-ESCAPES = str.maketrans(
+LATEX_ESCAPES = str.maketrans(
     {sign: f"\\{sign}" for sign in "%&#_${}"}
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "µ": r"$\mu$", "–": "--"}
     | {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}", "[": "{[}", "]": "{]}"}
 )
 # A chart whose values span this factor has a logarithmic axis.
-LOG_FROM = 10
-IN_MARKDOWN = str.maketrans({sign: f"\\{sign}" for sign in "\\|<`["})
+LOG_SCALE_MIN_RATIO = 10
+MARKDOWN_ESCAPES = str.maketrans({sign: f"\\{sign}" for sign in "\\|<`["})
 
 
 def write(folder: Path, standings: Standings, command: str) -> None:
@@ -47,15 +47,19 @@ def write(folder: Path, standings: Standings, command: str) -> None:
 
 def _markdown(standings: Standings) -> str:
     lines = [tables.caption(standings), ""]
-    for head, *rows in (tables.scores(standings), tables.costs(standings), tables.others(standings)):
+    for head, *rows in (
+        tables.score_table(standings),
+        tables.cost_table(standings),
+        tables.other_metrics_table(standings),
+    ):
         for row in (head, ["---"] * len(head), *rows):
-            lines.append(f"| {' | '.join(cell.translate(IN_MARKDOWN) for cell in row)} |")
+            lines.append(f"| {' | '.join(cell.translate(MARKDOWN_ESCAPES) for cell in row)} |")
         lines.append("")
-    return "\n".join([*lines, *(f"* {line.translate(IN_MARKDOWN)}" for line in tables.sentences(standings)), ""])
+    return "\n".join([*lines, *(f"* {line.translate(MARKDOWN_ESCAPES)}" for line in tables.sentences(standings)), ""])
 
 
 def _csv(standings: Standings) -> str:
-    rows = tables.shown(standings)
+    rows = tables.visible_rows(standings)
     fixed = ["algorithm", "rate", "seed", *AXES, "workers"]
     scores = {}
     for metric in dict.fromkeys([standings.metric, *tables.metric_names(rows)]):
@@ -63,19 +67,19 @@ def _csv(standings: Standings) -> str:
         for measure in standings.measures:
             prefix = "" if metric == standings.metric else f"{name}_"
             scores[name if measure == MEAN else prefix + COLUMNS[measure]] = measure, metric
-    taken = {*fixed, *scores, "step", "settings"}
+    used_columns = {*fixed, *scores, "step", "settings"}
     notes: dict[str, str] = {}
     for name in (names := tables.note_names(rows)):
         column = name
-        while column in taken or column in notes or (column != name and column in names):
+        while column in used_columns or column in notes or (column != name and column in names):
             column = f"note_{column}"
         notes[column] = name
 
     content = io.StringIO()
     writer = csv.writer(content, lineterminator="\n")
-    writer.writerow(map(_as_text, [*fixed, *scores, *notes, "step", "settings"]))
+    writer.writerow(map(_escape_formula, [*fixed, *scores, *notes, "step", "settings"]))
     for row in rows:
-        label = _as_text(row.cell.label)
+        label = _escape_formula(row.cell.label)
         settings = tables.settings_text(row)
         for seed, result in enumerate(row.results, start=row.cell.settings.seed):
             for point in result.points:
@@ -88,7 +92,7 @@ def _csv(standings: Standings) -> str:
     return content.getvalue()
 
 
-def _as_text(cell: str) -> str:
+def _escape_formula(cell: str) -> str:
     """Escape a cell, so that no spreadsheet reads it as a formula."""
     return f"'{cell}" if cell.startswith(("=", "+", "-", "@", "\t", "\r")) else cell
 
@@ -96,11 +100,11 @@ def _as_text(cell: str) -> str:
 def _latex(standings: Standings) -> str:
     lines = [r"% Needs \usepackage{booktabs,graphicx}."]
     captions = " ".join([tables.caption(standings), *tables.remarks(standings)]), "The work of the same runs."
-    for cells, caption in zip((tables.scores(standings), tables.costs(standings)), captions, strict=True):
-        head, *rows = (" & ".join(cell.translate(ESCAPES) for cell in row) + r" \\" for row in cells)
+    for cells, caption in zip((tables.score_table(standings), tables.cost_table(standings)), captions, strict=True):
+        head, *rows = (" & ".join(cell.translate(LATEX_ESCAPES) for cell in row) + r" \\" for row in cells)
         lines += [
             r"\begin{table}",
-            rf"\caption{{{caption.translate(ESCAPES)}}}",
+            rf"\caption{{{caption.translate(LATEX_ESCAPES)}}}",
             r"\resizebox{\linewidth}{!}{%",
             rf"\begin{{tabular}}{{l{'r' * (len(cells[0]) - 1)}}}",
             r"\toprule",
@@ -119,7 +123,7 @@ def _chart(
     axis: str,
     title: str,
     value_of: Callable[[Point], float | None],
-    is_share: bool = False,
+    is_fraction: bool = False,
     target: float | None = None,
 ) -> Markup:
     """Chart the median and the range over the seeds, for each row that has the value."""
@@ -128,11 +132,11 @@ def _chart(
         curve, band = [], []
         # Under a budget of time the runs of an entry may differ in length.
         for points in zip(*(result.points for result in row.results), strict=False):
-            place = statistics.median(getattr(point.work, axis) for point in points)
+            x = statistics.median(getattr(point.work, axis) for point in points)
             values = [value for value in map(value_of, points) if value is not None and math.isfinite(value)]
-            if len(values) == len(points) and place > 0:
-                curve.append((place, statistics.median(values)))
-                band.append((place, min(values), max(values)))
+            if len(values) == len(points) and x > 0:
+                curve.append((x, statistics.median(values)))
+                band.append((x, min(values), max(values)))
         curves.append((index, row.cell.label, curve))
         if band:
             bands.append((index, band))
@@ -141,11 +145,11 @@ def _chart(
         curves,
         x_label=AXIS_TITLES[axis],
         x_text=AXES[axis][1],
-        y_text=text.percent if is_share else text.short,
+        y_text=text.percent if is_fraction else text.short,
         describe=title,
         areas=bands,
         floor=target,
-        log=not is_share and max(medians, default=0) > LOG_FROM * min(medians, default=0),
+        log=not is_fraction and max(medians, default=0) > LOG_SCALE_MIN_RATIO * min(medians, default=0),
         log_x=axis == "received_bytes",
     )
 
@@ -153,8 +157,8 @@ def _chart(
 def _score_figure(standings: Standings, rows: Sequence[Standing], axis: str, measure: str, metric: str) -> Figure:
     title = f"{text.title(metric)}, {MEASURES[measure]}, over {AXES[axis][0]}"
     target = standings.target if (measure, metric) == (standings.measure, standings.metric) else None
-    is_share = kind_of(metric).unit == "share"
-    return Figure(title, _chart(rows, axis, title, lambda point: point.score(measure, metric), is_share, target))
+    is_fraction = kind_of(metric).unit == "share"
+    return Figure(title, _chart(rows, axis, title, lambda point: point.score(measure, metric), is_fraction, target))
 
 
 def _note_figure(rows: Sequence[Standing], name: str) -> Figure:
@@ -170,34 +174,34 @@ def _table(rows: Sequence[Standing], lines: tables.Lines) -> Table:
 
 
 def _page(standings: Standings, command: str) -> str:
-    rows = tables.shown(standings)
-    ranked = standings.measure
+    rows = tables.visible_rows(standings)
+    ranking = standings.measure
     metric = standings.metric
     blocks: list[Block] = [
-        Grid([_score_figure(standings, rows, axis, ranked, metric) for axis in AXES], "arena"),
+        Grid([_score_figure(standings, rows, axis, ranking, metric) for axis in AXES], "arena"),
         "Line: median of the seeds. Band: their range. Level line: the target. Point at a row to see its curves.",
-        _table(rows, tables.scores(standings)),
+        _table(rows, tables.score_table(standings)),
         *tables.remarks(standings),
     ]
-    if claims := sorted(claims_of(standings), key=lambda claim: (HOLDS, OPEN, FAILS).index(claim.outcome)):
+    if claims := sorted(evaluate_claims(standings), key=lambda claim: (HOLDS, OPEN, FAILS).index(claim.outcome)):
         lines: list[Row] = [
             [Cell(claim.outcome, is_strong=claim.outcome == HOLDS), f"{claim.sentence} {claim.terms}"]
             for claim in claims
         ]
-        meaning = f"A claim holds where its algorithm is ahead by more than {TIE:.1%} with every seed."
+        meaning = f"A claim holds where its algorithm is ahead by more than {TIE_TOLERANCE:.1%} with every seed."
         blocks += [Heading("Claims"), Table([], lines), f"{meaning} This is about this task; the papers have others."]
 
-    figures = [_score_figure(standings, rows, "batches", one, metric) for one in standings.measures if one != ranked]
+    figures = [_score_figure(standings, rows, "batches", one, metric) for one in standings.measures if one != ranking]
     figures += [
-        _score_figure(standings, rows, "batches", ranked, one) for one in tables.metric_names(rows) if one != metric
+        _score_figure(standings, rows, "batches", ranking, one) for one in tables.metric_names(rows) if one != metric
     ]
     figures += [_note_figure(rows, name) for name in tables.note_names(rows)]
     blocks += [
         Heading("Work"),
-        _table(rows, tables.costs(standings)),
+        _table(rows, tables.cost_table(standings)),
         Heading("Other measures, metrics and notes"),
-        _table(rows, tables.others(standings)),
+        _table(rows, tables.other_metrics_table(standings)),
         Grid([figure for figure in figures if figure.chart], "arena"),
     ]
     title = f"Arena: {rows[0].cell.settings.name.removeprefix('arena-')}"
-    return page_of(title, tables.caption(standings), "degan arena", [*blocks, Heading("Command"), Code(command)])
+    return render_page(title, tables.caption(standings), "degan arena", [*blocks, Heading("Command"), Code(command)])

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from degan.errors import UsageError
 from degan.utils import forking
-from degan.utils.console import as_line
+from degan.utils.console import format_os_error
 
 COMMAND = "degan arena"
 
@@ -39,13 +39,13 @@ class Job(NamedTuple):
     is_trial: bool = False
 
 
-def in_forks(work: Callable[[Job], None], jobs: Sequence[Job], at_once: int) -> Iterator[Job]:
+def run_in_forks(work: Callable[[Job], None], jobs: Sequence[Job], at_once: int) -> Iterator[Job]:
     """Do each job in a fork; yields it when it is done. Raises the UsageError of the first job that fails."""
     return _distribute(lambda end: forking.fork(lambda: serve(end, work)), jobs, at_once, is_reused=False)
 
 
-def in_new_processes(words: Sequence[str], jobs: Sequence[Job], at_once: int) -> Iterator[Job]:
-    """Like `in_forks`, in new processes that build the contest from its command line."""
+def run_in_new_processes(words: Sequence[str], jobs: Sequence[Job], at_once: int) -> Iterator[Job]:
+    """Like `run_in_forks`, in new processes that build the contest from its command line."""
 
     def start(end: Connection) -> int:
         os.set_inheritable(end.fileno(), True)
@@ -62,18 +62,18 @@ def serve(connection: Connection, work: Callable[[Job], None]) -> int:
     try:
         while True:
             job = Job(*json.loads(connection.recv_bytes()))
-            connection.send_bytes(_error_of(work, job).encode(errors="replace"))
+            connection.send_bytes(_run_job(work, job).encode(errors="replace"))
     except (EOFError, ConnectionError):
         return 0
 
 
-def _error_of(work: Callable[[Job], None], job: Job) -> str:
+def _run_job(work: Callable[[Job], None], job: Job) -> str:
     try:
         work(job)
     except UsageError as refusal:
         return str(refusal)
     except OSError as failure:
-        return as_line(failure)
+        return format_os_error(failure)
     finally:
         # The parent kills this process after the answer, and user code may have printed.
         with contextlib.suppress(OSError):
@@ -82,14 +82,14 @@ def _error_of(work: Callable[[Job], None], job: Job) -> str:
 
 
 def _distribute(
-    start: Callable[[Connection], int], jobs: Sequence[Job], at_once: int, is_reused: bool
+    start: Callable[[Connection], int], jobs: Sequence[Job], parallel: int, is_reused: bool
 ) -> Iterator[Job]:
-    """Keep `at_once` processes busy.
+    """Keep `parallel` processes busy.
 
     Args:
         start: starts a process that serves a connection, and returns its pid.
     """
-    waiting = list(jobs)
+    pending = list(jobs)
     pids: dict[Any, int] = {}
     running: dict[Any, Job] = {}
 
@@ -100,20 +100,20 @@ def _distribute(
         connection.close()
 
     try:
-        while waiting or running:
-            while waiting and len(running) < at_once:
+        while pending or running:
+            while pending and len(running) < parallel:
                 connection = next((one for one in pids if one not in running), None)
                 if connection is None:
-                    connection, theirs = Pipe()
-                    with theirs:
-                        pids[connection] = start(theirs)
-                running[connection] = waiting.pop(0)
+                    connection, child_end = Pipe()
+                    with child_end:
+                        pids[connection] = start(child_end)
+                running[connection] = pending.pop(0)
                 # A dead process is detected when its answer is read.
                 with contextlib.suppress(ConnectionError):
                     connection.send_bytes(json.dumps(running[connection]).encode())
             for connection in wait(list(running)):
-                _check(connection)
-                if not is_reused or not waiting:
+                _receive_result(connection)
+                if not is_reused or not pending:
                     end(connection)
                 yield running.pop(connection)
     finally:
@@ -121,7 +121,7 @@ def _distribute(
             end(connection)
 
 
-def _check(connection: Any) -> None:
+def _receive_result(connection: Any) -> None:
     try:
         error = connection.recv_bytes().decode()
     except (EOFError, ConnectionError):

@@ -32,7 +32,7 @@ from degan import HOME
 MAX_HASHED_BYTES = 64 * 1024**2
 PACKAGES = "degan", "peers"
 # Folders whose files either affect no result or are covered by version numbers.
-FOREIGN: tuple[str | Path, ...] = (
+IGNORED_FOLDERS: tuple[str | Path, ...] = (
     *(HOME / name for name in (*PACKAGES, "launch", "config")),
     *(Path(sys.prefix, "lib"), Path(sys.base_prefix, "lib")),
     *site.getsitepackages(),
@@ -44,28 +44,30 @@ NOT_RECORDED = HOME / "degan" / "data", *(Path(torch.__file__).with_name(name) f
 
 
 @functools.cache
-def of_degan() -> str:
+def degan_digest() -> str:
     """The digest of degan's source, whatever its version says, and of the versions of its libraries."""
     files = [file for package in PACKAGES for file in sorted((HOME / package).rglob("*.py"))]
     versions = sys.version_info[:2], torch.__version__, np.__version__
     return _digest([repr(versions), *map(_file_digest, files)])
 
 
-def of_code(files: Iterable[Path]) -> str:
+def code_digest(files: Iterable[Path]) -> str:
     """The digest of some files, and of the installed packages and the environment variables that these name."""
     parts = []
     for file in sorted(files):
         parts += [file.name, _file_digest(file)]
-        nodes = _nodes(file)
-        words = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-        parts += [f"{word}={os.environ[word]}" for word in sorted(words & os.environ.keys())]
+        nodes = _ast_nodes(file)
+        strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+        parts += [f"{string}={os.environ[string]}" for string in sorted(strings & os.environ.keys())]
         # Installing another version writes these files again.
-        installed = [one for name in _imported(nodes) for one in _module_paths(name, file) if not is_local(one)]
-        parts += [_stamp(one) for one in installed if "site-packages" in one.parts or "dist-packages" in one.parts]
+        installed = [one for name in _imported_names(nodes) for one in _module_paths(name, file) if not is_local(one)]
+        parts += [
+            _stat_signature(one) for one in installed if "site-packages" in one.parts or "dist-packages" in one.parts
+        ]
     return _digest(parts)
 
 
-def of_weights(networks: Iterable[torch.nn.Module]) -> str:
+def weights_digest(networks: Iterable[torch.nn.Module]) -> str:
     """The digest of the initial weights, wherever they were loaded from."""
     digest = hashlib.sha256()
     for network in networks:
@@ -82,15 +84,15 @@ def with_imports(files: Iterable[Path]) -> set[Path]:
         if (file := pending.pop()) in visited:
             continue
         visited.add(file)
-        for name in _imported(_nodes(file)):
-            for place in filter(is_local, _module_paths(name, file)):
-                pending += place.rglob("*.py") if place.is_dir() else [place]
+        for name in _imported_names(_ast_nodes(file)):
+            for location in filter(is_local, _module_paths(name, file)):
+                pending += location.rglob("*.py") if location.is_dir() else [location]
     return visited
 
 
 def is_local(path: Path) -> bool:
     """Whether a file is neither degan's, nor an installed package's, nor the system's."""
-    return not any(path.is_relative_to(place) for place in _foreign())
+    return not any(path.is_relative_to(location) for location in _ignored_folders())
 
 
 @contextlib.contextmanager
@@ -117,7 +119,7 @@ def recording(files: set[Path], by: Collection[Path] | None = None) -> Iterator[
             name = importlib.util.source_from_cache(name) if name.endswith(".pyc") else name
         if is_local(path := Path(name).resolve()) and path.is_file():
             files.add(path)
-            recorded().add(path)
+            recorded_files().add(path)
 
 
 def _is_called_by(files: Collection[Path]) -> bool:
@@ -137,19 +139,19 @@ def written_since(files: Iterable[Path], time_ns: int) -> list[Path]:
     return sorted(file for file in files if file.exists() and time_ns <= file.stat().st_mtime_ns <= time.time_ns())
 
 
-def as_text(file: Path) -> str:
+def encode_path(file: Path) -> str:
     """Percent-encode a path for JSON, because it may not be valid UTF-8."""
     return urllib.parse.quote(os.fsencode(file))
 
 
 def are_unchanged(digests: Mapping[str, str]) -> bool:
-    """Whether the files still have these `of_code` digests; the keys are paths encoded by `as_text`."""
+    """Whether the files still have these `code_digest` digests; the keys are paths encoded by `encode_path`."""
     files = {name: Path(os.fsdecode(urllib.parse.unquote_to_bytes(name))) for name in digests}
-    return all(of_code([files[name]]) == digest for name, digest in digests.items())
+    return all(code_digest([files[name]]) == digest for name, digest in digests.items())
 
 
 @functools.cache
-def recorded() -> set[Path]:
+def recorded_files() -> set[Path]:
     """All files that `recording` has seen in this process."""
     return set()
 
@@ -171,11 +173,11 @@ def _recorders() -> list[Callable[[str], None]]:
 
 
 @functools.cache
-def _foreign() -> list[Path]:
-    return [Path(place).resolve() for place in FOREIGN]
+def _ignored_folders() -> list[Path]:
+    return [Path(location).resolve() for location in IGNORED_FOLDERS]
 
 
-def _nodes(file: Path) -> list[ast.AST]:
+def _ast_nodes(file: Path) -> list[ast.AST]:
     """All AST nodes of a Python file; empty for any other file."""
     try:
         return list(ast.walk(ast.parse(file.read_bytes()))) if file.suffix == ".py" else []
@@ -183,7 +185,7 @@ def _nodes(file: Path) -> list[ast.AST]:
         return []
 
 
-def _imported(nodes: list[ast.AST]) -> list[str]:
+def _imported_names(nodes: list[ast.AST]) -> list[str]:
     """The top-level names of absolute imports. Relative imports stay in a package, which is hashed entirely."""
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     names += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom) and not node.level]
@@ -199,19 +201,19 @@ def _module_paths(name: str, importer: Path) -> list[Path]:
             spec = importlib.util.find_spec(name) or spec
     if spec is None:
         return []
-    places = spec.submodule_search_locations or ([spec.origin] if spec.has_location and spec.origin else [])
-    return [Path(place).resolve() for place in places]
+    locations = spec.submodule_search_locations or ([spec.origin] if spec.has_location and spec.origin else [])
+    return [Path(location).resolve() for location in locations]
 
 
 def _file_digest(file: Path) -> str:
     try:
         is_large = file.stat().st_size > MAX_HASHED_BYTES
-        return _stamp(file) if is_large else hashlib.sha256(file.read_bytes()).hexdigest()
+        return _stat_signature(file) if is_large else hashlib.sha256(file.read_bytes()).hexdigest()
     except OSError:
         return ""
 
 
-def _stamp(path: Path) -> str:
+def _stat_signature(path: Path) -> str:
     # The modification time of a folder changes with its `__pycache__`.
     file = path / "__init__.py" if path.is_dir() else path
     return f"{path.name} {file.stat().st_size} {file.stat().st_mtime_ns}" if file.exists() else path.name

@@ -19,12 +19,12 @@ import numpy as np
 
 from degan.data.base import Source
 from degan.errors import DivergedError, UsageError
-from degan.metrics.evaluators import evaluator_of
-from degan.metrics.metric import deciding
+from degan.metrics.evaluators import create_evaluator
+from degan.metrics.metric import primary_metric
 from degan.research.arena import provenance, variants, world
 from degan.research.arena.cells import VALIDATION, ArenaCell, CellResult, Point
-from degan.research.arena.scores import Scorer, metrics_of
-from degan.research.arena.world.custom_state import CustomState, import_again, modules_of
+from degan.research.arena.scores import Scorer, compute_metrics
+from degan.research.arena.world.custom_state import CustomState, modules_of, reload_modules
 from degan.research.arena.world.workers import OverBudget, World, printable
 from degan.runtime.task_check import check_task
 from degan.settings import Experiment
@@ -34,7 +34,7 @@ from degan.training.device import pick_device
 from degan.training.learner import GradientLearner
 
 # How many workers' own models are measured; a GAN's metric costs far more.
-MEASURED, GAN_MEASURED = 16, 2
+MEASURED_WORKERS, GAN_MEASURED_WORKERS = 16, 2
 # The reruns are limited: failures occur at fractions of a run, so a shorter run may exceed its time again, and `OnEnd`
 # sends the same bytes at any length.
 MAX_ATTEMPTS = 4
@@ -55,8 +55,8 @@ class Simulator:
         self._source = source
         self._has_utility = UTILITY.setting in settings.run.metrics
         self.device = pick_device(settings.device, 0)
-        self._evaluator = evaluator_of(settings, None, self.device, source, valid)
-        self._measured = GAN_MEASURED if settings.classifier is None else MEASURED
+        self._evaluator = create_evaluator(settings, None, self.device, source, valid)
+        self._measured_workers = GAN_MEASURED_WORKERS if settings.classifier is None else MEASURED_WORKERS
         self.learner = build.on_cpu(settings, source)
         # Per `--code`, the digests of the files that any run has opened: a later run may use them from memory.
         self._reads: dict[str | None, dict[Path, str]] = defaultdict(dict)
@@ -66,28 +66,28 @@ class Simulator:
         """The name of the ranking metric. On first use the evaluator reads test data, and may train a classifier."""
         if self._has_utility:
             return UTILITY.key
-        metric = deciding(metrics_of(self.learner, self._evaluator))
+        metric = primary_metric(compute_metrics(self.learner, self._evaluator))
         assert metric is not None, "each kind of learner has such a metric"
         return metric.name
 
     def run(self, cell: ArenaCell, files: Collection[Path]) -> CellResult:
         """Simulate a cell whose code is already loaded and depends on `files`. Raises UsageError."""
         if not files:
-            return self._within_budget(cell, files)
+            return self._run_within_budget(cell, files)
         reads = self._reads[cell.code]
         began_ns = time.time_ns()
         while True:
-            known = modules_of({*files, *reads})
+            imported = modules_of({*files, *reads})
             opened = set[Path]()
             with provenance.recording(opened, by=files):
-                result = self._within_budget(cell, {*files, *reads})
+                result = self._run_within_budget(cell, {*files, *reads})
             for file in provenance.with_imports(opened) - reads.keys():
-                reads[file] = provenance.of_code([file])
-            late = [module for name, module in modules_of({*files, *reads}).items() if name not in known]
-            if not late:
+                reads[file] = provenance.code_digest([file])
+            late_imports = [module for name, module in modules_of({*files, *reads}).items() if name not in imported]
+            if not late_imports:
                 break
             # All workers have shared a module that one of them imported during the run.
-            import_again(late)
+            reload_modules(late_imports)
 
         written = provenance.written_since(opened, began_ns)
         shared = [printable(file.name) for file in written]
@@ -98,10 +98,10 @@ class Simulator:
                 "during the run. All simulated workers share files, unlike real ones, and no bytes are counted for it"
             )
         # A result is never reused if a file that it read changed during the run.
-        digests = {provenance.as_text(file): "" if file in written else digest for file, digest in reads.items()}
+        digests = {provenance.encode_path(file): "" if file in written else digest for file, digest in reads.items()}
         return msgspec.structs.replace(result, remarks=remarks, shared=result.shared + shared, reads=digests)
 
-    def _within_budget(self, cell: ArenaCell, files: Collection[Path]) -> CellResult:
+    def _run_within_budget(self, cell: ArenaCell, files: Collection[Path]) -> CellResult:
         steps = cell.settings.run.steps
         metric = self.metric
         has_costly_end = False
@@ -110,8 +110,8 @@ class Simulator:
             gc.collect()
             custom = CustomState(files)
             try:
-                with custom.untouched():
-                    result = self._play(cell, steps, files)
+                with custom.isolated():
+                    result = self._simulate(cell, steps, files)
             except OverBudget as over:
                 # If the last step exceeds the budget again, finishing has an extra cost, as in `OnEnd.finish`.
                 is_last = over.step == steps
@@ -123,18 +123,18 @@ class Simulator:
                 return result
         return CellResult(metric, [], "no result within the budget")
 
-    def _play(self, cell: ArenaCell, steps: int, files: Collection[Path]) -> CellResult:
+    def _simulate(self, cell: ArenaCell, steps: int, files: Collection[Path]) -> CellResult:
         settings = variants.with_steps(cell.settings, steps)
         periods = {"evaluate_every": math.ceil(steps / cell.points), "snapshot_every": 0, "checkpoint_every": 0}
         settings = msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, **periods))
         simulated = World(settings, self._source, cell.conditions, cell.budget, files)
-        with CustomState(files, simulated.learner.modules.values()).untouched():
+        with CustomState(files, simulated.learner.modules.values()).isolated():
             check_task(simulated.learner, simulated.workers[0].shard, self._evaluator)
 
         def another_learner() -> GradientLearner:
             return build.of_source(settings, self._source, 0, self.device)
 
-        scorer = Scorer(simulated, self._evaluator, self._measured, another_learner)
+        scorer = Scorer(simulated, self._evaluator, self._measured_workers, another_learner)
         simulated.look = scorer.look
         failure = ""
         with np.errstate(all="ignore"):
@@ -150,9 +150,16 @@ class Simulator:
             for step, measures in scores.items()
         }
         points = [
-            Point(moment.step, moment.work, moment.workers, scores[moment.step], {**moment.notes}, valid[moment.step])
-            for moment in simulated.moments()
-            if moment.step in scores
+            Point(
+                summary.step,
+                summary.work,
+                summary.workers,
+                scores[summary.step],
+                {**summary.notes},
+                valid[summary.step],
+            )
+            for summary in simulated.moments()
+            if summary.step in scores
         ]
         if not failure and (not points or points[-1].step < steps):
             failure = "lost all of its leaders or workers"

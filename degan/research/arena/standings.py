@@ -13,7 +13,7 @@ from degan.research.arena.cells import MEASURES, ArenaCell, CellResult
 from degan.storage.runs.metrics import is_lower_better, kind_of
 
 # The default target is this fraction short of the median algorithm's final value.
-SHORT_OF = 0.1
+TARGET_MARGIN = 0.1
 
 
 def sign(metric: str) -> int:
@@ -21,17 +21,17 @@ def sign(metric: str) -> int:
     return 1 if is_lower_better(metric) else -1
 
 
-def final(result: CellResult, measure: str) -> float:
+def final_cost(result: CellResult, measure: str) -> float:
     """The cost of a run's last value by one of `MEASURES`."""
     if result.failure or not math.isfinite(value := result.points[-1].score(measure, result.metric)):
         return math.inf
     return sign(result.metric) * value
 
 
-def tuned(result: CellResult, measure: str) -> float:
-    """The cost of a trial: on the validation set, or `final` if there is no validation set."""
+def tuning_cost(result: CellResult, measure: str) -> float:
+    """The cost of a trial: on the validation set, or `final_cost` if there is no validation set."""
     if result.failure or measure not in result.points[-1].valid:
-        return final(result, measure)
+        return final_cost(result, measure)
     cost = result.points[-1].valid[measure]
     return math.inf if cost is None else cost
 
@@ -67,8 +67,8 @@ class Standing(NamedTuple):
     @property
     def work(self) -> Work | None:
         """The median of the work that its finished runs have done."""
-        ends = [result.points[-1].work for result in self.results if not result.failure]
-        return Work(*map(statistics.median, zip(*ends, strict=True))) if ends else None
+        finals = [result.points[-1].work for result in self.results if not result.failure]
+        return Work(*map(statistics.median, zip(*finals, strict=True))) if finals else None
 
 
 class Standings:
@@ -90,17 +90,17 @@ class Standings:
         self.measures = [name for name in MEASURES if name in scored or name == measure]
         medians = {row.cell.label: statistics.median(self.costs(row, measure)) for row in rows}
         self.rows = sorted(rows, key=lambda row: medians[row.cell.label])
-        ends = [medians[row.cell.label] for row in rows if not row.control_of]
-        middle = statistics.median_high([cost for cost in ends if math.isfinite(cost)] or [0.0])
-        self.target = float(f"{self.sign * (middle + SHORT_OF * abs(middle)):.2g}") if target is None else target
+        finals = [medians[row.cell.label] for row in rows if not row.control_of]
+        median = statistics.median_high([cost for cost in finals if math.isfinite(cost)] or [0.0])
+        self.target = float(f"{self.sign * (median + TARGET_MARGIN * abs(median)):.2g}") if target is None else target
 
     def costs(self, row: Standing, by: str) -> list[float]:
         """By seed: the last value's cost for one of `MEASURES`; for one of `AXES` the work to reach the target."""
         if by in MEASURES:
-            return [final(result, by) for result in row.results]
-        return [self.arrival(result, by)[1] for result in row.results]
+            return [final_cost(result, by) for result in row.results]
+        return [self.work_to_target(result, by)[1] for result in row.results]
 
-    def arrival(self, result: CellResult, axis: str) -> tuple[float, float]:
+    def work_to_target(self, result: CellResult, axis: str) -> tuple[float, float]:
         """Bound the work to reach the target: from one step after the last point that misses it, to the next point."""
         step, before = 0, 0.0
         for point in result.points:
@@ -118,7 +118,7 @@ class Standings:
 
     def spread(self, costs: Sequence[float], by: str) -> str:
         """The median of the seeds, with their range if they differ."""
-        middle, best, worst = (self.cost_text(of(costs), by) for of in (statistics.median, min, max))
+        median, best, worst = (self.cost_text(aggregate(costs), by) for aggregate in (statistics.median, min, max))
         if best == worst:
-            return middle
-        return f"{middle} ({worst} to {best})" if by in MEASURES and self.sign < 0 else f"{middle} ({best} to {worst})"
+            return median
+        return f"{median} ({worst} to {best})" if by in MEASURES and self.sign < 0 else f"{median} ({best} to {worst})"

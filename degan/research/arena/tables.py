@@ -10,67 +10,69 @@ from degan.reports import text
 from degan.research.arena import variants
 from degan.research.arena.budget import AXES
 from degan.research.arena.cells import MEASURES, Point
-from degan.research.arena.claims import claims_of, original_of, setting_text
+from degan.research.arena.claims import evaluate_claims, identical_baseline, setting_text
 from degan.research.arena.standings import Standing, Standings, value_text
 from degan.settings.graph import kind_of
 
-# The header, and then a line for each row of `shown`.
+# The header, and then a line for each row of `visible_rows`.
 Lines = list[list[str]]
 
 
-def shown(standings: Standings) -> list[Standing]:
+def visible_rows(standings: Standings) -> list[Standing]:
     """The entries, and the controls that a claim or a remark names."""
-    named = {claim.rival for claim in claims_of(standings)} | {one.cell.label for _, one in _copies(standings)}
+    named = {claim.rival for claim in evaluate_claims(standings)} | {
+        one.cell.label for _, one in _identical_pairs(standings)
+    }
     return [row for row in standings.rows if not row.control_of or row.cell.label in named]
 
 
-def scores(standings: Standings) -> Lines:
+def score_table(standings: Standings) -> Lines:
     """The ranking metric, by each measure."""
     lines = [["algorithm", "rate", *(MEASURES[measure] for measure in standings.measures), "settings"]]
-    for row in shown(standings):
+    for row in visible_rows(standings):
         spreads = [standings.spread(standings.costs(row, measure), measure) for measure in standings.measures]
-        lines.append([row.cell.label, _rate(row), *spreads, settings_text(row)])
+        lines.append([row.cell.label, _rate_text(row), *spreads, settings_text(row)])
     return lines
 
 
-def costs(standings: Standings) -> Lines:
+def cost_table(standings: Standings) -> Lines:
     """The work of a whole run, and the work to reach the target."""
     target = value_text(standings.metric, standings.target)
-    words = [word for word, _ in AXES.values()]
-    lines = [["algorithm", "trials", *words, *(f"{word} to {target}" for word in words)]]
-    for row in shown(standings):
+    labels = [label for label, _ in AXES.values()]
+    lines = [["algorithm", "trials", *labels, *(f"{label} to {target}" for label in labels)]]
+    for row in visible_rows(standings):
         to_target = [standings.spread(standings.costs(row, axis), axis) for axis in AXES]
-        lines.append([row.cell.label, str(row.trials), *_work(row), *to_target])
+        lines.append([row.cell.label, str(row.trials), *_work_cells(row), *to_target])
     return lines
 
 
-def others(standings: Standings) -> Lines:
+def other_metrics_table(standings: Standings) -> Lines:
     """The other metrics by the ranking measure, and the noted values, after the last step."""
-    rows = shown(standings)
+    rows = visible_rows(standings)
     measure = standings.measure
     metrics = [name for name in metric_names(rows) if name != standings.metric]
     notes = note_names(rows)
     lines = [["algorithm", *map(text.word, metrics), *notes]]
     for row in rows:
-        ends = [result.points[-1] for result in row.results if not result.failure]
-        values = [value_text(name, _median(end.score(measure, name) for end in ends)) for name in metrics]
-        noted = [_median(end.notes.get(name) for end in ends) for name in notes]
+        last_points = [result.points[-1] for result in row.results if not result.failure]
+        values = [value_text(name, _median(end.score(measure, name) for end in last_points)) for name in metrics]
+        noted = [_median(end.notes.get(name) for end in last_points) for name in notes]
         lines.append(
             [row.cell.label, *values, *(text.short(one) if math.isfinite(one) else text.DASH for one in noted)]
         )
     return lines
 
 
-def brief(standings: Standings) -> Lines:
+def summary_table(standings: Standings) -> Lines:
     """For a terminal: the medians, with the range of the ranking measure only, and the work."""
-    head, *lines = scores(standings)
-    for line, row in zip(lines, shown(standings), strict=True):
+    head, *lines = score_table(standings)
+    for line, row in zip(lines, visible_rows(standings), strict=True):
         for column, measure in enumerate(standings.measures, start=2):
             if measure != standings.measure:
                 line[column] = standings.cost_text(statistics.median(standings.costs(row, measure)), measure)
-        line[-1:-1] = _work(row)
+        line[-1:-1] = _work_cells(row)
     head[2] = f"{text.word(standings.metric)}: {head[2]}"
-    head[-1:-1] = [word for word, _ in AXES.values()]
+    head[-1:-1] = [label for label, _ in AXES.values()]
     return [head, *lines]
 
 
@@ -94,7 +96,7 @@ def settings_text(row: Standing) -> str:
     keys = "local_steps", *row.shown, variants.KEEP_LOCAL
     return ", ".join(
         f"{key} {setting_text(value)}"
-        for key, value in variants.of_algorithm(row.cell.settings).items()
+        for key, value in variants.algorithm_settings(row.cell.settings).items()
         if (key in keys or key.partition(".")[0] in keys) and value != []
     )
 
@@ -112,7 +114,7 @@ def caption(standings: Standings) -> str:
         parts.append(f"changed by a trace of {text.many(len(conditions.trace), 'row')}")
     if conditions.deaths:
         away = "for good" if conditions.away >= 1 else f"for {conditions.away:.0%} of the run"
-        parts.append(f"{text.many(conditions.dying(settings.workers), 'worker')} gone {away}")
+        parts.append(f"{text.many(conditions.death_count(settings.workers), 'worker')} gone {away}")
     is_validated = any(point.valid for point in points_of(standings.rows))
     return (
         f"{'; '.join(parts)}. Budget of a worker: {cell.budget}. "
@@ -124,15 +126,18 @@ def caption(standings: Standings) -> str:
 
 def sentences(standings: Standings) -> list[str]:
     """The claims, and the remarks on the tables."""
-    return [f"{claim.outcome}: {claim.sentence} {claim.terms}" for claim in claims_of(standings)] + remarks(standings)
+    return [f"{claim.outcome}: {claim.sentence} {claim.terms}" for claim in evaluate_claims(standings)] + remarks(
+        standings
+    )
 
 
 def remarks(standings: Standings) -> list[str]:
     """Caveats that the tables do not show."""
     caveats = [
-        f"Identical: {row.cell.label} has the same results as {one.cell.label}." for row, one in _copies(standings)
+        f"Identical: {row.cell.label} has the same results as {one.cell.label}."
+        for row, one in _identical_pairs(standings)
     ]
-    rows = shown(standings)
+    rows = visible_rows(standings)
     for row in rows:
         seeds: dict[str, list[str]] = {}
         for seed, result in enumerate(row.results, start=row.cell.settings.seed):
@@ -157,16 +162,16 @@ def remarks(standings: Standings) -> list[str]:
     return caveats
 
 
-def _copies(standings: Standings) -> list[tuple[Standing, Standing]]:
-    own = [row for row in standings.rows if row.cell.settings.mode.is_own]
-    return [(row, original) for row in own if (original := original_of(standings, row)) is not None]
+def _identical_pairs(standings: Standings) -> list[tuple[Standing, Standing]]:
+    custom = [row for row in standings.rows if row.cell.settings.mode.is_own]
+    return [(row, original) for row in custom if (original := identical_baseline(standings, row)) is not None]
 
 
-def _rate(row: Standing) -> str:
+def _rate_text(row: Standing) -> str:
     return f"{row.cell.rate:.3g}{'*' if row.is_at_edge else ''}"
 
 
-def _work(row: Standing) -> list[str]:
+def _work_cells(row: Standing) -> list[str]:
     work = row.work
     return [as_text(getattr(work, axis)) if work else "" for axis, (_, as_text) in AXES.items()]
 

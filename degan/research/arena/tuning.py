@@ -61,7 +61,7 @@ class Search:
         self._factors, self._space, self._trials, self._is_valid = factors, space, trials, is_valid
         self.best = TrialSettings(factors[0]).with_values(first)
         self.costs: dict[TrialSettings, float] = {}
-        self._turn = 0
+        self._key_index = 0
 
     def ask(self) -> list[TrialSettings]:
         """The choices to try next, which do not depend on each other; none at the end."""
@@ -69,8 +69,8 @@ class Search:
         if self._trials == 1 or (len(self._factors) == 1 and not self._space):
             return []
         for _ in keys:
-            key = keys[self._turn % len(keys)]
-            self._turn = self._turn + 1
+            key = keys[self._key_index % len(keys)]
+            self._key_index = self._key_index + 1
             if key is None:
                 candidates = [self.best._replace(factor=factor) for factor in self._factors]
             else:

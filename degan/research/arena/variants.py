@@ -21,7 +21,7 @@ def value_at(settings: Experiment, key: str) -> Any:
     return msgspec.to_builtins(functools.reduce(getattr, key.split("."), settings))
 
 
-def chosen(settings: Experiment, choice: TrialSettings) -> Experiment:
+def apply_trial(settings: Experiment, choice: TrialSettings) -> Experiment:
     """Apply a trial's learning-rate factor and values to the experiment. Raises SettingsError."""
     blocks: dict[str, Any] = {}
     for key, value in choice.values.items():
@@ -44,36 +44,38 @@ def with_steps(settings: Experiment, steps: int) -> Experiment:
     )
 
 
-def family(settings: Experiment) -> type[ModeSettings]:
+def family_of(settings: Experiment) -> type[ModeSettings]:
     """The settings of the base class, or of the mode, that an algorithm derives from."""
     return next(base for base in type(settings.mode).__mro__ if base in algorithms.BASES.values())
 
 
-def borrowed(baseline: Experiment, challenger: Experiment) -> dict[str, Any]:
+def control_settings(baseline: Experiment, challenger: Experiment) -> dict[str, Any]:
     """The challenger's values of all settings that a baseline of its family has too, by key."""
     ours, theirs = value_at(baseline, "mode"), value_at(challenger, "mode")
     # With another kind of graph Epidemic Learning is D-PSGD, and so is CHOCO with another kind of `share`. They keep
     # their kinds, unless the challenger has chosen one.
-    published = algorithms.own_defaults(type(baseline.mode)) - algorithms.own_defaults(type(challenger.mode))
+    paper_defaults = algorithms.overridden_defaults(type(baseline.mode)) - algorithms.overridden_defaults(
+        type(challenger.mode)
+    )
     values = {
         f"mode.{name}": theirs[name]
         for name in ours.keys() & theirs.keys() - {"name"}
-        if name not in published or _kind(ours[name]) == _kind(theirs[name])
+        if name not in paper_defaults or _kind(ours[name]) == _kind(theirs[name])
     }
     return values | ({KEEP_LOCAL: list(challenger.keep_local)} if challenger.keep_local else {})
 
 
-def of_algorithm(settings: Experiment) -> dict[str, Any]:
+def algorithm_settings(settings: Experiment) -> dict[str, Any]:
     """The settings that may differ between the entries of a comparison, by their keys within `mode`."""
     mode = {key: value for key, value in value_at(settings, "mode").items() if key != algorithms.DERIVES_FROM}
     del mode["name"]
-    return _flat(mode) | {KEEP_LOCAL: list(settings.keep_local)}
+    return _flatten(mode) | {KEEP_LOCAL: list(settings.keep_local)}
 
 
-def _flat(block: Mapping[str, Any], path: str = "") -> dict[str, Any]:
+def _flatten(block: Mapping[str, Any], path: str = "") -> dict[str, Any]:
     flat: dict[str, Any] = {}
     for key, value in block.items():
-        flat |= _flat(value, f"{path}{key}.") if isinstance(value, dict) else {path + key: value}
+        flat |= _flatten(value, f"{path}{key}.") if isinstance(value, dict) else {path + key: value}
     return flat
 
 

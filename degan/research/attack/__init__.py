@@ -35,6 +35,6 @@ def refusal(kind: str, settings: Experiment) -> str:
     return getattr(module_of(kind), "refusal", lambda settings: "")(settings)
 
 
-def usual(settings: Experiment) -> Iterator[str]:
+def default_kinds(settings: Experiment) -> Iterator[str]:
     """The attacks that a command without `--kind` tries on a run."""
-    return (kind for kind, is_usual in KINDS.items() if is_usual and not refusal(kind, settings))
+    return (kind for kind, is_default in KINDS.items() if is_default and not refusal(kind, settings))

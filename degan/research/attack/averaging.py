@@ -14,7 +14,7 @@ from degan.research.attack.evidence import Evidence, ObservedVector
 from degan.research.attack.measures import membership
 from degan.storage.runs.attacks import AttackFinding
 
-COUNTS = (1, 2, 5, 10, 20, 50, 100)
+STEP_COUNTS = (1, 2, 5, 10, 20, 50, 100)
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
@@ -24,19 +24,19 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     recipients: dict[int, int] = {}
     sums: dict[int, ObservedVector] = {}
     counts: dict[int, int] = {}
-    for place, round in enumerate(rounds, 1):
+    for steps, round in enumerate(rounds, 1):
         for sender, vectors in evidence.seen(round).items():
-            known = [recipient for one in vectors for recipient in one.recipients]
-            recipient = recipients.setdefault(sender, int(random.choice(known)))
-            for one in vectors:
-                if recipient in one.recipients:
-                    sums[sender] = total(sums.get(sender), one)
+            candidates = [recipient for vector in vectors for recipient in vector.recipients]
+            recipient = recipients.setdefault(sender, int(random.choice(candidates)))
+            for vector in vectors:
+                if recipient in vector.recipients:
+                    sums[sender] = total(sums.get(sender), vector)
                     counts[sender] = counts.get(sender, 0) + 1
-        if place in COUNTS:
-            trials = [evidence.fits(sender, [scaled(each, 1 / counts[sender])]) for sender, each in sums.items()]
-            case = f"{place} step{'s' * (place > 1)}"
+        if steps in STEP_COUNTS:
+            trials = [evidence.fits(sender, [scale_vector(each, 1 / counts[sender])]) for sender, each in sums.items()]
+            case = f"{steps} step{'s' * (steps > 1)}"
             step = evidence.step_of(rounds[0])
-            yield from membership(trials, "averaging", case, step, evidence.random("averaging", place))
+            yield from membership(trials, "averaging", case, step, evidence.random("averaging", steps))
 
 
 def total(one: ObservedVector | None, other: ObservedVector) -> ObservedVector:
@@ -47,7 +47,7 @@ def total(one: ObservedVector | None, other: ObservedVector) -> ObservedVector:
     return one._replace(weights=one.weights + other.weights, statistics=statistics)
 
 
-def scaled(one: ObservedVector, factor: float) -> ObservedVector:
+def scale_vector(one: ObservedVector, factor: float) -> ObservedVector:
     """A vector times a number."""
     statistics = None if one.statistics is None else one.statistics * np.float32(factor)
     return one._replace(weights=one.weights * np.float32(factor), statistics=statistics)

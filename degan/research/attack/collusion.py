@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterator
 
-from degan.research.attack.averaging import scaled, total
+from degan.research.attack.averaging import scale_vector, total
 from degan.research.attack.evidence import Evidence
 from degan.research.attack.measures import membership
 from degan.research.privacy.releases import is_gossip
@@ -39,8 +39,10 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
         for sender, vectors in by_sender.items():
             order = evidence.random("collusion", sender).permutation(len(vectors))[:count]
             # In the mean over all workers, each vector has the weight that its recipient gives it.
-            weights = {at: graph.weights(vectors[at].recipients[0], round)[sender] for at in order}
-            mean = functools.reduce(total, [scaled(vectors[at], weights[at] / sum(weights.values())) for at in order])
+            weights = {i: graph.weights(vectors[i].recipients[0], round)[sender] for i in order}
+            mean = functools.reduce(
+                total, [scale_vector(vectors[i], weights[i] / sum(weights.values())) for i in order]
+            )
             trials.append(evidence.fits(sender, [mean]))
         case = f"{count} neighbour{'s' * (count > 1)}"
         random = evidence.random("collusion", "all", count)

@@ -17,7 +17,7 @@ import torch
 from degan.models.evaluating import evaluating
 from degan.models.input_forms import latent_of
 from degan.research.attack.evidence import Evidence, ObservedVector
-from degan.research.attack.measures import DRAWS, membership
+from degan.research.attack.measures import BOOTSTRAP_DRAWS, membership
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.attacks import AttackFinding
 from degan.utils.seeds import spawn_seed
@@ -42,9 +42,9 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
             for part, indices in evidence.samples(sender)
         )
         trials.append(evidence.trial(sender, -torch.cat([members, held_out]).amin(dim=1).numpy()[None]))
-        copied.append(share_nearer(members, held_out))
-        draws = random.integers(len(members), size=(DRAWS, 2, len(members)))
-        bootstrap.append([share_nearer(members[one], held_out[other]) for one, other in draws])
+        copied.append(fraction_nearer(members, held_out))
+        draws = random.integers(len(members), size=(BOOTSTRAP_DRAWS, 2, len(members)))
+        bootstrap.append([fraction_nearer(members[one], held_out[other]) for one, other in draws])
     yield from membership(trials, "copying", "", evidence.step_of(round), random)
     low, high = np.quantile(np.mean(bootstrap, axis=0), [0.025, 0.975])
     yield AttackFinding(
@@ -52,7 +52,7 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     )
 
 
-def share_nearer(members: torch.Tensor, held_out: torch.Tensor) -> float:
+def fraction_nearer(members: torch.Tensor, held_out: torch.Tensor) -> float:
     """The fraction of generated samples that are nearer to a member than to any held-out sample; ties count half.
 
     Args:

@@ -40,7 +40,7 @@ from degan.utils.seeds import spawn_seed
 MAX_MEMBERS = 1000
 _BATCH = 250
 # Why no attack applies, by the kind of `data.split` or of `mode.share`.
-UNFIT = {
+UNSUPPORTED = {
     "own": "each shard is on its host alone",
     "wavelet": "the recordings have wavelet coefficients, not weights",
 }
@@ -83,19 +83,19 @@ class Evidence:
             raise UsageError(f"{run} is not a run folder (it has no {FILE})")
         self.settings = degan.settings.load(run / FILE, overrides, is_start=False)
         self.seed = seed
-        self._files = {round: list(some) for round, some in itertools.groupby(recordings(run), lambda one: one.round)}
+        self._files = {round: list(group) for round, group in itertools.groupby(recordings(run), lambda one: one.round)}
         if not self._files:
             raise UsageError(f"{run} has no recordings; train it with --set mode.record.every=100 (mode gossip)")
         mode = self.settings.mode
         self._steps = {round: files[0].step() for round, files in self._files.items()}
         for block in [self.settings.data.split, *([mode.share] if isinstance(mode, Gossip) else [])]:
-            if reason := UNFIT.get(kind_of(block)):
+            if reason := UNSUPPORTED.get(kind_of(block)):
                 raise UsageError(f"{run} cannot be attacked, because of {kind_of(block)}: {reason}")
         _check_data(run, self.settings)
         self.train, self.test = (load(self.settings.data, self.settings.image_size, part) for part in ("train", "test"))
-        _check_people(self.train, self.test)
-        of_run = self.settings.workers, self.settings.seed
-        self.shards = split(self.settings.data.split, self.train.labels, *of_run, self.train.people)
+        _check_subjects(self.train, self.test)
+        workers_and_seed = self.settings.workers, self.settings.seed
+        self.shards = split(self.settings.data.split, self.train.labels, *workers_and_seed, self.train.people)
         self._learner = self.new_learner()
         self._trials: dict[int, list[Trial]] = {}
 
@@ -143,7 +143,7 @@ class Evidence:
                 digest = hashlib.blake2b(weights.tobytes()).digest()
                 one = by_digest.get(digest, ObservedVector(weights, statistics, ()))
                 by_digest[digest] = one._replace(recipients=(*one.recipients, recording.recipient))
-        return {sender: list(some.values()) for sender, some in sorted(by_sender.items())}
+        return {sender: list(group.values()) for sender, group in sorted(by_sender.items())}
 
     # --- samples ------------------------------------------------------------------------------
 
@@ -154,15 +154,15 @@ class Evidence:
             UsageError: no held-out sample matches a member.
         """
         random = self.random("samples", worker)
-        train_kinds = kinds_of(self.train)
-        test_kinds = kinds_of(self.test)
+        train_strata = strata_of(self.train)
+        test_strata = strata_of(self.test)
         shard = random.permutation(self.shards[worker])[:MAX_MEMBERS]
         members, held_out = [], []
-        for kind in np.unique(train_kinds[shard]):
-            mine = shard[train_kinds[shard] == kind]
-            theirs = random.permutation(np.flatnonzero(test_kinds == kind))[: len(mine)]
-            members.append(mine[: len(theirs)])
-            held_out.append(theirs)
+        for stratum in np.unique(train_strata[shard]):
+            candidates = shard[train_strata[shard] == stratum]
+            matches = random.permutation(np.flatnonzero(test_strata == stratum))[: len(candidates)]
+            members.append(candidates[: len(matches)])
+            held_out.append(matches)
         if not any(map(len, members)):
             raise UsageError(
                 f"no held-out sample matches one of worker {worker}: the test set is too small to attack it"
@@ -183,7 +183,7 @@ class Evidence:
     def fits(self, sender: int, vectors: Sequence[ObservedVector]) -> Trial:
         """Score how well a worker's vectors fit its members and their paired held-out samples."""
         samples = self.samples(sender)
-        return self.trial(sender, np.stack([fit_of(self.loaded(one), samples) for one in vectors]))
+        return self.trial(sender, np.stack([fit_scores(self.loaded(one), samples) for one in vectors]))
 
     def trials(self, round: int) -> list[Trial]:
         """The fits of all vectors of a round, by sender."""
@@ -199,13 +199,13 @@ class Evidence:
         return self._learner
 
 
-def kinds_of(part: Source) -> np.ndarray:
+def strata_of(part: Source) -> np.ndarray:
     """A number for each pair of class and subject, int64 (n,): a member and its held-out sample have the same one."""
     return part.labels if part.people is None else part.people * len(part.classes) + part.labels
 
 
 @torch.no_grad()
-def fit_of(learner: GradientLearner, samples: Sequence[SampleSubset]) -> np.ndarray:
+def fit_scores(learner: GradientLearner, samples: Sequence[SampleSubset]) -> np.ndarray:
     """How well a learner fits samples, float32 (k,); not finite if the learner has diverged.
 
     For a classifier this is log(p / (1 - p)), with the probability p of the true class. It orders the samples as their
@@ -228,7 +228,7 @@ def fit_of(learner: GradientLearner, samples: Sequence[SampleSubset]) -> np.ndar
                 elif learner.settings.data.name == "movielens":
                     fits.append(-((outputs - stars(batch.labels)) ** 2))
                 else:
-                    fits.append(confidence(outputs, batch))
+                    fits.append(log_odds(outputs, batch))
     return torch.cat(fits).numpy()
 
 
@@ -241,11 +241,11 @@ def _negative_losses(learner: GradientLearner, network: Any, samples: Sequence[S
     return np.array([-float(loss(network, on_device(one, is_raw, learner.device))) for one in batches], np.float32)
 
 
-def confidence(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
+def log_odds(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
     """log(p / (1 - p)) of the true class, float32 (k,), for logits (k, classes)."""
-    chosen = batch.labels[:, None]
-    others = logits.scatter(1, chosen, -torch.inf)
-    return (logits.gather(1, chosen)[:, 0] - others.logsumexp(dim=1)).float()
+    targets = batch.labels[:, None]
+    others = logits.scatter(1, targets, -torch.inf)
+    return (logits.gather(1, targets)[:, 0] - others.logsumexp(dim=1)).float()
 
 
 def _check_data(run: Path, settings: Experiment) -> None:
@@ -259,7 +259,7 @@ def _check_data(run: Path, settings: Experiment) -> None:
         )
 
 
-def _check_people(train: Source, test: Source) -> None:
+def _check_subjects(train: Source, test: Source) -> None:
     """Refuse held-out samples of other subjects: an attack would detect subjects, not samples. Raises UsageError."""
     if train.people is None:
         return

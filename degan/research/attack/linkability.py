@@ -14,11 +14,11 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from degan.research.attack.evidence import Evidence, SampleSubset, fit_of
-from degan.research.attack.measures import ranked
+from degan.research.attack.evidence import Evidence, SampleSubset, fit_scores
+from degan.research.attack.measures import rank_scores
 from degan.storage.runs.attacks import AttackFinding
 
-TOPS = (1, 5)
+TOP_KS = (1, 5)
 # Per shard.
 MAX_SAMPLES = 200
 
@@ -28,20 +28,18 @@ def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     workers = evidence.settings.workers
     random = evidence.random("linkability")
     shards = [SampleSubset(evidence.train, random.permutation(shard)[:MAX_SAMPLES]) for shard in evidence.shards]
-    borders = np.cumsum([len(some.indices) for some in shards])[:-1]
+    offsets = np.cumsum([len(some.indices) for some in shards])[:-1]
     for case, round in evidence.newest.items():
         senders, fits = [], []
         for sender, vectors in evidence.seen(round).items():
             senders += [sender] * len(vectors)
-            scores = ranked(np.stack([fit_of(evidence.loaded(one), shards) for one in vectors]))
-            fits += [[part.mean() for part in np.split(row, borders)] for row in scores]
+            scores = rank_scores(np.stack([fit_scores(evidence.loaded(one), shards) for one in vectors]))
+            fits += [[part.mean() for part in np.split(row, offsets)] for row in scores]
         ranks = ranks_of(np.array(fits), np.array(senders))
         step = evidence.step_of(round)
-        for top in TOPS:
-            if top < workers:
-                yield AttackFinding(
-                    "linkability", case, f"top_{top}", float((ranks <= top).mean()), top / workers, step=step
-                )
+        for k in TOP_KS:
+            if k < workers:
+                yield AttackFinding("linkability", case, f"top_{k}", float((ranks <= k).mean()), k / workers, step=step)
         yield AttackFinding("linkability", case, "rank", float(ranks.mean()), (workers + 1) / 2, step=step)
 
 
@@ -53,6 +51,6 @@ def ranks_of(fits: np.ndarray, senders: np.ndarray) -> np.ndarray:
         senders: int (vectors,).
     """
     fits = fits - fits.mean(axis=0)
-    own = fits[np.arange(len(senders)), senders][:, None]
-    ranks: np.ndarray = (fits > own).sum(axis=1) + ((fits == own).sum(axis=1) + 1) / 2
+    sender_fits = fits[np.arange(len(senders)), senders][:, None]
+    ranks: np.ndarray = (fits > sender_fits).sum(axis=1) + ((fits == sender_fits).sum(axis=1) + 1) / 2
     return ranks

@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from degan.storage.runs.attacks import AttackFinding, Counts
+from degan.storage.runs.attacks import AttackFinding, TprCounts
 
 FPRS = (0.001, 0.01, 0.1)
-DRAWS = 200
+BOOTSTRAP_DRAWS = 200
 MAX_POINTS = 60
 
 
@@ -62,8 +62,8 @@ class Ranking:
         """
         counts = np.ones(len(self.order)) if weights is None else weights[self.order]
         passed = [np.cumsum(counts * kind)[self._ends] for kind in (~self._is_member, self._is_member)]
-        false, true = (np.concatenate([[0.0], each / each[-1]]) for each in passed)
-        return false, true
+        fprs, tprs = (np.concatenate([[0.0], each / each[-1]]) for each in passed)
+        return fprs, tprs
 
 
 def area(false: np.ndarray, true: np.ndarray) -> float:
@@ -71,12 +71,14 @@ def area(false: np.ndarray, true: np.ndarray) -> float:
     return float(np.sum(np.diff(false) * (true[1:] + true[:-1]) / 2))
 
 
-def rate_at(false: np.ndarray, true: np.ndarray, fpr: float) -> float:
+def tpr_at(false: np.ndarray, true: np.ndarray, fpr: float) -> float:
     """The largest true positive rate at a false positive rate of at most `fpr`."""
     return float(true[np.searchsorted(false, fpr, side="right") - 1])
 
 
-def counted(scores: np.ndarray, is_member: np.ndarray, ids: np.ndarray, fprs: Sequence[float] = FPRS) -> list[Counts]:
+def counted(
+    scores: np.ndarray, is_member: np.ndarray, ids: np.ndarray, fprs: Sequence[float] = FPRS
+) -> list[TprCounts]:
     """For each false positive rate, count the members above the threshold that gives at most this rate.
 
     Held-out samples alone choose the threshold, as confidence limits demand. If a sample has several scores, only the
@@ -86,62 +88,64 @@ def counted(scores: np.ndarray, is_member: np.ndarray, ids: np.ndarray, fprs: Se
     scores, is_member = scores[first_indices], is_member[first_indices]
     members = scores[is_member]
     held_out = np.sort(scores[~is_member])
-    alarms = [int(fpr * len(held_out)) for fpr in fprs]
-    return [Counts(int((members > held_out[-1 - n]).sum()), len(members), n, len(held_out)) for n in alarms]
+    false_positives = [int(fpr * len(held_out)) for fpr in fprs]
+    return [TprCounts(int((members > held_out[-1 - n]).sum()), len(members), n, len(held_out)) for n in false_positives]
 
 
-def ranked(scores: np.ndarray) -> np.ndarray:
+def rank_scores(scores: np.ndarray) -> np.ndarray:
     """Each row as ranks in (0, 1], float64; equal scores share their mean rank, and non-finite scores rank lowest."""
     from scipy.stats import rankdata  # It takes seconds to load, and most users of this file rank nothing.
 
-    known = np.where(np.isfinite(scores), scores, -np.inf)
-    return np.asarray(rankdata(known, axis=1) / scores.shape[1])
+    finite = np.where(np.isfinite(scores), scores, -np.inf)
+    return np.asarray(rankdata(finite, axis=1) / scores.shape[1])
 
 
-def pooled(trials: Sequence[Trial]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def pool_trials(trials: Sequence[Trial]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """The ranks of all trials' samples under each of their vectors, whether these are members, and their ids; (n,)."""
-    scores = np.concatenate([ranked(trial.scores).ravel() for trial in trials])
+    scores = np.concatenate([rank_scores(trial.scores).ravel() for trial in trials])
     is_member = np.concatenate([np.tile(trial.is_member, len(trial.scores)) for trial in trials])
     return scores, is_member, np.concatenate([np.tile(trial.ids, len(trial.scores)) for trial in trials])
 
 
 def auc(trials: Sequence[Trial]) -> float:
     """The AUC over the samples of all trials together."""
-    return area(*Ranking(*pooled(trials)[:2]).roc())
+    return area(*Ranking(*pool_trials(trials)[:2]).roc())
 
 
 def membership(
     trials: Sequence[Trial], attack: str, case: str, step: int, random: np.random.Generator, sender: int | None = None
 ) -> Iterator[AttackFinding]:
     """Yield the findings for the pooled samples of all trials: AUC, true positive rates and the ROC curve."""
-    scores, is_member, ids = pooled(trials)
+    scores, is_member, ids = pool_trials(trials)
     ranking = Ranking(scores, is_member)
-    known, places = np.unique(ids, return_inverse=True)
+    unique_ids, inverse = np.unique(ids, return_inverse=True)
     bootstrap = []
-    for _ in range(DRAWS):
-        weights = random.multinomial(len(known), np.full(len(known), 1 / len(known)))[places].astype(float)
+    for _ in range(BOOTSTRAP_DRAWS):
+        weights = random.multinomial(len(unique_ids), np.full(len(unique_ids), 1 / len(unique_ids)))[inverse].astype(
+            float
+        )
         if 0 < weights[is_member].sum() < weights.sum():
             curve = ranking.roc(weights)
-            bootstrap.append([area(*curve), *(rate_at(*curve, fpr) for fpr in FPRS)])
+            bootstrap.append([area(*curve), *(tpr_at(*curve, fpr) for fpr in FPRS)])
     low, high = np.quantile(bootstrap, [0.025, 0.975], axis=0)
     curve = ranking.roc()
-    values = [area(*curve), *(rate_at(*curve, fpr) for fpr in FPRS)]
+    values = [area(*curve), *(tpr_at(*curve, fpr) for fpr in FPRS)]
     names, chances = ["auc", *(f"tpr_at_fpr_{fpr:g}" for fpr in FPRS)], [0.5, *FPRS]
     counts = [None, *counted(scores, is_member, ids)]
-    for place, (name, value, chance) in enumerate(zip(names, values, chances, strict=True)):
-        interval = float(low[place]), float(high[place])
-        yield AttackFinding(attack, case, name, value, chance, *interval, step, sender, counts=counts[place])
+    for index, (name, value, chance) in enumerate(zip(names, values, chances, strict=True)):
+        interval = float(low[index]), float(high[index])
+        yield AttackFinding(attack, case, name, value, chance, *interval, step, sender, counts=counts[index])
     if sender is None:
-        lost = np.mean(np.concatenate([~np.isfinite(trial.scores).ravel() for trial in trials]))
-        if lost:
-            yield AttackFinding(attack, case, "not_finite", float(lost), step=step)
-        yield AttackFinding(attack, case, "roc", None, step=step, points=thinned(*curve))
+        not_finite = np.mean(np.concatenate([~np.isfinite(trial.scores).ravel() for trial in trials]))
+        if not_finite:
+            yield AttackFinding(attack, case, "not_finite", float(not_finite), step=step)
+        yield AttackFinding(attack, case, "roc", None, step=step, points=subsample_curve(*curve))
 
 
-def thinned(false: np.ndarray, true: np.ndarray) -> tuple[tuple[float, float], ...]:
+def subsample_curve(false: np.ndarray, true: np.ndarray) -> tuple[tuple[float, float], ...]:
     """Points of a curve for a chart with logarithmic axes."""
-    at = np.unique(np.geomspace(max(1e-4, false[false > 0][0]), 1, MAX_POINTS).round(6))
-    return tuple((float(fpr), round(rate_at(false, true, fpr), 6)) for fpr in at)
+    grid = np.unique(np.geomspace(max(1e-4, false[false > 0][0]), 1, MAX_POINTS).round(6))
+    return tuple((float(fpr), round(tpr_at(false, true, fpr), 6)) for fpr in grid)
 
 
 def precision(scores: np.ndarray, is_member: np.ndarray, top: int) -> float:
@@ -151,21 +155,21 @@ def precision(scores: np.ndarray, is_member: np.ndarray, top: int) -> float:
         scores: finite, float (k,).
         is_member: bool (k,).
     """
-    last = np.sort(scores)[-top]
-    above, equal = scores > last, scores == last
+    threshold = np.sort(scores)[-top]
+    above, equal = scores > threshold, scores == threshold
     return float((is_member[above].sum() + (top - above.sum()) * is_member[equal].mean()) / top)
 
 
-def exchanged(trial: Trial, random: np.random.Generator) -> Trial:
+def swap_membership(trial: Trial, random: np.random.Generator) -> Trial:
     """The control: swap the membership labels of half of the members and half of the held-out samples."""
     is_member = trial.is_member.copy()
     for kind in (True, False):
-        places = np.flatnonzero(trial.is_member == kind)
-        is_member[random.choice(places, len(places) // 2, replace=False)] = not kind
+        indices = np.flatnonzero(trial.is_member == kind)
+        is_member[random.choice(indices, len(indices) // 2, replace=False)] = not kind
     return trial._replace(is_member=is_member)
 
 
-def of_label(trial: Trial, label: int) -> Trial:
+def filter_by_label(trial: Trial, label: int) -> Trial:
     """The samples of one class."""
-    chosen = trial.labels == label
-    return Trial(trial.sender, trial.scores[:, chosen], *(values[chosen] for values in trial[2:]))
+    mask = trial.labels == label
+    return Trial(trial.sender, trial.scores[:, mask], *(values[mask] for values in trial[2:]))

@@ -10,22 +10,22 @@ from collections.abc import Iterator
 import numpy as np
 
 from degan.research.attack.evidence import Evidence
-from degan.research.attack.measures import precision, ranked
+from degan.research.attack.measures import precision, rank_scores
 from degan.storage.runs.attacks import AttackFinding
 
-TOPS = (1, 5, 10, 100, 250, 500)
+TOP_KS = (1, 5, 10, 100, 250, 500)
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """The mean precision over all vectors, for each k up to the number of their members."""
     for case, round in evidence.newest.items():
-        for top in TOPS:
+        for k in TOP_KS:
             precisions = [
-                precision(row, trial.is_member, top)
+                precision(row, trial.is_member, k)
                 for trial in evidence.trials(round)
-                if trial.is_member.sum() >= top
-                for row in ranked(trial.scores)
+                if trial.is_member.sum() >= k
+                for row in rank_scores(trial.scores)
             ]
             if precisions:
                 value = float(np.mean(precisions))
-                yield AttackFinding("precision", case, f"top_{top}", value, 0.5, step=evidence.step_of(round))
+                yield AttackFinding("precision", case, f"top_{k}", value, 0.5, step=evidence.step_of(round))

@@ -12,24 +12,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from degan.research.attack.evidence import Evidence
-from degan.research.attack.measures import auc, exchanged, membership, of_label
-from degan.storage.runs.attacks import CONTROL, PRINCIPAL, AttackFinding
+from degan.research.attack.measures import auc, filter_by_label, membership, swap_membership
+from degan.storage.runs.attacks import CONTROL, PRIMARY_ATTACK, AttackFinding
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:
     """Report pooled, per-sender and per-class results for the last step's first and last round; then the control."""
     for case, round in evidence.newest.items():
         step = evidence.step_of(round)
-        random = evidence.random(PRINCIPAL, round)
+        random = evidence.random(PRIMARY_ATTACK, round)
         trials = evidence.trials(round)
-        yield from membership(trials, PRINCIPAL, case, step, random)
+        yield from membership(trials, PRIMARY_ATTACK, case, step, random)
         for trial in trials:
-            yield from membership([trial], PRINCIPAL, case, step, random, trial.sender)
+            yield from membership([trial], PRIMARY_ATTACK, case, step, random, trial.sender)
         for label, name in enumerate(evidence.train.classes):
-            class_trials = [of_label(trial, label) for trial in trials if (trial.labels == label).any()]
+            class_trials = [filter_by_label(trial, label) for trial in trials if (trial.labels == label).any()]
             if class_trials:
-                yield AttackFinding(PRINCIPAL, case, "auc", auc(class_trials), 0.5, step=step, label=name)
+                yield AttackFinding(PRIMARY_ATTACK, case, "auc", auc(class_trials), 0.5, step=step, label=name)
     round = evidence.rounds[-1]
     random = evidence.random(CONTROL)
-    trials = [exchanged(trial, random) for trial in evidence.trials(round)]
-    yield from membership(trials, PRINCIPAL, CONTROL, evidence.step_of(round), random)
+    trials = [swap_membership(trial, random) for trial in evidence.trials(round)]
+    yield from membership(trials, PRIMARY_ATTACK, CONTROL, evidence.step_of(round), random)

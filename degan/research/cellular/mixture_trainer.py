@@ -15,7 +15,7 @@ import torch
 
 from degan.metrics import frechet
 from degan.metrics.evaluate import Evaluator
-from degan.research.cellular.coevolution.mixture import evolve, normalised
+from degan.research.cellular.coevolution.mixture import evolve, normalise
 from degan.research.cellular.coevolution.population import Individual
 from degan.research.cellular.opponents import Rivals
 from degan.settings.schema.modes.cellular import Cellular
@@ -45,7 +45,7 @@ class Mixer:
 
     def __init__(self, pair: GanPair, cell: int, evaluator: Evaluator, weights: Mapping[Place, float]):
         self._pair, self._cell, self._evaluator = pair, cell, evaluator
-        self._seed, self._wanted = pair.settings.seed, pair.settings.mode_as(Cellular).mixture
+        self._seed, self._settings = pair.settings.seed, pair.settings.mode_as(Cellular).mixture
         self._rivals = pair.extend(Rivals)
         self.weights = dict(weights)
         self.score: float | None = None
@@ -55,8 +55,10 @@ class Mixer:
     def step(self, generation: int, members: Mapping[Place, Individual], steps: int) -> None:
         """Evolve the weights for `steps` steps with the current generators; a new member starts at the mean weight."""
         keys = {place: _key_of(one) for place, one in members.items()}
-        known = self._moments
-        self._moments = {key: known[key] if key in known else self._fit(members[place]) for place, key in keys.items()}
+        cached = self._moments
+        self._moments = {
+            key: cached[key] if key in cached else self._fit(members[place]) for place, key in keys.items()
+        }
         # A generator whose samples are not finite is excluded.
         usable = {place: moments for place, key in keys.items() if (moments := self._moments[key]) is not None}
         if not usable:
@@ -64,24 +66,24 @@ class Mixer:
             self.score = math.nan
             return
         mean = 1 / len(usable)
-        weights = normalised(np.array([self.weights.get(place, mean) for place in usable]))
+        weights = normalise(np.array([self.weights.get(place, mean) for place in usable]))
         random = np.random.default_rng(spawn_seed(self._seed, "mixture", self._cell, generation))
-        score = frechet.of_mixtures(list(usable.values()), self._evaluator.reference)
-        evolved, self.score = evolve(weights, score, self._wanted.sigma, steps, random)
+        score = frechet.mixture_distance_fn(list(usable.values()), self._evaluator.reference)
+        evolved, self.score = evolve(weights, score, self._settings.sigma, steps, random)
         self.weights = dict(zip(usable, evolved.tolist(), strict=True))
 
-    def _fit(self, one: Individual) -> frechet.Gaussian | None:
+    def _fit(self, individual: Individual) -> frechet.Gaussian | None:
         latents = torch.Generator().manual_seed(spawn_seed(self._seed, "mixture"))
 
         def sample(count: int) -> torch.Tensor:
-            drawn = torch.randn(count, self._pair.latent, generator=latents)
-            return self._rivals.samples_of(one.vectors, drawn)
+            inputs = torch.randn(count, self._pair.latent, generator=latents)
+            return self._rivals.samples_of(individual.vectors, inputs)
 
-        return self._evaluator.fit(sample, self._wanted.samples)
+        return self._evaluator.fit(sample, self._settings.samples)
 
     def write(self, folder: Path, generation: int, members: Mapping[Place, Individual]) -> None:
         """Write the mixture into a cell's folder. Raises OSError."""
-        listed = [
+        entries = [
             files.MixtureMember(
                 self.weights[place], *place, one.origin.generation, self._rivals.tensors_of(one.vectors)
             )
@@ -89,9 +91,9 @@ class Mixer:
             if self.weights.get(place)
         ]
         score = self.score if self.score is not None and math.isfinite(self.score) else None
-        if listed:
-            files.write(folder, listed, self._pair.sample_shape, score=score, cell=self._cell, generation=generation)
+        if entries:
+            files.write(folder, entries, self._pair.sample_shape, score=score, cell=self._cell, generation=generation)
 
 
-def _key_of(one: Individual) -> tuple[int, ...]:
-    return tuple(checksum(as_bytes(vector)) for vector in one.vectors.values())
+def _key_of(individual: Individual) -> tuple[int, ...]:
+    return tuple(checksum(as_bytes(vector)) for vector in individual.vectors.values())

@@ -14,7 +14,7 @@ import torch
 
 from degan import models
 from degan.data.base import Batch
-from degan.models.conditional import called
+from degan.models.conditional import call_with_labels
 from degan.models.evaluating import evaluating
 from degan.training import losses
 from degan.training.flat import Flat, to_numpy
@@ -34,7 +34,7 @@ class Rivals:
 
     def renew(self, seed: int) -> None:
         """Give both networks of the pair new initial weights, drawn from a seed."""
-        for name, fresh in self._fresh(seed).items():
+        for name, fresh in self._build_networks(seed).items():
             self._pair.load({name: to_numpy(fresh.values), f"{name}.{BUFFERS}": to_numpy(fresh.statistics())}, {})
 
     def duel(self, network: str, real: Batch, rival: Vectors | None, loss: str | None) -> tuple[np.ndarray, float]:
@@ -49,11 +49,11 @@ class Rivals:
         pair = self._pair
         latents = self._pair.draw(len(real.samples))
         if network == GENERATOR:
-            opponent = self._network(DISCRIMINATOR, rival)
+            opponent = self._load_network(DISCRIMINATOR, rival)
             value = pair.backward_generator(pair.generator(latents), opponent, loss)
         else:
             with torch.no_grad():
-                fake = self._network(GENERATOR, rival)(latents)
+                fake = self._load_network(GENERATOR, rival)(latents)
             samples = real.samples.to(self._device, non_blocking=True)
             value = pair.backward_discriminator(samples, fake, loss, (pair.labels_of(real), None))
         return to_numpy(self._own[network].gradient), float(value)
@@ -65,12 +65,12 @@ class Rivals:
         """The loss of one network of this pair as it is, without a gradient; other arguments as for `duel`."""
         is_generator = network == GENERATOR
         loss = loss or self._settings.loss
-        maker = self._network(GENERATOR, None if is_generator else rival)
-        discriminator = self._network(DISCRIMINATOR, rival if is_generator else None)
-        on_fakes = discriminator(maker(latents.to(self._device)))
+        generator = self._load_network(GENERATOR, None if is_generator else rival)
+        discriminator = self._load_network(DISCRIMINATOR, rival if is_generator else None)
+        fake_logits = discriminator(generator(latents.to(self._device)))
         if is_generator:
-            return float(losses.generator_loss(loss, on_fakes))
-        return float(losses.discriminator_loss(loss, self._on_reals(discriminator, real), on_fakes))
+            return float(losses.generator_loss(loss, fake_logits))
+        return float(losses.discriminator_loss(loss, self._real_logits(discriminator, real), fake_logits))
 
     @torch.no_grad()
     def losses_of_all(
@@ -92,40 +92,40 @@ class Rivals:
         """
         latents = latents.to(self._device)
         loss = loss or self._settings.loss
-        fakes = [self._network(GENERATOR, vectors)(latents) for vectors in generators]
+        fakes = [self._load_network(GENERATOR, vectors)(latents) for vectors in generators]
         generator_losses = np.empty((len(generators), len(discriminators)))
         discriminator_losses = np.empty_like(generator_losses.T)
         for column, vectors in enumerate(discriminators):
-            rival = self._network(DISCRIMINATOR, vectors)
-            on_reals = None if real is None else self._on_reals(rival, real)
+            rival = self._load_network(DISCRIMINATOR, vectors)
+            real_logits = None if real is None else self._real_logits(rival, real)
             for row, fake in enumerate(fakes):
-                on_fakes = rival(fake)
-                generator_losses[row, column] = float(losses.generator_loss(loss, on_fakes))
-                if on_reals is not None:
-                    discriminator_losses[column, row] = float(losses.discriminator_loss(loss, on_reals, on_fakes))
+                fake_logits = rival(fake)
+                generator_losses[row, column] = float(losses.generator_loss(loss, fake_logits))
+                if real_logits is not None:
+                    discriminator_losses[column, row] = float(losses.discriminator_loss(loss, real_logits, fake_logits))
         return generator_losses, discriminator_losses
 
-    def _on_reals(self, discriminator: Flat, real: Batch) -> torch.Tensor:
-        return called(discriminator, real.samples.to(self._device), self._pair.labels_of(real))
+    def _real_logits(self, discriminator: Flat, real: Batch) -> torch.Tensor:
+        return call_with_labels(discriminator, real.samples.to(self._device), self._pair.labels_of(real))
 
     @torch.no_grad()
     def samples_of(self, generator: Vectors, latents: torch.Tensor) -> torch.Tensor:
         """The samples of a generator of the population, float32 (n, *sample_shape), in evaluation mode."""
-        rival = self._network(GENERATOR, generator)
+        rival = self._load_network(GENERATOR, generator)
         with evaluating(rival.module):
-            return called(rival.module, latents.to(self._device), None)
+            return call_with_labels(rival.module, latents.to(self._device), None)
 
     def tensors_of(self, generator: Vectors) -> dict[str, torch.Tensor]:
         """The tensors of a generator of the population by their names in the network, on the CPU; copies."""
-        tensors = self._network(GENERATOR, generator).module.state_dict()
+        tensors = self._load_network(GENERATOR, generator).module.state_dict()
         return {name: tensor.cpu().clone() for name, tensor in tensors.items()}
 
-    def _network(self, network: str, vectors: Vectors | None) -> Flat:
+    def _load_network(self, network: str, vectors: Vectors | None) -> Flat:
         """Load `vectors` into the rival network of a role, and return it; with None, return the pair's own network."""
         if vectors is None:
             return self._own[network]
         flat = self._rivals[network]
-        flat.take_others(self._own[network])
+        flat.copy_others(self._own[network])
         flat.values.data.copy_(torch.from_numpy(vectors[network]))
         flat.load_statistics(torch.from_numpy(vectors[f"{network}.{BUFFERS}"]))
         return flat
@@ -133,14 +133,14 @@ class Rivals:
     @functools.cached_property
     def _rivals(self) -> dict[str, Flat]:
         # A network may have random untrained values, such as an input permutation; all workers must have the same.
-        return self._fresh(spawn_seed(self._settings.seed, "weights"))
+        return self._build_networks(spawn_seed(self._settings.seed, "weights"))
 
-    def _fresh(self, seed: int) -> dict[str, Flat]:
+    def _build_networks(self, seed: int) -> dict[str, Flat]:
         """Build a new pair of networks with frozen weights."""
         with seeded(seed):
             networks = models.pair_of(self._settings, self._pair.sample_shape, self._pair.classes)
         flats = dict(zip((GENERATOR, DISCRIMINATOR), (Flat(one.to(self._device)) for one in networks), strict=True))
         for flat in flats.values():
             flat.freeze(True)
-            flat.calling = self._pair.generator.calling
+            flat.call_fn = self._pair.generator.call_fn
         return flats

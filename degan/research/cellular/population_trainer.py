@@ -22,7 +22,7 @@ from degan.research.cellular.coevolution.population import (
     Origin,
     Population,
 )
-from degan.research.cellular.coevolution.search import Loss, estimated, mutated
+from degan.research.cellular.coevolution.search import Loss, estimate_gradient, mutate
 from degan.runtime.gan import Gan
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
@@ -36,9 +36,9 @@ def packed_parts(settings: Experiment, learner: Learner) -> dict[str, list[str]]
     """The names of the vectors that are sent for each individual, keyed by its name, such as `generator.0`."""
     mode = settings.mode_as(Cellular)
     return {
-        f"{role}.{place}": names.of_network(learner.sizes, role, mode.moments == "travel")
+        f"{role}.{index}": names.network_vectors(learner.sizes, role, mode.moments == "travel")
         for role in ROLES
-        for place in range(mode.population)
+        for index in range(mode.population)
     }
 
 
@@ -51,7 +51,7 @@ class PopulationGan(Gan):
         cell: the number of the worker.
 
     Attributes:
-        first_rates: the learning rates of the settings, by role.
+        initial_rates: the learning rates of the settings, by role.
         own: the individuals of this cell.
         guests: the individuals of its neighbours, by cell.
     """
@@ -63,7 +63,7 @@ class PopulationGan(Gan):
         self._cell = cell
         self._parts = packed_parts(settings, training.learner)
         optimiser = settings.optimiser
-        self.first_rates = dict(zip(ROLES, (optimiser.generator_lr, optimiser.discriminator_lr), strict=True))
+        self.initial_rates = dict(zip(ROLES, (optimiser.generator_lr, optimiser.discriminator_lr), strict=True))
         self.own: Population = {}
         self.guests: dict[int, Population] = {}
 
@@ -87,7 +87,7 @@ class PopulationGan(Gan):
 
     def network_of(self, role: str, one: Individual) -> np.ndarray:
         """An individual's network as one vector, in the layout of `Algorithm.network`."""
-        return names.joined({name: one.vectors[name] for name in names.of_network(self.sizes, role, False)})
+        return names.concatenate({name: one.vectors[name] for name in names.network_vectors(self.sizes, role, False)})
 
     # --- individuals --------------------------------------------------------------------------
 
@@ -99,11 +99,11 @@ class PopulationGan(Gan):
                 joins a running grid or `alike` is set. With `init_from`, no GAN is reinitialised.
         """
         population: Population = {role: [] for role in ROLES}
-        for place in range(self._mode.population):
-            if not self._settings.init_from and (place or not (generation or self._mode.alike)):
-                self.reinitialise(self._seed("weights", place))
+        for index in range(self._mode.population):
+            if not self._settings.init_from and (index or not (generation or self._mode.alike)):
+                self.reinitialise(self._seed("weights", index))
             for role in ROLES:
-                population[role].append(self.taken(role, self.first_rates[role], Origin(self._cell, generation)))
+                population[role].append(self.taken(role, self.initial_rates[role], Origin(self._cell, generation)))
         return population
 
     def taken(self, role: str, rate: float, origin: Origin, parent: Origin | None = None) -> Individual:
@@ -130,10 +130,10 @@ class PopulationGan(Gan):
         vectors = {}
         details = []
         for name, parts in self._parts.items():
-            role, _, place = name.partition(".")
-            one = self.own[role][int(place)]
-            vectors[name] = names.joined({part: one.vectors[part] for part in parts})
-            details.append(one.details(role))
+            role, _, index = name.partition(".")
+            individual = self.own[role][int(index)]
+            vectors[name] = names.concatenate({part: individual.vectors[part] for part in parts})
+            details.append(individual.details(role))
         return {**vectors, DETAILS: np.array(details, np.float32).ravel()}
 
     def unpacked(self, cell: int, offered: Mapping[str, np.ndarray]) -> Population:
@@ -153,23 +153,28 @@ class PopulationGan(Gan):
         arrays: Vectors = {}
         lineages = {}
         for role in ROLES:
-            for place, one in enumerate(self.own[role]):
-                lineages[f"{role}.{place}"] = [one.rate, *one.origin, *one.parent, one.counters]
-                if place:
-                    arrays |= {f"{place}.{name}": vector for name, vector in one.vectors.items()}
+            for index, individual in enumerate(self.own[role]):
+                lineages[f"{role}.{index}"] = [
+                    individual.rate,
+                    *individual.origin,
+                    *individual.parent,
+                    individual.counters,
+                ]
+                if index:
+                    arrays |= {f"{index}.{name}": vector for name, vector in individual.vectors.items()}
         return arrays, {"individuals": lineages}
 
     def restored(self, arrays: Vectors, values: dict[str, Any]) -> Population:
         """The inverse of `saved`; the learner must already be loaded."""
         population: Population = {role: [] for role in ROLES}
         for role in ROLES:
-            for place in range(self._mode.population):
-                rate, cell, generation, *parent, counters = values["individuals"][f"{role}.{place}"]
-                one = self.taken(role, rate, Origin(cell, generation), Origin(*parent))
-                if place:
-                    vectors = {name: arrays[f"{place}.{name}"] for name in one.vectors}
-                    one = replace_fields(one, vectors=vectors, counters=counters)
-                population[role].append(one)
+            for index in range(self._mode.population):
+                rate, cell, generation, *parent, counters = values["individuals"][f"{role}.{index}"]
+                individual = self.taken(role, rate, Origin(cell, generation), Origin(*parent))
+                if index:
+                    vectors = {name: arrays[f"{index}.{name}"] for name in individual.vectors}
+                    individual = replace_fields(individual, vectors=vectors, counters=counters)
+                population[role].append(individual)
         return population
 
     # --- training -----------------------------------------------------------------------------
@@ -184,29 +189,29 @@ class PopulationGan(Gan):
         """
         training = self._mode.training
         losses: dict[str, float] = {}
-        later: dict[str, np.ndarray] = {}
+        deferred: dict[str, np.ndarray] = {}
         for role, rival in opponents.items():
             if isinstance(training, Mutation):
                 loss_at = self._loss_at(role, real, rival, loss, random)
                 before = self.weights(role)
-                changed, losses[role] = mutated(before, loss_at, training.sigma, training.probability, random)
+                changed, losses[role] = mutate(before, loss_at, training.sigma, training.probability, random)
                 if training.order == "parallel":
                     # Defer the update, so that the other network is evaluated against the unchanged one.
-                    later[role] = changed
-                self.load_weights(role, before if role in later else changed)
+                    deferred[role] = changed
+                self.load_weights(role, before if role in deferred else changed)
             elif isinstance(training, Es):
                 loss_at = self._loss_at(role, real, rival, loss, random)
-                losses[role] = self._follow_estimate(role, loss_at, training, random)
+                losses[role] = self._step_with_estimate(role, loss_at, training, random)
             else:
                 losses[role] = self.duel(role, real, rival, loss)
-        for role, changed in later.items():
+        for role, changed in deferred.items():
             self.load_weights(role, changed)
         return losses
 
-    def _follow_estimate(self, role: str, loss_at: Loss, training: Es, random: np.random.Generator) -> float:
+    def _step_with_estimate(self, role: str, loss_at: Loss, training: Es, random: np.random.Generator) -> float:
         """One step of the optimiser with an estimated gradient; returns the loss."""
         return self.descend(
-            role, lambda: estimated(self.weights(role), loss_at, training.sigma, training.pairs, random)
+            role, lambda: estimate_gradient(self.weights(role), loss_at, training.sigma, training.pairs, random)
         )
 
     def _loss_at(

@@ -36,7 +36,7 @@ from peers.bus.interface import Bus
 from peers.vectors.graph import Graph, lattice
 
 # The learning rate of a neighbour's individual may be at most this many times the configured rate.
-MAX_RATE = 100.0
+MAX_RATE_FACTOR = 100.0
 
 
 def grid_of(settings: Experiment) -> Graph:
@@ -47,7 +47,7 @@ def grid_of(settings: Experiment) -> Graph:
     return lattice(width, height, kind, radius)
 
 
-def offered_by(settings: Experiment, learner: Learner) -> Rehearsal:
+def offer_layout(settings: Experiment, learner: Learner) -> Rehearsal:
     """The vectors that a cell offers: its individuals, and their details."""
     parts = packed_parts(settings, learner)
     sizes = {name: names.size_of(learner.sizes, vector_names) for name, vector_names in parts.items()}
@@ -68,10 +68,10 @@ class CellsRunner(GraphRunner):
         settings, learner = context.settings, context.learner
         self._mode = settings.mode_as(Cellular)
         self._cell = bus.worker
-        super().__init__(context, bus, grid_of(settings), offered_by(settings, learner))
+        super().__init__(context, bus, grid_of(settings), offer_layout(settings, learner))
         self._home, self._evaluator = context.home, context.evaluator
         assert isinstance(self.driver.gan, PopulationGan), "the GAN of a cell is a bench"
-        self._bench = self.driver.gan
+        self._gan = self.driver.gan
         if not self._mode.batches:
             # An epoch of this cell's samples.
             self.driver.provide(batches=max(1, context.peer_info["samples"] // settings.data.batch_size))
@@ -79,20 +79,20 @@ class CellsRunner(GraphRunner):
 
     @classmethod
     def open(cls, context: Context) -> CellsRunner:
-        return cls(context, connect(context, grid_of(context.settings).acquaintances(context.worker)))
+        return cls(context, connect(context, grid_of(context.settings).rendezvous_peers(context.worker)))
 
     @classmethod
     def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
         """Redis must hold each version of a cell's individuals that stays readable, and the state for one joiner."""
-        return offers.needs(settings, learner, grid_of(settings), offered_by(settings, learner))
+        return offers.needs(settings, learner, grid_of(settings), offer_layout(settings, learner))
 
     @classmethod
     def check(cls, settings: Experiment) -> None:
         """Do nothing: the grid is validated with the settings."""
 
-    def new_way(self, recorder: Recorder | None) -> Offers:
+    def new_transport(self, recorder: Recorder | None) -> Offers:
         settings, optimiser = self.context.settings, self.context.settings.optimiser
-        most_rate = MAX_RATE * max(optimiser.generator_lr, optimiser.discriminator_lr)
+        most_rate = MAX_RATE_FACTOR * max(optimiser.generator_lr, optimiser.discriminator_lr)
         return Offers(
             settings,
             self.context.learner,
@@ -119,27 +119,29 @@ class CellsRunner(GraphRunner):
     # --- beginning ----------------------------------------------------------------------------
 
     def restore(self, step: int, arrays: Arrays, values: dict[str, Any]) -> None:
-        saved = self._bench.restored(arrays, values) if "individuals" in values else None
+        saved = self._gan.restored(arrays, values) if "individuals" in values else None
         self.driver.begin(step, None)
         self.driver.start(arrays)
-        self._bench.own = saved or self._bench.own
-        self._bench.show()
+        self._gan.own = saved or self._gan.own
+        self._gan.show()
         if isinstance(self._evaluator, Evaluator) and self._mode.mixture.when != "never":
-            weights = {(int(cell), int(place)): weight for cell, place, weight in values.get("mixture", [])}
+            weights = {(int(cell), int(index)): weight for cell, index, weight in values.get("mixture", [])}
             evaluator = self._evaluator
             self._mixer = self.context.learner.extend(lambda pair: Mixer(pair, self._cell, evaluator, weights))
 
     # --- a generation -------------------------------------------------------------------------
 
     def after_step(self, step: int) -> None:
-        self._bench.show()
+        self._gan.show()
         if self._mixer is not None and self._mode.mixture.when == "generation":
             self._mixer.step(step, self._generators(), 1)
 
     def _generators(self) -> dict[Place, Individual]:
         """The generators of the neighbourhood, this cell's first."""
-        cells = {self._cell: self._bench.own, **dict(sorted(self._bench.guests.items()))}
-        return {(cell, place): one for cell, there in cells.items() for place, one in enumerate(there[GENERATOR])}
+        cells = {self._cell: self._gan.own, **dict(sorted(self._gan.guests.items()))}
+        return {
+            (cell, index): one for cell, population in cells.items() for index, one in enumerate(population[GENERATOR])
+        }
 
     # --- sync points and the end --------------------------------------------------------------
 
@@ -174,14 +176,14 @@ class CellsRunner(GraphRunner):
         super().leave(is_together)
 
     def state(self) -> tuple[Arrays, dict[str, Any]]:
-        arrays, values = self._bench.saved()
+        arrays, values = self._gan.saved()
         weights = self._mixer.weights if self._mixer is not None else {}
         return arrays | self.driver.state(), values | {
-            "mixture": [[*place, weight] for place, weight in weights.items()]
+            "mixture": [[*index, weight] for index, weight in weights.items()]
         }
 
     def stats(self) -> dict[str, Any]:
-        generator, discriminator = (self._bench.own[role][0] for role in ROLES)
+        generator, discriminator = (self._gan.own[role][0] for role in ROLES)
         stats = super().stats() | {
             "g_rate": generator.rate,
             "d_rate": discriminator.rate,

@@ -83,8 +83,8 @@ class Bundle(NamedTuple):
             raise BundleError("malformed", "its metadata is missing or malformed") from None
         if len(counts) != classes:
             raise BundleError("classes", f"its teacher knows {len(counts)} classes, and there are {classes}")
-        is_sound = all(map(math.isfinite, (*counts, *mean, *std))) and min(counts) >= 0 and any(counts)
-        if not is_sound or len(mean) != channels or len(std) != channels or min(std, default=1.0) <= 0:
+        is_valid = all(map(math.isfinite, (*counts, *mean, *std))) and min(counts) >= 0 and any(counts)
+        if not is_valid or len(mean) != channels or len(std) != channels or min(std, default=1.0) <= 0:
             raise BundleError("malformed", "its counts or statistics are invalid")
         return cls(worker, dict(vectors), counts, accuracy, mean, std)
 
@@ -103,12 +103,12 @@ class Bundle(NamedTuple):
         path = _path(folder, worker)
         try:
             with safe_open(path, "numpy") as file:
-                facts = json.loads(file.metadata()["facts"])
+                metadata = json.loads(file.metadata()["facts"])
                 vectors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (no mapping)
-            return cls.checked(worker, vectors, facts, sizes, classes, channels)
+            return cls.checked(worker, vectors, metadata, sizes, classes, channels)
         except (OSError, SafetensorError, KeyError, TypeError, ValueError) as error:
-            why = error if isinstance(error, BundleError) else "it cannot be read"
-            raise UsageError(f"{path}: {why}; it must be a bundle of this experiment") from None
+            reason = error if isinstance(error, BundleError) else "it cannot be read"
+            raise UsageError(f"{path}: {reason}; it must be a bundle of this experiment") from None
 
 
 def _path(folder: Path, worker: int) -> Path:

@@ -29,14 +29,14 @@ from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
 
 # The field with the number of batches that a student has taken, and the fields of the batches.
-AT, BATCH = "pictures:at", "pictures:{}"
+POSITION_FIELD, BATCH_FIELD = "pictures:at", "pictures:{}"
 # The metrics that a batch may have.
-FIGURES = ("teacher", "loss", "seconds", "teacher_accuracy", "student_accuracy")
+METRIC_NAMES = ("teacher", "loss", "seconds", "teacher_accuracy", "student_accuracy")
 # How many of its batches a student keeps for the others.
-KEPT = 64
-LOOK_S = 0.5
+MAX_SHARED_BATCHES = 64
+POLL_S = 0.5
 # The minimum wait for a batch of another student before this one makes it.
-PATIENCE_S = 10.0
+MIN_WAIT_S = 10.0
 
 
 class PackedBatch(msgspec.Struct, forbid_unknown_fields=True):
@@ -74,10 +74,10 @@ class Cooperation:
         self._shape, self._classes, self._folder, self._log = shape, classes, folder, log
         # The last known incarnations: what a worker has made can be read after it exits.
         self._incarnations: dict[int, str] = {}
-        self._given: list[int] = []
+        self._published: list[int] = []
         # How long this student's last batch took, and the (peer, batch) pairs that failed validation.
-        self._made_s = 0.0
-        self._refused = set[tuple[int, int]]()
+        self._last_batch_s = 0.0
+        self._rejected = set[tuple[int, int]]()
         folder.mkdir(parents=True, exist_ok=True)
         for path in sorted(folder.glob("*.batch")):
             self._put(int(path.stem), path.read_bytes())
@@ -100,33 +100,33 @@ class Cooperation:
         """
         # The previous batch is in the pool by now.
         self._path(number - 1).unlink(missing_ok=True)
-        self._write({AT: b"%d" % number})
+        self._write({POSITION_FIELD: b"%d" % number})
         began = time.monotonic()
         while not is_leaving():
-            live = self._live()
-            batch = self._find(number)
+            live = self._live_positions()
+            batch = self._find_batch(number)
             if batch is not None:
                 return batch
             maker = self._maker(number, live)
             has_passed = live.get(maker, 0) > number
-            is_late = time.monotonic() - began > max(PATIENCE_S, 2 * self._made_s)
+            is_late = time.monotonic() - began > max(MIN_WAIT_S, 2 * self._last_batch_s)
             mine = [one for one in range(number, last) if self._maker(one, live) == self._me]
             wanted = [number] if has_passed or is_late else mine
-            missing = next((one for one in wanted if self._find(one) is None), None)
+            missing = next((one for one in wanted if self._find_batch(one) is None), None)
             if missing is None:
                 tell(f"waiting for batch {number + 1} of the images, from worker {maker}")
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
             else:
                 started = time.monotonic()
                 self._keep(missing, make(missing))
-                self._made_s = time.monotonic() - started
+                self._last_batch_s = time.monotonic() - started
         return None
 
     def _maker(self, number: int, live: dict[int, int]) -> int:
         """The worker that makes a batch: the live worker with the lowest hash for this batch number."""
         return min([self._me, *live], key=lambda worker: hashlib.sha256(b"%d %d" % (number, worker)).digest())
 
-    def _live(self) -> dict[int, int]:
+    def _live_positions(self) -> dict[int, int]:
         """The other students that are making images now, and how many batches each has taken."""
         taken_by_peer = {}
         for server, group in enumerate(self._bus.servers):
@@ -136,7 +136,9 @@ class Cooperation:
                 for peer, lease in leases.items():
                     if lease is not None:
                         self._incarnations[peer] = lease.incarnation
-                        position = self._bus.get_state(peer, lease.incarnation, [AT]).get(AT, b"")
+                        position = self._bus.get_state(peer, lease.incarnation, [POSITION_FIELD]).get(
+                            POSITION_FIELD, b""
+                        )
                         if position.isdigit():
                             taken_by_peer[peer] = int(position)
             except (BusError, MessageError):
@@ -144,56 +146,57 @@ class Cooperation:
                 continue
         return taken_by_peer
 
-    def _find(self, number: int) -> SyntheticBatch | None:
+    def _find_batch(self, number: int) -> SyntheticBatch | None:
         """A batch that this worker or another one has made."""
         if self._path(number).exists():
-            return self._unpacked(self._path(number).read_bytes())
-        name = BATCH.format(number)
+            return self._unpack(self._path(number).read_bytes())
+        name = BATCH_FIELD.format(number)
         for peer, incarnation in self._incarnations.items():
-            if (peer, number) in self._refused:
+            if (peer, number) in self._rejected:
                 continue
             try:
                 payload = self._bus.get_state(peer, incarnation, [name]).get(name)
                 if payload is not None:
-                    return self._unpacked(payload)
+                    return self._unpack(payload)
             except (BusError, MessageError):
                 continue
             except ValueError as error:
-                self._refused.add((peer, number))
+                self._rejected.add((peer, number))
                 self._log(f"batch {number} of worker {peer} is left out: {error}")
         return None
 
-    def _unpacked(self, said: bytes) -> SyntheticBatch:
+    def _unpack(self, payload: bytes) -> SyntheticBatch:
         """Decode a batch. Raises ValueError: it is not a batch of this experiment."""
         try:
-            packed = msgspec.msgpack.decode(said, type=PackedBatch)
+            packed = msgspec.msgpack.decode(payload, type=PackedBatch)
         except msgspec.MsgspecError as error:
             raise ValueError(f"it cannot be read ({error})") from None
         if len(packed.pixels) != math.prod(self._shape) or len(packed.labels) != 2 * self._shape[0]:
             raise ValueError("its images or labels have the wrong size")
         if any(
-            name not in FIGURES or value is not None and not abs(value) < 1e9 for name, value in packed.figures.items()
+            name not in METRIC_NAMES or value is not None and not abs(value) < 1e9
+            for name, value in packed.figures.items()
         ):
             raise ValueError("its metadata is invalid")
         labels = np.frombuffer(packed.labels, "<i2").astype(np.int64)
         if labels.min() < 0 or labels.max() >= self._classes:
             raise ValueError("its labels are out of range")
-        figures = {name: math.nan if value is None else value for name, value in packed.figures.items()}
+        metrics = {name: math.nan if value is None else value for name, value in packed.figures.items()}
         pixels = np.frombuffer(packed.pixels, np.uint8).reshape(self._shape)
-        return SyntheticBatch(to_floats(pixels.copy()), torch.from_numpy(labels), figures)
+        return SyntheticBatch(to_floats(pixels.copy()), torch.from_numpy(labels), metrics)
 
-    def _keep(self, number: int, made: SyntheticBatch) -> None:
+    def _keep(self, number: int, batch: SyntheticBatch) -> None:
         """Write a batch for this worker's pool, and for the others."""
-        labels = made.labels.cpu().numpy().astype("<i2").tobytes()
-        payload = msgspec.msgpack.encode(PackedBatch(pixels_of(made.images).tobytes(), labels, {**made.figures}))
+        labels = batch.labels.cpu().numpy().astype("<i2").tobytes()
+        payload = msgspec.msgpack.encode(PackedBatch(pixels_of(batch.images).tobytes(), labels, {**batch.figures}))
         write_atomically(self._path(number), payload)
         self._put(number, payload)
 
-    def _put(self, number: int, said: bytes) -> None:
-        self._write({BATCH.format(number): said})
-        self._given.append(number)
-        while len(self._given) > KEPT:
-            name = BATCH.format(self._given.pop(0))
+    def _put(self, number: int, payload: bytes) -> None:
+        self._write({BATCH_FIELD.format(number): payload})
+        self._published.append(number)
+        while len(self._published) > MAX_SHARED_BATCHES:
+            name = BATCH_FIELD.format(self._published.pop(0))
             try:
                 self._bus.delete_state([name])
             except BusError as error:

@@ -19,10 +19,10 @@ from torch import nn
 
 TEMPERATURE = 3.0
 # The bounds of the probabilities in `disagreement`, as in DeepInversion's released code.
-LEAST, MOST = 0.01, 0.99
+MIN_PROBABILITY, MAX_PROBABILITY = 0.01, 0.99
 
 
-def variation(images: torch.Tensor) -> torch.Tensor:
+def total_variation(images: torch.Tensor) -> torch.Tensor:
     """Total variation: the summed norms of the horizontal, vertical and both diagonal pixel differences.
 
     Args:
@@ -46,17 +46,17 @@ def disagreement(one: torch.Tensor, other: torch.Tensor, is_released: bool = Tru
             probabilities from 0.01 to 0.99.
     """
     first, second = F.softmax(one / TEMPERATURE, dim=1), F.softmax(other / TEMPERATURE, dim=1)
-    middle = (first + second) / 2
+    mixture = (first + second) / 2
     if is_released:
-        first, second, middle = (each.clamp(LEAST, MOST) for each in (first, second, middle))
-        pairs = ((middle, first), (middle, second))
+        first, second, mixture = (each.clamp(MIN_PROBABILITY, MAX_PROBABILITY) for each in (first, second, mixture))
+        pairs = ((mixture, first), (mixture, second))
     else:
-        pairs = ((first, middle), (second, middle))
-    kl_one, kl_other = (F.kl_div(against.log(), of, reduction="batchmean") for of, against in pairs)
+        pairs = ((first, mixture), (second, mixture))
+    kl_one, kl_other = (F.kl_div(q.log(), p, reduction="batchmean") for p, q in pairs)
     return ((kl_one + kl_other) / 2).clamp(0.0, 1.0)
 
 
-class _Watched(torch.autograd.Function):
+class _BatchNormWithStats(torch.autograd.Function):
     """A BatchNorm layer in evaluation mode, which also returns the variance and the mean of each input channel.
 
     After the convolutions, these dominate the cost of an update. So each pass over the maps does as much as it can,
@@ -74,20 +74,22 @@ class _Watched(torch.autograd.Function):
         return nn.BatchNorm2d.forward(layer, inputs), (norm**2 / ctx.count - mean**2).clamp(min=0), mean
 
     @staticmethod
-    def backward(ctx: Any, of_outputs: torch.Tensor, *others: torch.Tensor) -> tuple[torch.Tensor, None]:
+    def backward(ctx: Any, grad_outputs: torch.Tensor, *others: torch.Tensor) -> tuple[torch.Tensor, None]:
         (inputs, mean), layer = ctx.saved_tensors, ctx.layer
-        of_variance, of_mean = (gradient / ctx.count for gradient in others)
+        grad_variance, grad_mean = (gradient / ctx.count for gradient in others)
         scale = torch.rsqrt(layer.running_var + layer.eps)
-        grad = _by_channel(of_outputs, scale if layer.weight is None else scale * layer.weight, torch.zeros_like(mean))
-        return grad.add_(_by_channel(inputs, 2 * of_variance, of_mean - 2 * of_variance * mean)), None
+        grad = _channel_affine(
+            grad_outputs, scale if layer.weight is None else scale * layer.weight, torch.zeros_like(mean)
+        )
+        return grad.add_(_channel_affine(inputs, 2 * grad_variance, grad_mean - 2 * grad_variance * mean)), None
 
 
-def _by_channel(maps: torch.Tensor, scale: torch.Tensor, shift: torch.Tensor) -> torch.Tensor:
+def _channel_affine(maps: torch.Tensor, scale: torch.Tensor, shift: torch.Tensor) -> torch.Tensor:
     """`scale` times the maps plus `shift`, for each channel; `batch_norm` is by far the fastest way."""
     return torch.batch_norm(maps, scale, shift, torch.zeros_like(scale), torch.ones_like(scale), False, 0.0, 0.0, False)
 
 
-class KeptStatistics:
+class BatchNormDistance:
     """How far a batch is from the running statistics of a network's BatchNorm layers.
 
     Forward passes with a gradient record each layer's distance; `take` returns their sum, and clears them.
@@ -101,7 +103,7 @@ class KeptStatistics:
 
     def __init__(self, network: nn.Module):
         self.is_on = True
-        self._found: list[torch.Tensor] = []
+        self._distances: list[torch.Tensor] = []
         self.layers = [layer for layer in network.modules() if isinstance(layer, nn.BatchNorm2d)]
         for layer in self.layers:
             layer.forward = partial(self._forward, layer)  # type: ignore[method-assign]
@@ -109,15 +111,15 @@ class KeptStatistics:
     def _forward(self, layer: nn.BatchNorm2d, inputs: torch.Tensor) -> torch.Tensor:
         if not self.is_on or not inputs.requires_grad:
             return nn.BatchNorm2d.forward(layer, inputs)
-        watched: tuple[torch.Tensor, ...] = _Watched.apply(inputs, layer)
-        outputs, variance, mean = watched
+        results: tuple[torch.Tensor, ...] = _BatchNormWithStats.apply(inputs, layer)
+        outputs, variance, mean = results
         norm = torch.linalg.vector_norm
         assert layer.running_mean is not None and layer.running_var is not None, "the layer keeps statistics"
-        self._found.append(norm(mean - layer.running_mean) + norm(variance - layer.running_var))
+        self._distances.append(norm(mean - layer.running_mean) + norm(variance - layer.running_var))
         return outputs
 
     def take(self) -> torch.Tensor:
         """The distances of the last forward pass, added up; 0 for a network without such layers."""
-        distances = self._found
-        self._found = []
+        distances = self._distances
+        self._distances = []
         return torch.stack(distances).sum() if distances else torch.zeros(())

@@ -15,13 +15,13 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from degan.models.classifiers import fused
+from degan.models.classifiers import fuse_batch_norm
 from degan.research.one_shot.bundle import Bundle
-from degan.research.one_shot.losses import disagreement, variation
+from degan.research.one_shot.losses import disagreement, total_variation
 from degan.research.one_shot.teachers import Teacher, logits_of
 from degan.settings.schema.modes.one_shot import Cycle, Inversion, OneShot
 from degan.training.precision import grad_scaler
-from degan.utils.allocator import keep_large_memory
+from degan.utils.allocator import reuse_large_blocks
 from degan.utils.seeds import spawn_seed
 
 BETAS = (0.9, 0.999)
@@ -95,15 +95,15 @@ class Inverter:
         self, mode: OneShot, teachers: Sequence[Teacher], scale: ImageNormalisation, shape: tuple[int, ...], seed: int
     ):
         assert isinstance(mode.by, Inversion), "generators have a maker of their own"
-        self._by, self._recipe, self._who = mode.by, mode.by.recipe, mode.teachers
+        self._inversion, self._recipe, self._teacher_selection = mode.by, mode.by.recipe, mode.teachers
         self._teachers, self._scale = list(teachers), scale
         self._dtype = teachers[0].dtype
         self._shape, self._seed, self._size = shape, seed, mode.student.batch
         self._counts = torch.stack([teacher.counts for teacher in self._teachers]).sum(dim=0)
-        self._known = self._counts.nonzero().flatten()
+        self._known_classes = self._counts.nonzero().flatten()
         self.moments: tuple[torch.Tensor, torch.Tensor, int] | None = None
-        if self._known.device.type == "cpu":
-            keep_large_memory()
+        if self._known_classes.device.type == "cpu":
+            reuse_large_blocks()
         for teacher in self._teachers:
             teacher.statistics.is_on = self._recipe.bn > 0
 
@@ -119,35 +119,36 @@ class Inverter:
             torch.Generator().manual_seed(spawn_seed(self._seed, purpose, number))
             for purpose in ("starts", "shifts", "critics")
         )
-        heads = first.classes if isinstance(self._who, Cycle) and self._who.mask else self._known
-        rival = fused(student) if self._by.compete else student
+        is_masked = isinstance(self._teacher_selection, Cycle) and self._teacher_selection.mask
+        heads = first.classes if is_masked else self._known_classes
+        rival = fuse_batch_norm(student) if self._inversion.compete else student
         updates = self._recipe.updates
-        from_latents = 0
-        if self._by.start == "generator" and first.generator is not None:
+        latent_updates = 0
+        if self._inversion.start == "generator" and first.generator is not None:
             # A quarter of the updates is for the latents, which have far fewer values.
-            from_latents = updates // 4
+            latent_updates = updates // 4
             latents = first.latents(self._size, starts)
             with torch.no_grad():
                 labels = heads[first.network(first.draw(latents))[:, heads].argmax(dim=1)]
             task = _Task(number, labels, heads, rival, shifts, choosing)
-            latents, _ = self._descend(task, latents, lambda found: self._scale.values(first.draw(found)), from_latents)
+            latents, _ = self._optimise(task, latents, lambda x: self._scale.values(first.draw(x)), latent_updates)
             with torch.no_grad():
                 values = self._scale.values(first.draw(latents))
         else:
             labels = heads[torch.randint(len(heads), (self._size,), generator=starts).to(heads.device)]
             values = torch.randn(self._size, *self._shape, generator=starts).to(heads.device)
             task = _Task(number, labels, heads, rival, shifts, choosing)
-        values, loss = self._descend(task, values, lambda found: found, updates - from_latents)
-        figures = {"loss": loss, "seconds": time.perf_counter() - began}
-        if isinstance(self._who, Cycle):
-            figures["teacher"] = first.worker
+        values, loss = self._optimise(task, values, lambda x: x, updates - latent_updates)
+        metrics = {"loss": loss, "seconds": time.perf_counter() - began}
+        if isinstance(self._teacher_selection, Cycle):
+            metrics["teacher"] = first.worker
         with torch.no_grad():
             images = self._scale.image(values).clamp(-1, 1)
             for name, network in (("teacher_accuracy", first.network), ("student_accuracy", student)):
-                figures[name] = float((network(images).argmax(dim=1) == labels).float().mean())
-        return SyntheticBatch(images, labels, figures)
+                metrics[name] = float((network(images).argmax(dim=1) == labels).float().mean())
+        return SyntheticBatch(images, labels, metrics)
 
-    def _descend(
+    def _optimise(
         self, task: _Task, start: torch.Tensor, decode: Callable[[torch.Tensor], torch.Tensor], updates: int
     ) -> tuple[torch.Tensor, float]:
         """Optimise the variables with Adam; `decode` maps them to normalised images.
@@ -167,51 +168,53 @@ class Inverter:
                 "exp_avg": first.clone(),
                 "exp_avg_sq": second.clone(),
             }
-        best, lowest, jitter = start, math.inf, self._by.jitter
+        best, best_loss, jitter = start, math.inf, self._inversion.jitter
         for _ in range(updates):
             shift = torch.randint(-jitter, jitter + 1, (2,), generator=task.shifts).tolist()
             optimiser.zero_grad()
-            moved = torch.roll(decode(variables), shift, dims=(2, 3))
-            loss = self._loss(task, moved)
+            jittered = torch.roll(decode(variables), shift, dims=(2, 3))
+            loss = self._loss(task, jittered)
             scaler.scale(loss).backward()
             value = float(loss.detach())
-            if self._by.keep == "last" or value < lowest:
-                best, lowest = moved.detach() if is_image else variables.detach().clone(), value
+            if self._inversion.keep == "last" or value < best_loss:
+                best, best_loss = jittered.detach() if is_image else variables.detach().clone(), value
             scaler.step(optimiser)
             scaler.update()
-        if not self._by.adam_reset and is_image and updates and optimiser.state[variables]:
+        if not self._inversion.adam_reset and is_image and updates and optimiser.state[variables]:
             state = optimiser.state[variables]
             self.moments = state["exp_avg"], state["exp_avg_sq"], int(state["step"])
-        return best, lowest
+        return best, best_loss
 
     def _loss(self, task: _Task, values: torch.Tensor) -> torch.Tensor:
         """The loss of normalised images: the mean over this update's teachers, plus the image priors."""
         recipe = self._recipe
         images = self._scale.image(values)
         heads = task.heads
-        total: torch.Tensor = recipe.tv * variation(values) + recipe.l2 * torch.linalg.vector_norm(values)
-        student_logits = logits_of(task.student, images, self._dtype)[:, heads] if self._by.compete else None
-        critics = self._critics(task)
-        for teacher in critics:
+        total: torch.Tensor = recipe.tv * total_variation(values) + recipe.l2 * torch.linalg.vector_norm(values)
+        student_logits = logits_of(task.student, images, self._dtype)[:, heads] if self._inversion.compete else None
+        teachers = self._pick_teachers(task)
+        for teacher in teachers:
             logits = logits_of(teacher.network, images, self._dtype)[:, heads]
-            loss = self._entropy(teacher, logits, task)
+            loss = self._cross_entropy(teacher, logits, task)
             if recipe.bn:
                 loss = loss + recipe.bn * teacher.statistics.take()
             if student_logits is not None:
-                loss = loss + self._by.compete * (1 - disagreement(logits, student_logits, self._by.js == "released"))
-            total = total + loss / len(critics)
+                loss = loss + self._inversion.compete * (
+                    1 - disagreement(logits, student_logits, self._inversion.js == "released")
+                )
+            total = total + loss / len(teachers)
         return total
 
-    def _critics(self, task: _Task) -> list[Teacher]:
-        if isinstance(self._who, Cycle):
+    def _pick_teachers(self, task: _Task) -> list[Teacher]:
+        if isinstance(self._teacher_selection, Cycle):
             return [self._teachers[task.number % len(self._teachers)]]
-        chosen = torch.randperm(len(self._teachers), generator=task.choosing)[: self._who.count].tolist()
+        chosen = torch.randperm(len(self._teachers), generator=task.choosing)[: self._teacher_selection.count].tolist()
         return [self._teachers[one] for one in sorted(chosen)]
 
-    def _entropy(self, teacher: Teacher, logits: torch.Tensor, task: _Task) -> torch.Tensor:
+    def _cross_entropy(self, teacher: Teacher, logits: torch.Tensor, task: _Task) -> torch.Tensor:
         """The cross entropy of a teacher's outputs, optionally weighted by its number of samples of the class."""
         losses = F.cross_entropy(logits, torch.searchsorted(task.heads, task.labels), reduction="none")
-        kind = "none" if isinstance(self._who, Cycle) else self._who.class_weights
+        kind = "none" if isinstance(self._teacher_selection, Cycle) else self._teacher_selection.class_weights
         if kind == "none":
             return losses.mean()
         if kind == "within":
@@ -241,11 +244,13 @@ class GanSampler:
         began = time.perf_counter()
         random = torch.Generator().manual_seed(spawn_seed(self._seed, "generators", number))
         images, labels = [], []
-        for place, teacher in enumerate(self._teachers):
-            count = (self._size * (place + 1)) // len(self._teachers) - (self._size * place) // len(self._teachers)
-            found = teacher.draw(teacher.latents(count, random))
-            images.append(found)
-            labels.append(teacher.classes[teacher.network(found)[:, teacher.classes].argmax(dim=1)])
-        made, wanted = torch.cat(images), torch.cat(labels)
-        right = float((student(made).argmax(dim=1) == wanted).float().mean())
-        return SyntheticBatch(made, wanted, {"student_accuracy": right, "seconds": time.perf_counter() - began})
+        for index, teacher in enumerate(self._teachers):
+            count = (self._size * (index + 1)) // len(self._teachers) - (self._size * index) // len(self._teachers)
+            x = teacher.draw(teacher.latents(count, random))
+            images.append(x)
+            labels.append(teacher.classes[teacher.network(x)[:, teacher.classes].argmax(dim=1)])
+        all_images, all_labels = torch.cat(images), torch.cat(labels)
+        accuracy = float((student(all_images).argmax(dim=1) == all_labels).float().mean())
+        return SyntheticBatch(
+            all_images, all_labels, {"student_accuracy": accuracy, "seconds": time.perf_counter() - began}
+        )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from degan.research.one_shot.teachers import NETWORK, generator_of
+from degan.research.one_shot.teachers import NETWORK, generator_settings
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.one_shot import AtTheEnd
@@ -13,15 +13,15 @@ from degan.training.names import AVERAGE, BUFFERS
 from degan.training.protocol import Learner
 
 
-def pair_of(settings: Experiment, learner: Learner, worker: int) -> GanPair | None:
+def build_gan(settings: Experiment, learner: Learner, worker: int) -> GanPair | None:
     """Create a worker's small GAN; None if the mode does not use generators."""
     if not settings.mode_as(AtTheEnd).has_generators:
         return None
-    alone = msgspec.structs.replace(settings, classifier=None, model=generator_of(settings), mode=Local())
-    return GanPair(alone, learner.sample_shape, worker, learner.device)
+    gan_settings = msgspec.structs.replace(settings, classifier=None, model=generator_settings(settings), mode=Local())
+    return GanPair(gan_settings, learner.sample_shape, worker, learner.device)
 
 
-def parts_of(learner: Learner, pair: GanPair | None) -> tuple[dict[str, int], dict[str, int]]:
+def bundle_sizes(learner: Learner, pair: GanPair | None) -> tuple[dict[str, int], dict[str, int]]:
     """The vectors of a bundle with their sizes: the weights, and the running statistics."""
     weights = {NETWORK: learner.sizes[NETWORK]} | ({} if pair is None else {AVERAGE: pair.sizes[AVERAGE]})
     sizes = learner.sizes if pair is None else learner.sizes | pair.sizes

@@ -57,7 +57,7 @@ class ImagePool:
             "answers.f2": (np.float16, (classes,)),
         }
         self.folder.mkdir(parents=True, exist_ok=True)
-        kind = {"batch_size": batch_size, "shape": list(shape), "classes": classes}
+        layout = {"batch_size": batch_size, "shape": list(shape), "classes": classes}
         self.lines: list[dict[str, Any]] = []
         (self.folder / LINES).touch()
         for line in read_lines(self.folder / LINES):
@@ -66,17 +66,17 @@ class ImagePool:
             self.lines.append(line)
         # The next line would be appended to a truncated one.
         write_atomically(self.folder / LINES, "".join(json.dumps(line) + "\n" for line in self.lines))
-        if self.lines and any(self.lines[0].get(name) != value for name, value in kind.items()):
+        if self.lines and any(self.lines[0].get(name) != value for name, value in layout.items()):
             raise UsageError(f"{self.folder} has images of another experiment; choose another run folder, or delete it")
-        self._kind, self._classes = kind, classes
+        self._kind, self._classes = layout, classes
         self._maps: dict[str, np.memmap] = {}
 
     def __len__(self) -> int:
         return len(self.lines) * self._size
 
-    def add(self, made: SyntheticBatch, answers: torch.Tensor | None) -> None:
+    def add(self, batch: SyntheticBatch, answers: torch.Tensor | None) -> None:
         """Add the next batch. Raises OSError: a full disk; the batch does not count then."""
-        arrays = {"images.u8": pixels_of(made.images), "labels.i2": made.labels.cpu().numpy().astype(np.int16)}
+        arrays = {"images.u8": pixels_of(batch.images), "labels.i2": batch.labels.cpu().numpy().astype(np.int16)}
         if answers is not None:
             arrays["answers.f2"] = answers.cpu().numpy().astype(np.float16)
         for name, array in arrays.items():
@@ -84,7 +84,7 @@ class ImagePool:
             with open(handle, "wb") as file:
                 file.seek(len(self.lines) * array.nbytes)
                 file.write(array.tobytes())
-        line = {**made.figures, "batch": len(self.lines), **(self._kind if not self.lines else {})}
+        line = {**batch.figures, "batch": len(self.lines), **(self._kind if not self.lines else {})}
         line = {
             name: None if isinstance(value, float) and not math.isfinite(value) else value
             for name, value in line.items()
@@ -96,8 +96,8 @@ class ImagePool:
 
     def take(self, chosen: np.ndarray) -> tuple[torch.Tensor, torch.Tensor]:
         """Images, float32 (k, *shape) in [-1, 1], and labels, int64 (k,)."""
-        return to_floats(self._part("images.u8")[chosen]), torch.from_numpy(
-            self._part("labels.i2")[chosen].astype(np.int64)
+        return to_floats(self._memmap("images.u8")[chosen]), torch.from_numpy(
+            self._memmap("labels.i2")[chosen].astype(np.int64)
         )
 
     def overview(self, columns: int) -> np.ndarray:
@@ -110,24 +110,24 @@ class ImagePool:
             columns: the maximum number of images per class; each teacher gets at least one column.
         """
         makers = np.repeat([int(line.get("teacher") or 0) for line in self.lines], self._size)
-        labels = np.array(self._part("labels.i2"))
+        labels = np.array(self._memmap("labels.i2"))
         teachers = np.unique(makers)
-        each = max(1, columns // len(teachers))
-        chosen = np.full((self._classes, len(teachers), each), -1)
-        for label, row in enumerate(chosen):
-            for teacher, places in zip(teachers, row, strict=True):
-                matching = np.flatnonzero((labels == label) & (makers == teacher))[:each]
-                places[: len(matching)] = matching
-        images, _ = self.take(chosen.clip(min=0).ravel())
-        images[torch.from_numpy(chosen.ravel() < 0)] = -1
-        return grid(images, len(teachers) * each)
+        per_teacher = max(1, columns // len(teachers))
+        indices = np.full((self._classes, len(teachers), per_teacher), -1)
+        for label, row in enumerate(indices):
+            for teacher, slots in zip(teachers, row, strict=True):
+                matching = np.flatnonzero((labels == label) & (makers == teacher))[:per_teacher]
+                slots[: len(matching)] = matching
+        images, _ = self.take(indices.clip(min=0).ravel())
+        images[torch.from_numpy(indices.ravel() < 0)] = -1
+        return grid(images, len(teachers) * per_teacher)
 
     def answers(self, chosen: np.ndarray) -> torch.Tensor:
         """The teachers' logits for some images, float32 (k, classes)."""
-        return torch.from_numpy(self._part("answers.f2")[chosen].astype(np.float32))
+        return torch.from_numpy(self._memmap("answers.f2")[chosen].astype(np.float32))
 
-    def _part(self, name: str) -> np.memmap:
+    def _memmap(self, name: str) -> np.memmap:
         if name not in self._maps:
-            kind, shape = self._parts[name]
-            self._maps[name] = np.memmap(self.folder / name, kind, "r", shape=(len(self), *shape))
+            dtype, shape = self._parts[name]
+            self._maps[name] = np.memmap(self.folder / name, dtype, "r", shape=(len(self), *shape))
         return self._maps[name]

@@ -30,7 +30,7 @@ from degan.research.one_shot.bundle import FOLDER as BUNDLES
 from degan.research.one_shot.bundle import Bundle, workers_in
 from degan.research.one_shot.cooperation import Cooperation
 from degan.research.one_shot.makers import GanSampler, ImageNormalisation, Inverter, SyntheticBatch
-from degan.research.one_shot.parts import pair_of, parts_of
+from degan.research.one_shot.parts import build_gan, bundle_sizes
 from degan.research.one_shot.pool import ImagePool, pixels_of
 from degan.research.one_shot.student import FOLDER, Student
 from degan.research.one_shot.teachers import Teacher, TeacherEnsemble
@@ -45,7 +45,7 @@ RESULTS = "results.json"
 # The number of images per class in the sample grid.
 COLUMNS = 8
 # How many images the weights of a learned ensemble are fitted to.
-FITTED = 1024
+ENSEMBLE_FIT_IMAGES = 1024
 
 
 class Stages:
@@ -84,7 +84,7 @@ class Stages:
         self._mode = settings.mode_as(OneShot)
         self._rules = self._mode.student
         self._home, self._evaluator, self._device = home, evaluator, device
-        self._log, self._tell, self._is_leaving, self._others = log, tell, is_leaving, others
+        self._log, self._report, self._is_leaving, self._cooperation = log, tell, is_leaving, others
         self._teachers = [Teacher(settings, bundle, shape, device) for bundle in bundles]
         self._ensemble = TeacherEnsemble(self._teachers, self._rules.ensemble)
         classes = len(bundles[0].counts)
@@ -123,7 +123,7 @@ class Stages:
             raise UsageError(
                 f"{home / BUNDLES} has no bundle; the worker writes them when its teacher finishes training"
             )
-        weights, rest = parts_of(learner, pair_of(settings, learner, workers[0]))
+        weights, rest = bundle_sizes(learner, build_gan(settings, learner, workers[0]))
         sizes = weights | rest
         shape = learner.sample_shape
         bundles = [Bundle.read(home / BUNDLES, worker, sizes, learner.classes, shape[0]) for worker in workers]
@@ -138,21 +138,21 @@ class Stages:
                 f"mode.student.class_weights: {len(weights)} weights, but the data has {classes} classes; "
                 "give one for each"
             )
-        held = (
+        is_present = (
             self._ensemble.known.cpu().numpy()
             if own is None
             else self._ensemble.known.cpu().numpy() | own.holds(classes)
         )
-        unheld = [label for label, weight in enumerate(weights) if weight not in (0, 1) and not held[label]]
-        if unheld:
-            raise UsageError(f"mode.student.class_weights: no worker has class {unheld[0]}; give it the weight 1")
+        missing = [label for label, weight in enumerate(weights) if weight not in (0, 1) and not is_present[label]]
+        if missing:
+            raise UsageError(f"mode.student.class_weights: no worker has class {missing[0]}; give it the weight 1")
 
-    @device_memory.explained("distilling", "lower mode.student.batch, or set optimiser.mixed_precision")
+    @device_memory.explain_oom("distilling", "lower mode.student.batch, or set optimiser.mixed_precision")
     def run(self, stage: str | None = None) -> bool:
         """Run one stage, or all; returns whether they have finished."""
         if stage in (None, "synthesise") and not self._synthesise(self._rules.first_batches):
             return False
-        if stage in (None, "student") and not self._learn():
+        if stage in (None, "student") and not self._train_student():
             return False
         if stage in (None, "evaluate"):
             self._evaluate()
@@ -165,18 +165,18 @@ class Stages:
         with evaluating(self._student.network) as network:
             network.requires_grad_(False)
             while len(self._pool.lines) < batches:
-                made = self._next(batches, network)
-                if made is None:
+                batch = self._next(batches, network)
+                if batch is None:
                     return False
-                answers = None
+                logits = None
                 if self._rules.labels == "soft":
                     # Use the quantised images, as the pool stores them, so that the logits do not depend on the maker.
-                    answers = self._ensemble.logits(to_floats(pixels_of(made.images)).to(self._device))
+                    logits = self._ensemble.logits(to_floats(pixels_of(batch.images)).to(self._device))
                 self._save_moments(len(self._pool.lines) + 1)
-                self._pool.add(made, answers)
-                self._moments_of(len(self._pool.lines) - 1).unlink(missing_ok=True)
-                speed = len(made.images) / max(1e-9, made.figures["seconds"])
-                self._tell(f"images: batch {len(self._pool.lines)} of {batches}, {speed:,.1f} per second")
+                self._pool.add(batch, logits)
+                self._moments_path(len(self._pool.lines) - 1).unlink(missing_ok=True)
+                speed = len(batch.images) / max(1e-9, batch.figures["seconds"])
+                self._report(f"images: batch {len(self._pool.lines)} of {batches}, {speed:,.1f} per second")
         return True
 
     def _next(self, batches: int, network: nn.Module) -> SyntheticBatch | None:
@@ -186,11 +186,11 @@ class Stages:
             return self._maker.make(number, network)
 
         number = len(self._pool.lines)
-        if self._others is not None:
-            return self._others.take(number, batches, make, self._tell, self._is_leaving)
+        if self._cooperation is not None:
+            return self._cooperation.take(number, batches, make, self._report, self._is_leaving)
         return None if self._is_leaving() else make(number)
 
-    def _moments_of(self, batches: int) -> Path:
+    def _moments_path(self, batches: int) -> Path:
         """The file of Adam's moments after `batches` batches; the previous one stays until the next is complete."""
         return self._pool.folder / f"moments-{batches}.safetensors"
 
@@ -198,29 +198,29 @@ class Stages:
         if self._maker.moments is not None:
             first, second, steps = self._maker.moments
             tensors = {"exp_avg": first, "exp_avg_sq": second, "steps": torch.tensor(steps)}
-            save_file(tensors, self._moments_of(batches))
+            save_file(tensors, self._moments_path(batches))
 
     def _load_moments(self) -> None:
-        path = self._moments_of(len(self._pool.lines))
+        path = self._moments_path(len(self._pool.lines))
         if path.exists():
             saved = load_file(path, device=str(self._device))
             self._maker.moments = saved["exp_avg"], saved["exp_avg_sq"], int(saved["steps"])
 
     # --- the student --------------------------------------------------------------------------
 
-    def _learn(self) -> bool:
-        rules = self._rules
-        if not self._synthesise(rules.first_batches):
+    def _train_student(self) -> bool:
+        student = self._rules
+        if not self._synthesise(student.first_batches):
             return False
-        if rules.ensemble == "learned":
+        if student.ensemble == "learned":
             self._fit(self._ensemble)
-        while self._student.epoch < rules.epochs:
-            wanted = rules.first_batches + rules.new_batches * (self._student.epoch + 1)
-            if not self._synthesise(wanted) or self._is_leaving():
+        while self._student.epoch < student.epochs:
+            batches = student.first_batches + student.new_batches * (self._student.epoch + 1)
+            if not self._synthesise(batches) or self._is_leaving():
                 return False
             line = self._student.train(self._pool, self._ensemble)
-            self._tell(
-                f"student: epoch {line['epoch']} of {rules.epochs}, loss {line['loss']:.3f}, "
+            self._report(
+                f"student: epoch {line['epoch']} of {student.epochs}, loss {line['loss']:.3f}, "
                 f"{line['held_out']:.1%} of the held-out images, {line['pictures']:,} images",
             )
         return True
@@ -229,7 +229,7 @@ class Stages:
         """Fit the weights of an ensemble to the first images, which stay the same."""
         if len(self._pool):
             images, labels = self._pool.take(
-                np.arange(min(FITTED, len(self._pool), self._rules.first_batches * self._rules.batch))
+                np.arange(min(ENSEMBLE_FIT_IMAGES, len(self._pool), self._rules.first_batches * self._rules.batch))
             )
             ensemble.learn(images.to(self._device), labels.to(self._device))
 
@@ -241,19 +241,19 @@ class Stages:
         if not len(self._evaluator.test):
             return
         for teacher in self._teachers:
-            rows.append({"who": f"teacher {teacher.worker}", **self._measured(teacher.network)})
+            rows.append({"who": f"teacher {teacher.worker}", **self._test_metrics(teacher.network)})
         if len(self._teachers) > 1:
-            rows.append({"who": "mean of the teachers' weights", **self._measured(self._mean_network())})
+            rows.append({"who": "mean of the teachers' weights", **self._test_metrics(self._mean_network())})
             for kind in ("uniform", "counts", "learned"):
                 ensemble = TeacherEnsemble(self._teachers, kind)
                 if kind == "learned":
                     self._fit(ensemble)
-                rows.append({"who": f"ensemble, {kind}", **self._measured(ensemble.logits)})
+                rows.append({"who": f"ensemble, {kind}", **self._test_metrics(ensemble.logits)})
         confusion: list[list[int]] = []
         if self._student.epoch:
-            rows.append({"who": "student, last", **self._measured(self._student.network.eval())})
+            rows.append({"who": "student, last", **self._test_metrics(self._student.network.eval())})
             best = self._student.best()
-            rows.append({"who": "student, best held-out", **self._measured(best)})
+            rows.append({"who": "student, best held-out", **self._test_metrics(best)})
             confusion = self._evaluator.newest_confusion or []
         results = {"rows": rows, "confusion": confusion, "epochs": self._student.lines, "batches": self._pool.lines}
         write_atomically(self._home / FOLDER / RESULTS, json.dumps(results) + "\n")
@@ -262,16 +262,16 @@ class Stages:
         for row in rows:
             self._log(f"{row['who']}: accuracy {row['accuracy']:.1%}")
 
-    def _logits_of(self, network: Callable[[torch.Tensor], torch.Tensor]) -> Callable[[torch.Tensor], torch.Tensor]:
+    def _logits_fn(self, network: Callable[[torch.Tensor], torch.Tensor]) -> Callable[[torch.Tensor], torch.Tensor]:
         def logits(samples: torch.Tensor) -> torch.Tensor:
             with torch.no_grad():
                 return network(samples.to(self._device)).cpu()
 
         return logits
 
-    def _measured(self, network: Callable[[torch.Tensor], torch.Tensor]) -> dict[str, Any]:
-        metrics = {metric.name: metric.value for metric in self._evaluator.evaluate(self._logits_of(network))}
-        return {name: _plain(metrics[name]) for name in ("accuracy", "loss", "accuracy_by_class")}
+    def _test_metrics(self, network: Callable[[torch.Tensor], torch.Tensor]) -> dict[str, Any]:
+        metrics = {metric.name: metric.value for metric in self._evaluator.evaluate(self._logits_fn(network))}
+        return {name: _json_safe(metrics[name]) for name in ("accuracy", "loss", "accuracy_by_class")}
 
     def _mean_network(self) -> nn.Module:
         """The network with the mean of the teachers' weights, weighted by their sample counts."""
@@ -286,8 +286,8 @@ class Stages:
         return mean.eval()
 
 
-def _plain(value: Any) -> Any:
+def _json_safe(value: Any) -> Any:
     """A metric for JSON, which has no NaN."""
     if isinstance(value, list):
-        return [_plain(one) for one in value]
+        return [_json_safe(one) for one in value]
     return value if value is None or math.isfinite(value) else None

@@ -35,11 +35,11 @@ from degan.training.transfers import to_device
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
 
-FOLDER, BEST = STUDENT.parts
-LAST = "last.safetensors"
+FOLDER, BEST_FILE = STUDENT.parts
+LAST_FILE = "last.safetensors"
 PADDING = 4
 # One in ten images, synthetic or real, is held out: they select the best epoch, and are never trained on.
-HELD_OUT = 10
+HELD_OUT_EVERY = 10
 
 
 class Student:
@@ -71,85 +71,85 @@ class Student:
         self._rules = settings.mode_as(OneShot).student
         self._own, self._device = own, device
         with seeded(spawn_seed(settings.seed, "student")):
-            self.network = classifiers.build(settings.classifying, shape, classes).to(device)
-        rules, weights = self._rules, self._rules.class_weights
+            self.network = classifiers.build(settings.required_classifier, shape, classes).to(device)
+        config, weights = self._rules, self._rules.class_weights
         self._class_weights = None if weights is None else torch.tensor(weights, device=device)
         self._optimiser = torch.optim.SGD(
-            self.network.parameters(), lr=rules.lr, momentum=rules.momentum, weight_decay=rules.weight_decay
+            self.network.parameters(), lr=config.lr, momentum=config.momentum, weight_decay=config.weight_decay
         )
         self._dtype = dtype_of(settings.optimiser, device)
         self._scaler = grad_scaler(device, self._dtype)
         self.epoch, self.lines = 0, list[dict[str, Any]]()
         self.folder.mkdir(parents=True, exist_ok=True)
-        if (self.folder / LAST).exists():
-            self._load(self.folder / LAST)
+        if (self.folder / LAST_FILE).exists():
+            self._load(self.folder / LAST_FILE)
 
     # --- an epoch -----------------------------------------------------------------------------
 
     def train(self, pool: ImagePool, ensemble: TeacherEnsemble) -> dict[str, Any]:
         """Train an epoch on the pool, and save; returns the metrics. Raises OSError: a full disk."""
-        rules = self._rules
+        config = self._rules
         began = time.perf_counter()
         random = np.random.default_rng(spawn_seed(self._settings.seed, "epoch", self.epoch))
-        rate = rules.lr * 0.1 ** sum(self.epoch >= drop for drop in rules.drops)
+        rate = config.lr * 0.1 ** sum(self.epoch >= drop for drop in config.drops)
         for group in self._optimiser.param_groups:
             group["lr"] = rate
-        numbers, own = _parts(pool, self._own, is_held_out=False)
+        pool_indices, own = _split_indices(pool, self._own, is_held_out=False)
         accumulate = self._settings.optimiser.accumulate
-        losses = 0.0
-        for _ in range(rules.epoch_steps):
+        mean_loss = 0.0
+        for _ in range(config.epoch_steps):
             self._optimiser.zero_grad()
             total = torch.zeros((), device=self._device)
             for _ in range(accumulate):
-                chosen = random.integers(len(numbers) + len(own), size=rules.batch)
-                images, labels, answers = self._batch(pool, ensemble, numbers, own, chosen)
+                chosen = random.integers(len(pool_indices) + len(own), size=config.batch)
+                images, labels, soft_labels = self._batch(pool, ensemble, pool_indices, own, chosen)
                 logits = logits_of(self.network, self._augmented(images, random), self._dtype)
-                loss = self._loss(logits, labels, answers) / accumulate
+                loss = self._loss(logits, labels, soft_labels) / accumulate
                 self._scaler.scale(loss).backward()
                 total += loss.detach()
             self._scaler.step(self._optimiser)
             self._scaler.update()
-            losses += float(total) / rules.epoch_steps
-        if not math.isfinite(losses):
+            mean_loss += float(total) / config.epoch_steps
+        if not math.isfinite(mean_loss):
             raise UsageError("the student has diverged; lower mode.student.lr, and delete its folder to start again")
         self.epoch += 1
         line = {
             "epoch": self.epoch,
             "pictures": len(pool),
             "lr": rate,
-            "loss": losses,
-            "held_out": self._held_out(pool),
+            "loss": mean_loss,
+            "held_out": self._held_out_accuracy(pool),
         }
         self.lines.append(line | {"seconds": round(time.perf_counter() - began, 3)})
         if line["held_out"] >= max(one["held_out"] for one in self.lines):
-            self._save(self.folder / BEST)
-        self._save(self.folder / LAST)
+            self._save(self.folder / BEST_FILE)
+        self._save(self.folder / LAST_FILE)
         return self.lines[-1]
 
     def _batch(
-        self, pool: ImagePool, ensemble: TeacherEnsemble, numbers: np.ndarray, own: np.ndarray, chosen: np.ndarray
+        self, pool: ImagePool, ensemble: TeacherEnsemble, pool_indices: np.ndarray, own: np.ndarray, chosen: np.ndarray
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]:
         """Images, labels, and the teachers' logits if the labels are soft."""
-        made = numbers[chosen[chosen < len(numbers)]]
-        images, labels = pool.take(made)
-        answers = to_device(pool.answers(made), self._device) if self._rules.labels == "soft" else None
+        synthetic = pool_indices[chosen[chosen < len(pool_indices)]]
+        images, labels = pool.take(synthetic)
+        soft_labels = to_device(pool.answers(synthetic), self._device) if self._rules.labels == "soft" else None
         images, labels = to_device(images, self._device), to_device(labels, self._device)
-        real = own[chosen[chosen >= len(numbers)] - len(numbers)]
+        real = own[chosen[chosen >= len(pool_indices)] - len(pool_indices)]
         if len(real):
             assert self._own is not None, "there are own images only then"
             batch = self._own.take(real)
             samples = to_device(batch.samples, self._device)
             images, labels = torch.cat([images, samples]), torch.cat([labels, to_device(batch.labels, self._device)])
-            if answers is not None:
-                answers = torch.cat([answers, ensemble.logits(samples)])
-        return images, labels, answers
+            if soft_labels is not None:
+                soft_labels = torch.cat([soft_labels, ensemble.logits(samples)])
+        return images, labels, soft_labels
 
-    def _loss(self, logits: torch.Tensor, labels: torch.Tensor, answers: torch.Tensor | None) -> torch.Tensor:
-        if answers is None:
+    def _loss(self, logits: torch.Tensor, labels: torch.Tensor, soft_labels: torch.Tensor | None) -> torch.Tensor:
+        if soft_labels is None:
             return F.cross_entropy(logits, labels, weight=self._class_weights)
         temperature = self._rules.temperature
         divergences = F.kl_div(
-            F.log_softmax(logits / temperature, dim=1), F.softmax(answers / temperature, dim=1), reduction="none"
+            F.log_softmax(logits / temperature, dim=1), F.softmax(soft_labels / temperature, dim=1), reduction="none"
         ).sum(dim=1)
         weights = torch.ones_like(divergences) if self._class_weights is None else self._class_weights[labels]
         return temperature**2 * (weights * divergences).sum() / weights.sum().clamp(min=1e-12)
@@ -167,15 +167,15 @@ class Student:
             is_mirrored = torch.from_numpy(random.random((count, 1)) < 0.5)
             columns = torch.where(is_mirrored, columns.flip(1), columns)
         rows, columns = to_device(rows, images.device), to_device(columns, images.device)
-        every = torch.arange(count, device=images.device)[:, None, None]
-        return padded.permute(0, 2, 3, 1)[every, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
+        batch_index = torch.arange(count, device=images.device)[:, None, None]
+        return padded.permute(0, 2, 3, 1)[batch_index, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
 
     @torch.no_grad()
-    def _held_out(self, pool: ImagePool) -> float:
+    def _held_out_accuracy(self, pool: ImagePool) -> float:
         """The accuracy on the held-out images."""
-        numbers, own = _parts(pool, self._own, is_held_out=True)
+        pool_indices, own = _split_indices(pool, self._own, is_held_out=True)
         parts: list[tuple[np.ndarray, Callable[[np.ndarray], tuple[torch.Tensor, torch.Tensor]]]] = [
-            (numbers, pool.take)
+            (pool_indices, pool.take)
         ]
         if self._own is not None:
             parts.append((own, self._own.take))
@@ -208,8 +208,8 @@ class Student:
                 self.lines = json.loads(file.metadata()["lines"])
                 if "scaler" in file.metadata():
                     self._scaler.load_state_dict(json.loads(file.metadata()["scaler"]))
-            wanted = {name: tensors[f"network.{name}"] for name in self.network.state_dict()}
-            self.network.load_state_dict(wanted)
+            weights = {name: tensors[f"network.{name}"] for name in self.network.state_dict()}
+            self.network.load_state_dict(weights)
             for number, parameter in enumerate(self.network.parameters()):
                 self._optimiser.state[parameter]["momentum_buffer"] = tensors[f"momentum.{number}"].to(self._device)
         except (OSError, SafetensorError, KeyError, TypeError, ValueError, RuntimeError):
@@ -218,13 +218,13 @@ class Student:
 
     def best(self) -> torch.nn.Module:
         """The network after the epoch with the best held-out accuracy, in evaluation mode."""
-        return _with_weights(copy.deepcopy(self.network), self.folder / BEST)
+        return _with_weights(copy.deepcopy(self.network), self.folder / BEST_FILE)
 
 
 def is_finished(settings: Experiment, home: Path) -> bool:
     """Whether the student in a worker's folder has trained all its epochs."""
     try:
-        with safe_open(home / FOLDER / LAST, "pt") as file:
+        with safe_open(home / FOLDER / LAST_FILE, "pt") as file:
             return len(json.loads(file.metadata()["lines"])) >= settings.mode_as(OneShot).student.epochs
     except (OSError, SafetensorError, KeyError, TypeError, ValueError):
         return False
@@ -236,8 +236,8 @@ def _with_weights(network: torch.nn.Module, path: Path) -> torch.nn.Module:
     return network.eval()
 
 
-def _parts(pool: ImagePool, own: Shard | None, is_held_out: bool) -> tuple[np.ndarray, np.ndarray]:
+def _split_indices(pool: ImagePool, own: Shard | None, is_held_out: bool) -> tuple[np.ndarray, np.ndarray]:
     """The indices of the synthetic and of the real images, in the held-out set or in the training set."""
-    made, real = np.arange(len(pool)), np.arange(0 if own is None else len(own))
-    made, real = (part[(part % HELD_OUT == HELD_OUT - 1) == is_held_out] for part in (made, real))
-    return made, real
+    synthetic, real = np.arange(len(pool)), np.arange(0 if own is None else len(own))
+    synthetic, real = (part[(part % HELD_OUT_EVERY == HELD_OUT_EVERY - 1) == is_held_out] for part in (synthetic, real))
+    return synthetic, real

@@ -11,7 +11,7 @@ from torch import nn
 from degan import models
 from degan.models import classifiers
 from degan.research.one_shot.bundle import Bundle
-from degan.research.one_shot.losses import KeptStatistics
+from degan.research.one_shot.losses import BatchNormDistance
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Dcgan, Mlp
 from degan.settings.schema.modes.one_shot import OneShot
@@ -52,12 +52,14 @@ class Teacher:
         self.dtype = dtype_of(settings.optimiser, device)
         # Build with the teacher's seed: the bundle overwrites the weights, but lacks the values that are not trained.
         with seeded(spawn_seed(settings.seed, "weights")):
-            network = classifiers.build(settings.classifying, sample_shape, len(bundle.counts))
-            generator = models.build(generator_of(settings), sample_shape)[0] if AVERAGE in bundle.vectors else None
-        self.network = _frozen(network.to(device), bundle, NETWORK)
-        self.statistics = KeptStatistics(self.network)
-        self.generator = None if generator is None else _frozen(generator.to(device), bundle, AVERAGE)
-        latent = generator_of(settings).latent
+            network = classifiers.build(settings.required_classifier, sample_shape, len(bundle.counts))
+            generator = (
+                models.build(generator_settings(settings), sample_shape)[0] if AVERAGE in bundle.vectors else None
+            )
+        self.network = _load_frozen(network.to(device), bundle, NETWORK)
+        self.statistics = BatchNormDistance(self.network)
+        self.generator = None if generator is None else _load_frozen(generator.to(device), bundle, AVERAGE)
+        latent = generator_settings(settings).latent
         self._latent = latent if generator is None else models.latent_of(generator, latent)
 
     def latents(self, count: int, random: torch.Generator) -> torch.Tensor:
@@ -71,13 +73,13 @@ class Teacher:
         return images
 
 
-def generator_of(settings: Experiment) -> Dcgan | Mlp:
+def generator_settings(settings: Experiment) -> Dcgan | Mlp:
     """The settings of the small GANs, for images of the classifier's size."""
     kind: Callable[..., Dcgan | Mlp] = Dcgan if settings.mode_as(OneShot).generator == "dcgan" else Mlp
     return kind(image_size=settings.image_size)
 
 
-def _frozen(network: nn.Module, bundle: Bundle, name: str) -> nn.Module:
+def _load_frozen(network: nn.Module, bundle: Bundle, name: str) -> nn.Module:
     """Load a bundle's weights into a network, freeze it, and set it to evaluation mode."""
     flat = Flat(network)
     flat.values.data.copy_(torch.from_numpy(bundle.vectors[name]))

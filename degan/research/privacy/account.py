@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from degan.research.privacy.gaussian import epsilon_of, mu_of
-from degan.research.privacy.releases import OF_GOSSIP, Releases
+from degan.research.privacy.releases import GOSSIP_RELEASES, Releases
 
 # The values of epsilon for which an account reports the noise needed.
 WANTED = (1.0, 3.0, 10.0)
@@ -47,7 +47,7 @@ class Account:
     steps: int
     every: int
     delta: float
-    releases: Releases = OF_GOSSIP
+    releases: Releases = GOSSIP_RELEASES
     together: float = math.inf
     gaps: tuple[str, ...] = ()
     pairs: np.ndarray | None = None

@@ -17,15 +17,15 @@ import numpy as np
 
 from degan.errors import UsageError
 from degan.research.privacy.account import Account, WorstCase
-from degan.research.privacy.exposure import NEVER, TimeLimit, TooLongError, exposure
+from degan.research.privacy.exposure import NO_TIME_LIMIT, TimeLimit, TooLongError, exposure
 from degan.research.privacy.gaussian import epsilon_of
-from degan.research.privacy.releases import OF_GOSSIP, Releases, is_gossip, noise_of
-from degan.research.privacy.view import Mixing, StepView, without
+from degan.research.privacy.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
+from degan.research.privacy.view import Mixing, StepView, disconnect
 from degan.settings.graph import graph_of, kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
 from degan.settings.schema.modes.gossip import Gossip
-from degan.storage.runs.outgoing import without_noise
+from degan.storage.runs.outgoing import describe_unnoised
 from degan.utils.seeds import spawn_seed
 from peers.vectors.churn import Churn
 from peers.vectors.graph import Graph
@@ -39,7 +39,7 @@ def account(
     every: int = 1,
     coalition: int = 0,
     wait_s: float = math.inf,
-    releases: Releases = OF_GOSSIP,
+    releases: Releases = GOSSIP_RELEASES,
 ) -> Account | None:
     """Compute the privacy guarantee of the noise; None for an experiment without noise.
 
@@ -81,7 +81,7 @@ def account(
         every=every,
         delta=delta,
         releases=releases,
-        gaps=_gaps(settings),
+        gaps=_guarantee_gaps(settings),
     )
     if result.gaps:
         return result
@@ -90,7 +90,7 @@ def account(
         signal = math.sqrt(releases.vectors) * _vector_mu(result.noise, np.ones(result.steps * releases.exchanges))
         return replace(result, together=result.change * signal, why=why)
     graph = graph_of(settings)
-    mixing = _mixing(settings, graph)
+    mixing = _build_mixing(settings, graph)
     absences = _absences(settings, deadline)
     # The noise of zip depends on the weights, and a dynamic graph changes them in each round.
     is_known = result.noise != "zip" or not graph.is_dynamic
@@ -99,10 +99,10 @@ def account(
     if why := _why_pairs_unknown(settings, graph):
         return replace(result, why=why)
     try:
-        seen = AttackerExposure(mixing, result.steps, every, absences, deadline)
+        exposures = AttackerExposure(mixing, result.steps, every, absences, deadline)
         # One worker never learns more than all together, except by rounding.
-        pairs = np.minimum(result.change * seen.pairs(), result.together)
-        worst = seen.worst(coalition) if coalition else None
+        pairs = np.minimum(result.change * exposures.pairs(), result.together)
+        worst = exposures.worst(coalition) if coalition else None
     except TooLongError:
         return replace(result, why="that takes long to compute; run `python -m degan.privacy`")
     if worst is not None:
@@ -110,7 +110,7 @@ def account(
     return replace(result, pairs=pairs, distances=_distances(mixing.weights), coalition=worst)
 
 
-def _gaps(settings: Experiment) -> tuple[str, ...]:
+def _guarantee_gaps(settings: Experiment) -> tuple[str, ...]:
     """The reasons why nothing is guaranteed."""
     noise = noise_of(settings)
     checks = {
@@ -120,8 +120,8 @@ def _gaps(settings: Experiment) -> tuple[str, ...]:
             kind_of(noise) == "zip" and not is_gossip(settings)
         ),
     }
-    exact = (f"{phrase} are sent without noise" for phrase in without_noise(settings))
-    return (*(reason for reason, is_so in checks.items() if is_so), *exact)
+    unnoised = (f"{phrase} are sent without noise" for phrase in describe_unnoised(settings))
+    return (*(reason for reason, applies in checks.items() if applies), *unnoised)
 
 
 def _why_pairs_unknown(settings: Experiment, graph: Graph) -> str:
@@ -134,20 +134,20 @@ def _why_pairs_unknown(settings: Experiment, graph: Graph) -> str:
     return "" if mode.codec == "raw" else f"the codec {mode.codec} changes what is sent"
 
 
-def _mixing(settings: Experiment, graph: Graph) -> Mixing:
+def _build_mixing(settings: Experiment, graph: Graph) -> Mixing:
     mode = settings.mode_as(Gossip)
     rho = 1.0 - graph.spectral_gap() if mode.gossip == "chebyshev" else None
-    own = getattr(mode.noise, "own_noise", False)
-    return Mixing(kind_of(mode.noise), graph.matrix(), mode.averaging_rounds, rho, own)
+    own_noise = getattr(mode.noise, "own_noise", False)
+    return Mixing(kind_of(mode.noise), graph.matrix(), mode.averaging_rounds, rho, own_noise)
 
 
 def _distances(weights: np.ndarray) -> np.ndarray:
     """The number of edges between each two workers, int (workers, workers)."""
-    near, reached = (weights > 0).astype(np.float32), np.identity(len(weights), dtype=np.float32)
+    adjacency, reached = (weights > 0).astype(np.float32), np.identity(len(weights), dtype=np.float32)
     distances = np.zeros(weights.shape, dtype=np.int64)
     while not reached.all():
         distances += reached == 0
-        reached = np.minimum(reached @ near, 1)
+        reached = np.minimum(reached @ adjacency, 1)
     return distances
 
 
@@ -165,36 +165,40 @@ def _absences(settings: Experiment, deadline: TimeLimit) -> list[frozenset[int]]
 
 
 def together(
-    mixing: Mixing, steps: int, every: int = 1, absences: Sequence[Collection[int]] = (), deadline: TimeLimit = NEVER
+    mixing: Mixing,
+    steps: int,
+    every: int = 1,
+    absences: Sequence[Collection[int]] = (),
+    deadline: TimeLimit = NO_TIME_LIMIT,
 ) -> float:
     """mu of the worst worker against all others together, for a change of norm `std`.
 
     The others know the worker's whole state before each step, up to the noise that it has kept to itself. So the graph
     matters only through the weights of zip. Raises TooLongError: the deadline has passed.
     """
-    enters = np.arange(steps) % every == 0
+    uses_data = np.arange(steps) % every == 0
     if mixing.noise != "zip":
-        return _vector_mu(mixing.noise, enters)
+        return _vector_mu(mixing.noise, uses_data)
     if not mixing.own_noise:
         return math.inf
-    weights, own = mixing.weights, np.diag(mixing.weights)
+    weights, self_weights = mixing.weights, np.diag(mixing.weights)
     precisions = np.array([_precision(mixing, worker) for worker in range(len(weights))])
     change, mu_squared = np.zeros(len(weights)), np.zeros(len(weights))
     for step in range(steps):
         deadline.check()
-        change = change + enters[step]
+        change = change + uses_data[step]
         mu_squared += precisions * change**2
-        kept = np.diag(without(weights, absences[step])) if absences else own
-        change = change * kept / own * weights.sum(axis=0)
+        kept = np.diag(disconnect(weights, absences[step])) if absences else self_weights
+        change = change * kept / self_weights * weights.sum(axis=0)
     return float(np.sqrt(mu_squared.max()))
 
 
-def _vector_mu(noise: str, enters: np.ndarray) -> float:
-    """mu of all releases of one vector; `enters` marks those that use the protected data."""
+def _vector_mu(noise: str, uses_data: np.ndarray) -> float:
+    """mu of all releases of one vector; `uses_data` marks those that use the protected data."""
     if noise == "anticorrelated":
         # The sum of all that a worker has added has the noise of the newest release alone.
-        return float(np.sqrt((np.cumsum(enters) ** 2.0).sum()))
-    return float(np.sqrt(enters.sum()))
+        return float(np.sqrt((np.cumsum(uses_data) ** 2.0).sum()))
+    return float(np.sqrt(uses_data.sum()))
 
 
 def _precision(mixing: Mixing, worker: int) -> float:
@@ -251,8 +255,8 @@ class AttackerExposure:
         None if no worker has that many neighbours.
         """
         edges = (self._mixing.weights > 0) & ~np.identity(len(self._mixing.weights), dtype=bool)
-        near = [np.flatnonzero(row).tolist() for row in (edges[:1] if self._is_circulant else edges)]
-        groups = {group for neighbours in near for group in combinations(neighbours, size)}
+        neighbour_lists = [np.flatnonzero(row).tolist() for row in (edges[:1] if self._is_circulant else edges)]
+        groups = {group for neighbours in neighbour_lists for group in combinations(neighbours, size)}
         cases = []
         for group in sorted(groups):
             signals = self.by(group)

@@ -25,7 +25,7 @@ RING_RADII = (4, 7, 10, 13)
 # The smallest fraction of a band's energy that is independent noise.
 MIN_INDEPENDENT = 0.2
 # The smallest eigenvalue of the colour correlation.
-MIN_COLOUR = 0.05
+MIN_COLOUR_EIGENVALUE = 0.05
 
 
 class ClassGaussians:
@@ -72,10 +72,10 @@ class ClassGaussians:
         """Denoise the class means (classes, size), whose noise has these standard deviations (classes, 1)."""
         precisions = deviations**-2.0
         common = (precisions * noised).sum(axis=0, keepdims=True) / precisions.sum()
-        common = self._shrunk(common, np.array([[1 / precisions.sum()]]))
-        return np.asarray(common + self._shrunk(noised - common, deviations**2))
+        common = self._wiener_filter(common, np.array([[1 / precisions.sum()]]))
+        return np.asarray(common + self._wiener_filter(noised - common, deviations**2))
 
-    def _shrunk(self, codes: np.ndarray, variances: np.ndarray) -> np.ndarray:
+    def _wiener_filter(self, codes: np.ndarray, variances: np.ndarray) -> np.ndarray:
         """A Wiener filter for codes (n, size) with noise variances (n, 1), by frequency band and symmetric part."""
         identity = np.identity(codes.shape[1])
         shrunk = np.zeros_like(codes)
@@ -94,25 +94,25 @@ class ClassGaussians:
 
         Args:
             counts: (classes, 1).
-            bands, rings: from `energies`, in the units of `moments`.
+            bands, rings: from `estimate_energies`, in the units of `moments`.
             colours: the sum of `colour_moments`, (channels, channels).
         """
         pooled = moments.values.sum(axis=0) / counts.sum()
         # The pooled moment has less noise than a class's moment, so it is denoised separately.
-        common = self._denoised(pooled, moments.deviation * math.sqrt(len(counts)) / counts.sum())
+        common = self._denoise(pooled, moments.deviation * math.sqrt(len(counts)) / counts.sum())
 
         roots = []
-        for moment, count, of_bands, of_rings in zip(moments.values, counts[:, 0], bands, rings, strict=True):
-            main = common + self._denoised(moment / count - pooled, moments.deviation / count)
-            root = self._with_colours(self._with_bands(_matrix_power(main, 1, least=0), of_bands), colours)
+        for moment, count, band_energies, ring_energies in zip(moments.values, counts[:, 0], bands, rings, strict=True):
+            main = common + self._denoise(moment / count - pooled, moments.deviation / count)
+            root = self._with_colours(self._with_bands(_matrix_power(main, 1, least=0), band_energies), colours)
             # The rings overlap in this basis, so one scaling does not fit them exactly.
             for _ in range(2):
-                scales = np.sqrt(of_rings / np.tensordot(self._rings, root @ root.T))
+                scales = np.sqrt(ring_energies / np.tensordot(self._rings, root @ root.T))
                 root = np.tensordot(scales, self._rings, 1) @ root
             roots.append(root)
         return np.stack(roots)
 
-    def _denoised(self, moment: np.ndarray, deviation: float) -> np.ndarray:
+    def _denoise(self, moment: np.ndarray, deviation: float) -> np.ndarray:
         """A second moment without the eigenvalues that noise of this standard deviation per entry would explain."""
         parts = np.diff([level.moment(moment) for level in self._levels], axis=0, prepend=0)
         noise_shares = np.diff([1 / len(level.moves) for level in self._levels], prepend=0)
@@ -136,19 +136,19 @@ class ClassGaussians:
         # Noise may leave a variance at or below zero; that colour is then taken as uncorrelated.
         variances = np.diag(moment)
         scales = np.sqrt(np.where(variances > 0, variances, np.inf))
-        wanted = np.clip((moment + moment.T) / 2 / np.outer(scales, scales), -1, 1)
-        np.fill_diagonal(wanted, 1)
+        target = np.clip((moment + moment.T) / 2 / np.outer(scales, scales), -1, 1)
+        np.fill_diagonal(target, 1)
 
         deviations = np.linalg.norm(root[self._by_colour], axis=2, keepdims=True)
         rows = root[self._by_colour] / deviations
-        present = np.einsum("afi,bfi->ab", rows, rows) / rows.shape[1]
-        mixing = _matrix_power(wanted, 0.5, MIN_COLOUR) @ _matrix_power(present, -0.5, MIN_COLOUR)
+        current = np.einsum("afi,bfi->ab", rows, rows) / rows.shape[1]
+        mixing = _matrix_power(target, 0.5, MIN_COLOUR_EIGENVALUE) @ _matrix_power(current, -0.5, MIN_COLOUR_EIGENVALUE)
         mixed = root.copy()
         mixed[self._by_colour] = np.tensordot(mixing, rows, 1) * deviations
         return mixed
 
 
-def energies(amplitudes: NoisedSum, counts: np.ndarray, dimensions: np.ndarray) -> np.ndarray:
+def estimate_energies(amplitudes: NoisedSum, counts: np.ndarray, dimensions: np.ndarray) -> np.ndarray:
     """The variance in each band or ring, (classes, parts), from each class's sum of amplitudes; always above 0."""
     means = amplitudes.values / counts
     noise = (amplitudes.deviation / counts) ** 2

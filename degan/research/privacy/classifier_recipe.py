@@ -14,13 +14,13 @@ import numpy as np
 import torch
 from scipy.special import softmax
 
-from degan.models.private_classifier import CONSTANT, FEATURES, PrivateNetwork
+from degan.models.private_classifier import BIAS_FEATURE, FEATURES, PrivateNetwork
 from degan.research.privacy.noisy_sum import Term
-from degan.research.privacy.recipe import NoisedSum, PrivateRecipe, State, SumSpec, unit
+from degan.research.privacy.recipe import NoisedSum, PrivateRecipe, State, SumSpec, normalise_rows
 from degan.settings.private_defaults import ROUNDS
 
 CENTRE_SHARE, COUNT_SHARE = 0.1, 0.005
-RATE, MOMENTUM, CLIP = 3.0, 0.9, 0.2
+LR, MOMENTUM, CLIP = 3.0, 0.9, 0.2
 
 
 class ClassifierRecipe(PrivateRecipe):
@@ -49,7 +49,9 @@ class ClassifierRecipe(PrivateRecipe):
         if stage == 0:
             return [Term(CENTRE_SHARE, inputs), Term(COUNT_SHARE, np.ones((len(inputs), 1)))]
 
-        rows = np.concatenate([unit(inputs - state["centre"]), np.full((len(inputs), 1), CONSTANT)], axis=1)
+        rows = np.concatenate(
+            [normalise_rows(inputs - state["centre"]), np.full((len(inputs), 1), BIAS_FEATURE)], axis=1
+        )
         errors = softmax(rows @ self._weights(state).T, axis=1)
         errors[np.arange(len(labels)), labels] -= 1
         return [Term(self.stages[stage][0].share, errors / CLIP, rows)]
@@ -62,10 +64,10 @@ class ClassifierRecipe(PrivateRecipe):
             return {"count": count, "centre": centre / max(1, np.linalg.norm(centre))}
 
         velocity = MOMENTUM * state["velocity"] + sums["gradient"].values / state["count"]
-        weights = self._weights(state) - RATE * velocity
-        return {"velocity": velocity, "head.weight": weights[:, :-1], "head.bias": CONSTANT * weights[:, -1]}
+        weights = self._weights(state) - LR * velocity
+        return {"velocity": velocity, "head.weight": weights[:, :-1], "head.bias": BIAS_FEATURE * weights[:, -1]}
 
     @staticmethod
     def _weights(state: State) -> np.ndarray:
         """(classes, FEATURES + 1), with the bias as the weight of a constant feature."""
-        return np.concatenate([state["head.weight"], state["head.bias"][:, None] / CONSTANT], axis=1)
+        return np.concatenate([state["head.weight"], state["head.bias"][:, None] / BIAS_FEATURE], axis=1)

@@ -23,11 +23,11 @@ import numpy as np
 from degan.research.privacy.view import StepView
 
 # Less noise than this, relative to the others', is rounding error.
-ROUNDING = 1e-10
+NOISE_FLOOR = 1e-10
 # A larger signal in a noise-free direction reveals the updates exactly.
-SHOWS = 1e-5
+LEAK_THRESHOLD = 1e-5
 # Two steps with a smaller difference count as a steady state.
-STEADY = 1e-7
+STEADY_TOLERANCE = 1e-7
 
 
 class TimeLimit:
@@ -51,7 +51,7 @@ class TooLongError(Exception):
     """The deadline has passed."""
 
 
-NEVER = TimeLimit()
+NO_TIME_LIMIT = TimeLimit()
 
 
 def exposure(
@@ -70,32 +70,32 @@ def exposure(
     """
     identity, zeros = np.identity(workers), np.zeros((workers, workers))
     # The covariance of the attackers' prediction, and the error that each worker's change causes in it.
-    unsure, error = zeros, np.hstack([zeros, zeros])
-    mu_squared, before, sign, step = np.zeros(2 * workers), np.full(2 * workers, np.inf), 1.0, 0
+    covariance, error = zeros, np.hstack([zeros, zeros])
+    mu_squared, last_gained, sign, step = np.zeros(2 * workers), np.full(2 * workers, np.inf), 1.0, 0
     is_revealed = np.zeros(2 * workers, dtype=bool)
     while step < steps:
-        gained, last = np.zeros(2 * workers), unsure
+        gained, last_covariance = np.zeros(2 * workers), covariance
         for _ in range(min(every, steps - step)):
             deadline.check()
-            now = view(step)
+            current = view(step)
             if step % every == 0:
                 error, sign = error + np.hstack([identity, sign * identity]), -sign
-            missed, carried = now.sees @ error, now.keeps @ unsure
-            sizes, directions = np.linalg.eigh(now.sees @ unsure @ now.sees.T + now.blur)
-            is_noisy = sizes > ROUNDING * max(1.0, sizes[-1])
-            is_revealed |= (np.abs(directions[:, ~is_noisy].T @ missed) > SHOWS).any(axis=0)
-            whitened = directions[:, is_noisy] / np.sqrt(sizes[is_noisy])
-            missed = whitened.T @ missed
-            gain = (carried @ now.sees.T + now.shared) @ whitened
-            gained += (missed**2).sum(axis=0)
-            unsure = carried @ now.keeps.T + now.drift - gain @ gain.T
-            error = now.keeps @ error - gain @ missed
+            residual, carried = current.sees @ error, current.keeps @ covariance
+            variances, directions = np.linalg.eigh(current.sees @ covariance @ current.sees.T + current.blur)
+            is_noisy = variances > NOISE_FLOOR * max(1.0, variances[-1])
+            is_revealed |= (np.abs(directions[:, ~is_noisy].T @ residual) > LEAK_THRESHOLD).any(axis=0)
+            whitened = directions[:, is_noisy] / np.sqrt(variances[is_noisy])
+            residual = whitened.T @ residual
+            gain = (carried @ current.sees.T + current.shared) @ whitened
+            gained += (residual**2).sum(axis=0)
+            covariance = carried @ current.keeps.T + current.drift - gain @ gain.T
+            error = current.keeps @ error - gain @ residual
             step += 1
         mu_squared += gained
-        is_steady = is_fixed and step >= workers and np.abs(unsure - last).max() < STEADY
-        if is_steady and (np.abs(gained - before) <= STEADY * gained + ROUNDING).all():
+        is_steady = is_fixed and step >= workers and np.abs(covariance - last_covariance).max() < STEADY_TOLERANCE
+        if is_steady and (np.abs(gained - last_gained) <= STEADY_TOLERANCE * gained + NOISE_FLOOR).all():
             mu_squared += gained * math.ceil((steps - step) / every)
             break
-        before = gained
+        last_gained = gained
     mu_squared[is_revealed] = np.inf
     return np.asarray(np.sqrt(mu_squared.reshape(2, workers).max(axis=0)))

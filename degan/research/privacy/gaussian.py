@@ -17,7 +17,7 @@ from numpy.typing import ArrayLike
 from scipy.special import erfcx, ndtr
 
 # Bisection steps; enough for float64 precision.
-HALVINGS = 100
+BISECTION_STEPS = 100
 
 
 def delta_of(mu: ArrayLike, epsilon: ArrayLike) -> np.ndarray:
@@ -29,8 +29,8 @@ def delta_of(mu: ArrayLike, epsilon: ArrayLike) -> np.ndarray:
         height = np.exp(-(near**2) / 2) / 2
         # exp(epsilon) alone would overflow.
         above = np.where(near < 0, ndtr(-near), height * erfcx(near / math.sqrt(2)))
-        found = above - height * erfcx(far / math.sqrt(2))
-    return np.where((mu == 0) | np.isinf(mu), mu > 0, found)[()]
+        delta = above - height * erfcx(far / math.sqrt(2))
+    return np.where((mu == 0) | np.isinf(mu), mu > 0, delta)[()]
 
 
 def epsilon_of(mu: ArrayLike, delta: float) -> np.ndarray:
@@ -38,23 +38,23 @@ def epsilon_of(mu: ArrayLike, delta: float) -> np.ndarray:
     mu = np.asarray(mu, np.float64)
     finite = np.where(np.isinf(mu), 0.0, mu)
     # The epsilon that follows from the Renyi divergences is never smaller.
-    most = finite**2 / 2 + finite * math.sqrt(2 * math.log(1 / delta))
-    crossing = _crossing(most, lambda epsilon: delta_of(finite, epsilon) > delta)
+    upper = finite**2 / 2 + finite * math.sqrt(2 * math.log(1 / delta))
+    crossing = _bisect(upper, lambda epsilon: delta_of(finite, epsilon) > delta)
     return np.where(np.isinf(mu), np.inf, np.where(delta_of(finite, 0.0) <= delta, 0.0, crossing))[()]
 
 
 def mu_of(epsilon: float, delta: float) -> float:
     """The largest mu with this epsilon > 0 at `delta`, 0 < delta < 1."""
-    most = 1.0
-    while delta_of(most, epsilon) < delta:
-        most *= 2
-    return float(_crossing(np.asarray(most), lambda mu: delta_of(mu, epsilon) <= delta))
+    upper = 1.0
+    while delta_of(upper, epsilon) < delta:
+        upper *= 2
+    return float(_bisect(np.asarray(upper), lambda mu: delta_of(mu, epsilon) <= delta))
 
 
-def _crossing(most: np.ndarray, is_below: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
-    """Find by bisection the values between 0 and `most` up to which `is_below` holds."""
-    low, high = np.zeros_like(most), most
-    for _ in range(HALVINGS):
+def _bisect(upper: np.ndarray, is_below: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
+    """Find by bisection the values between 0 and `upper` up to which `is_below` holds."""
+    low, high = np.zeros_like(upper), upper
+    for _ in range(BISECTION_STEPS):
         middle = (low + high) / 2
         is_low = is_below(middle)
         low, high = np.where(is_low, middle, low), np.where(is_low, high, middle)

@@ -22,9 +22,9 @@ import torch.nn.functional as F
 from degan.models import pretrained
 from degan.models.backbone import WIDTHS, Backbone
 from degan.models.private_generator import SIDE, Basis, Generator
-from degan.research.privacy.class_gaussians import ClassGaussians, energies
+from degan.research.privacy.class_gaussians import ClassGaussians, estimate_energies
 from degan.research.privacy.noisy_sum import Term
-from degan.research.privacy.recipe import NoisedSum, PrivateRecipe, State, SumSpec, tensors_of, unit
+from degan.research.privacy.recipe import NoisedSum, PrivateRecipe, State, SumSpec, normalise_rows, trainable_tensors
 from degan.settings.schema.models import PrivateGenerator
 
 SHARES = {
@@ -41,10 +41,10 @@ SHARES = {
     "moments": 0.32,
 }
 # The quantiles of the norms at which the means and the moments are clipped.
-OUTER, INNER = 0.8, 0.4
+MEAN_QUANTILE, MOMENT_QUANTILE = 0.8, 0.4
 BINS = 41
 REFINER_RATE = 1e-2
-REFINER_CLASSES, OF_CLASS = 10, 12
+REFINER_CLASSES, SAMPLES_PER_CLASS = 10, 12
 
 
 class GeneratorRecipe(PrivateRecipe):
@@ -56,8 +56,8 @@ class GeneratorRecipe(PrivateRecipe):
         self._classes = network.classes
         self._gaussians = ClassGaussians(network.channels, settings.symmetry)
         # The norm of a white image.
-        self._white = math.sqrt(network.channels) * SIDE
-        self._radii = np.geomspace(0.5, 2 * self._white, BINS)
+        self._max_norm = math.sqrt(network.channels) * SIDE
+        self._radii = np.geomspace(0.5, 2 * self._max_norm, BINS)
 
         classes, size = self._classes, self._basis.size
         # The statistics of the fourth round, from which the fifth round completes the covariances.
@@ -106,10 +106,16 @@ class GeneratorRecipe(PrivateRecipe):
     def _features_of(self, images: torch.Tensor) -> torch.Tensor:
         """Features of norm 1: the colours and two early layers, each pooled over the centre and over the border."""
         backbone, _ = self._pretrained
-        stem = F.relu(backbone.conv1(pretrained.normalised(images).contiguous(memory_format=torch.channels_last)))
+        stem = F.relu(backbone.conv1(pretrained.normalise(images).contiguous(memory_format=torch.channels_last)))
         early = backbone.stages[0](F.max_pool2d(stem, 3, 2, 1))
         colours = torch.cat([images, images * images], dim=1)
-        return torch.cat([_pooled(colours) / 2, _pooled(stem), _pooled(early)], dim=1) / 1.5
+        return (
+            torch.cat(
+                [_pool_centre_and_border(colours) / 2, _pool_centre_and_border(stem), _pool_centre_and_border(early)],
+                dim=1,
+            )
+            / 1.5
+        )
 
     def terms(self, stage: int, state: State, inputs: np.ndarray, labels: np.ndarray) -> list[Term]:
         codes, features = np.split(inputs, [self._basis.size], axis=1)
@@ -123,10 +129,10 @@ class GeneratorRecipe(PrivateRecipe):
             return Term(SHARES[name], np.eye(BINS)[self._radii[:-1].searchsorted(np.linalg.norm(offsets, axis=1))])
 
         if stage == 0:
-            centres = [Term(SHARES["centre"], codes / self._white), Term(SHARES["feature centre"], features)]
+            centres = [Term(SHARES["centre"], codes / self._max_norm), Term(SHARES["feature centre"], features)]
             return [by_class("counts", np.ones((len(labels), 1))), *centres]
         if stage == 1:
-            return [histogram("radius"), by_class("feature means", unit(features - state["origin"]))]
+            return [histogram("radius"), by_class("feature means", normalise_rows(features - state["origin"]))]
         scaled = offsets / state["radius"]
         if stage == 3:
             return [
@@ -143,35 +149,38 @@ class GeneratorRecipe(PrivateRecipe):
         basis, counts = self._basis, state["counts"]
         if stage == 0:
             counts = np.maximum(sums["counts"].values, max(1, sums["counts"].deviation))
-            centre = basis.mean(self._white * sums["centre"].values / counts.sum())
+            centre = basis.mean(self._max_norm * sums["centre"].values / counts.sum())
             origin = sums["feature centre"].values / counts.sum()
             return {"counts": counts, "means": centre.repeat(self._classes, axis=0), "origin": origin}
         if stage == 1:
-            return {"radius": self._quantile(sums["radius"], OUTER), "targets": sums["feature means"].values / counts}
+            return {
+                "radius": self._quantile(sums["radius"], MEAN_QUANTILE),
+                "targets": sums["feature means"].values / counts,
+            }
         if stage == 2:
             scales = state["radius"] / counts
             means = state["means"] + scales * sums["means"].values
             return {"means": self._gaussians.means(means, scales * sums["means"].deviation)}
         if stage == 3:
             return {
-                "radius": self._quantile(sums["spread"], INNER),
-                "bands": state["radius"] ** 2 * energies(sums["bands"], counts, self._gaussians.band_sizes),
-                "rings": state["radius"] ** 2 * energies(sums["rings"], counts, self._gaussians.ring_sizes),
+                "radius": self._quantile(sums["spread"], MOMENT_QUANTILE),
+                "bands": state["radius"] ** 2 * estimate_energies(sums["bands"], counts, self._gaussians.band_sizes),
+                "rings": state["radius"] ** 2 * estimate_energies(sums["rings"], counts, self._gaussians.ring_sizes),
                 "colours": sums["colours"].values,
             }
         bands, rings = (state[name] / state["radius"] ** 2 for name in ("bands", "rings"))
         roots = self._gaussians.roots(sums["moments"], counts, bands, rings, state["colours"])
-        return self._refined(state | {"roots": state["radius"] * roots})
+        return self._train_refiner(state | {"roots": state["radius"] * roots})
 
     def _quantile(self, histogram: NoisedSum, share: float) -> np.ndarray:
         cumulative = np.where(histogram.values > 2.5 * histogram.deviation, histogram.values, 1e-9).cumsum()
         return np.array([np.interp(share * cumulative[-1], cumulative, self._radii)])
 
-    def _refined(self, state: State) -> State:
+    def _train_refiner(self, state: State) -> State:
         """Train the generator's refiner; returns the generator's tensors."""
         network = copy.deepcopy(self._network).cpu()
         steps = self._settings.refine_steps
-        network.load_state_dict({name: torch.tensor(state[name]) for name in tensors_of(network)})
+        network.load_state_dict({name: torch.tensor(state[name]) for name in trainable_tensors(network)})
         origin, targets = (torch.tensor(state[name]).float() for name in ("origin", "targets"))
         optimiser = torch.optim.Adam(network.refiner.parameters(), REFINER_RATE, (0.8, 0.99))
         schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimiser, max(1, steps))
@@ -179,22 +188,24 @@ class GeneratorRecipe(PrivateRecipe):
 
         for _ in range(steps):
             classes = torch.randperm(self._classes, generator=random)[:REFINER_CLASSES]
-            labels = classes.repeat_interleave(OF_CLASS)
+            labels = classes.repeat_interleave(SAMPLES_PER_CLASS)
             with torch.no_grad():
                 shapes = network.shapes(torch.randn(len(labels), network.size, generator=random), labels)
             with torch.enable_grad():
                 images = network.refiner(shapes, torch.randn(len(labels), 1, SIDE, SIDE, generator=random), labels)
-                halves = F.normalize(self._features_of(images) - origin).view(len(classes), 2, OF_CLASS // 2, -1)
+                halves = F.normalize(self._features_of(images) - origin).view(
+                    len(classes), 2, SAMPLES_PER_CLASS // 2, -1
+                )
                 # The product of two halves' errors is unbiased; a square would reward samples that are all alike.
                 errors = (halves.mean(dim=2) - targets[classes, None]).prod(dim=1).sum(dim=1)
                 optimiser.zero_grad()
                 torch.autograd.backward(errors.mean() + (images - shapes).square().mean())
             optimiser.step()
             schedule.step()
-        return tensors_of(network)
+        return trainable_tensors(network)
 
 
-def _pooled(maps: torch.Tensor) -> torch.Tensor:
-    rim = maps.shape[-1] // 4
-    middle = maps[:, :, rim:-rim, rim:-rim].mean(dim=(2, 3))
+def _pool_centre_and_border(maps: torch.Tensor) -> torch.Tensor:
+    border = maps.shape[-1] // 4
+    middle = maps[:, :, border:-border, border:-border].mean(dim=(2, 3))
     return F.normalize(torch.cat([middle, (4 * maps.mean(dim=(2, 3)) - middle) / 3], dim=1))

@@ -28,15 +28,15 @@ import numpy as np
 
 from degan.errors import UsageError
 from degan.research.privacy.gaussian import epsilon_of, mu_of
-from degan.utils.atomic import PRIVATE, beside
+from degan.utils.atomic import PRIVATE, temporary_path
 from degan.utils.locks import acquire
 from degan.utils.paths import expand
 from degan.utils.service_terms import note_empty_budget
 
-VARIABLE, DEFAULT = "DEGAN_LEDGER", "~/.local/state/degan/ledger"
+ENV_VARIABLE, DEFAULT_FOLDER = "DEGAN_LEDGER", "~/.local/state/degan/ledger"
 LOCK_TIMEOUT_S = 120.0
 # The shares of a run add up to its budget only within the rounding of their sum.
-ROUNDING = 1e-9
+BUDGET_TOLERANCE = 1e-9
 Spent = dict[str, Annotated[float, msgspec.Meta(ge=0)]]
 
 
@@ -44,9 +44,9 @@ class BudgetError(UsageError):
     """A release would exceed the site's budget, and was not made."""
 
 
-def folder_of_ledger() -> Path:
+def ledger_folder() -> Path:
     """The ledger's folder; not in the cache, which users delete. Raises UsageError: the home folder is not known."""
-    return expand(os.environ.get(VARIABLE) or DEFAULT, VARIABLE)
+    return expand(os.environ.get(ENV_VARIABLE) or DEFAULT_FOLDER, ENV_VARIABLE)
 
 
 class Ledger:
@@ -66,7 +66,7 @@ class Ledger:
     def __init__(
         self, digests: np.ndarray, patients: np.ndarray, division: str, worker: int, budget: float, delta: float
     ):
-        self.folder = folder_of_ledger()
+        self.folder = ledger_folder()
         self.budget, self._delta = budget, delta
         self._digests = digests
         self._patients = np.unique(patients, return_inverse=True)[1]
@@ -79,12 +79,12 @@ class Ledger:
     def epsilon(self, more: float = 0.0) -> float:
         """The largest epsilon spent on any patient, after a further charge of `more` (in mu^2)."""
         with self._locked():
-            return self._as_epsilon(self._most(more)[0])
+            return self._as_epsilon(self._max_spent(more)[0])
 
     def check(self, amount: float) -> None:
         """Raise BudgetError if charging this mu^2 would exceed the budget."""
         with self._locked():
-            self._checked(amount, amount)
+            self._check_charge(amount, amount)
 
     def charge(self, amount: float, planned: float = 0.0) -> None:
         """Spend this mu^2 on each of this worker's images. Raises BudgetError.
@@ -93,16 +93,16 @@ class Ledger:
             planned: the mu^2 that the run still needs, including `amount`; for the error message.
         """
         with self._locked():
-            spent = self._checked(amount, max(amount, planned))
+            spent = self._check_charge(amount, max(amount, planned))
             if not (images := self.folder / f"{self._account}.images").exists():
                 _write_durably(images, self._content)
             _write_durably(self.folder / f"{self._account}.json", msgspec.json.encode(spent))
 
-    def _checked(self, amount: float, planned: float) -> dict[str, float]:
+    def _check_charge(self, amount: float, planned: float) -> dict[str, float]:
         """This dataset's account after a charge. Raises BudgetError."""
-        most, spent = self._most(amount)
-        if most > mu_of(self.budget, self._delta) ** 2 * (1 + ROUNDING):
-            before, needed = self._as_epsilon(self._most(0.0)[0]), self._as_epsilon(self._most(planned)[0])
+        max_spent, spent = self._max_spent(amount)
+        if max_spent > mu_of(self.budget, self._delta) ** 2 * (1 + BUDGET_TOLERANCE):
+            before, needed = self._as_epsilon(self._max_spent(0.0)[0]), self._as_epsilon(self._max_spent(planned)[0])
             fix = "set the policy's budget to " if note_empty_budget() else "add --set privacy.budget="
             raise BudgetError(
                 f"privacy.budget: {self.budget:g} is not enough: epsilon {before:.2f} has been spent on this data "
@@ -111,7 +111,7 @@ class Ledger:
             )
         return spent
 
-    def _most(self, amount: float) -> tuple[float, dict[str, float]]:
+    def _max_spent(self, amount: float) -> tuple[float, dict[str, float]]:
         """The largest mu^2 of any patient, and this dataset's account, as they would be after charging `amount`."""
         totals = np.zeros(self._patients.max() + 1)
         own = {}
@@ -148,13 +148,13 @@ class Ledger:
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             raise UsageError(
                 f"the privacy ledger {self.folder} cannot be used ({error}), and nothing is released without it; "
-                f"repair or restore it, or set {VARIABLE} to where it is"
+                f"repair or restore it, or set {ENV_VARIABLE} to where it is"
             ) from None
 
 
 def _write_durably(path: Path, content: bytes) -> None:
     """Write atomically, and so that a power failure afterwards loses nothing. Raises OSError."""
-    temporary = beside(path)
+    temporary = temporary_path(path)
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE), "wb") as file:
             file.write(content)

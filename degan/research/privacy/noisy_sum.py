@@ -37,7 +37,7 @@ class Term(NamedTuple):
     classes: int = 1
 
 
-def weights_of(patients: np.ndarray) -> np.ndarray:
+def patient_weights(patients: np.ndarray) -> np.ndarray:
     """For each image, 1 / the number of its patient's images."""
     _, patient, images = np.unique(patients, return_inverse=True, return_counts=True)
     return np.asarray(1.0 / images[patient])
@@ -49,8 +49,8 @@ def clipped_sum(term: Term, weights: np.ndarray) -> np.ndarray:
     columns = np.ones((len(rows), 1)) if term.columns is None else np.array(term.columns, np.float64)
     with np.errstate(all="ignore"):
         norms = np.sqrt(np.einsum("ij,ij->i", rows, rows)) * np.sqrt(np.einsum("ij,ij->i", columns, columns))
-    is_broken = ~np.isfinite(norms)
-    rows[is_broken], columns[is_broken], norms[is_broken] = 0, 0, 0
+    is_invalid = ~np.isfinite(norms)
+    rows[is_invalid], columns[is_invalid], norms[is_invalid] = 0, 0, 0
     rows *= (weights / np.maximum(1, norms))[:, None]
 
     if term.labels is None:
@@ -61,11 +61,11 @@ def clipped_sum(term: Term, weights: np.ndarray) -> np.ndarray:
 
 def secret_normal(size: int) -> np.ndarray:
     """Standard normal values from the operating system; never from the run's seed, which all sites know."""
-    words = np.frombuffer(os.urandom(8 * size), np.uint64) >> np.uint64(12)
-    return np.asarray(ndtri((words + 0.5) / 2.0**52))
+    bits = np.frombuffer(os.urandom(8 * size), np.uint64) >> np.uint64(12)
+    return np.asarray(ndtri((bits + 0.5) / 2.0**52))
 
 
-def deviation_of(mu: float, share: float, noise_sites: int) -> float:
+def noise_std(mu: float, share: float, noise_sites: int) -> float:
     """The standard deviation of one site's noise, if `noise_sites` sites together add the full noise."""
     return 1 / (mu * math.sqrt(share * noise_sites))
 
@@ -74,9 +74,9 @@ class NoisySum(NamedTuple):
     """The releases of one site.
 
     Attributes:
-        weights: from `weights_of`, (images,).
+        weights: from `patient_weights`, (images,).
         mu: the Gaussian privacy parameter of the whole run.
-        noise_sites: as in `deviation_of`; above 1 only in a secure sum.
+        noise_sites: as in `noise_std`; above 1 only in a secure sum.
         charge: called with the mu^2 of a release, and the total mu^2 of this and all later releases.
     """
 
@@ -92,5 +92,5 @@ class NoisySum(NamedTuple):
         self.charge(share * self.mu**2, (share + later_share) * self.mu**2)
 
         for term, values in zip(terms, sums, strict=True):
-            values += deviation_of(self.mu, term.share, self.noise_sites) * secret_normal(values.size)
+            values += noise_std(self.mu, term.share, self.noise_sites) * secret_normal(values.size)
         return np.concatenate(sums)

@@ -17,27 +17,29 @@ from collections.abc import Iterable
 
 from scipy.special import betaincinv
 
-from degan.storage.runs.attacks import CONTROL, AttackFinding, Counts
+from degan.storage.runs.attacks import CONTROL, AttackFinding, TprCounts
 
 # The chance that any limit of a run is wrong.
 RISK = 0.05
 
 
-def proven(findings: Iterable[AttackFinding], delta: float) -> tuple[float, str] | None:
+def epsilon_lower_bound(findings: Iterable[AttackFinding], delta: float) -> tuple[float, str] | None:
     """The largest epsilon that is proven at `delta`, and the attack's name; None if no finding has counts."""
-    tried = [
+    candidates = [
         (finding.counts, " ".join(filter(None, (finding.attack, finding.case))))
         for finding in findings
         if finding.counts is not None and finding.is_whole and finding.case != CONTROL
     ]
-    return max(((epsilon_from(counts, delta, RISK / len(tried)), name) for counts, name in tried), default=None)
+    return max(
+        ((epsilon_from(counts, delta, RISK / len(candidates)), name) for counts, name in candidates), default=None
+    )
 
 
-def epsilon_from(counts: Counts, delta: float, risk: float) -> float:
+def epsilon_from(counts: TprCounts, delta: float, risk: float) -> float:
     """The smallest epsilon >= 0 that fits the counts; it is too large with a chance of at most `risk`."""
-    true = lower_limit(counts.found, counts.members, risk / 2) - delta
-    false = upper_limit(counts.alarms, counts.held_out, risk / 2)
-    return max(0.0, math.log(true / false)) if true > 0 else 0.0
+    tpr = lower_limit(counts.found, counts.members, risk / 2) - delta
+    fpr = upper_limit(counts.alarms, counts.held_out, risk / 2)
+    return max(0.0, math.log(tpr / fpr)) if tpr > 0 else 0.0
 
 
 def lower_limit(count: int, of: int, risk: float) -> float:

@@ -87,11 +87,11 @@ class PrivateRecipe(ABC):
         return sums
 
 
-def tensors_of(network: nn.Module) -> State:
+def trainable_tensors(network: nn.Module) -> State:
     """The tensors that a recipe computes."""
     return {name: one.detach().cpu().numpy().copy() for name, one in network.named_parameters() if one.requires_grad}
 
 
-def unit(rows: np.ndarray) -> np.ndarray:
+def normalise_rows(rows: np.ndarray) -> np.ndarray:
     """Normalise each row; rows of zeros are unchanged."""
     return np.asarray(rows / np.maximum(np.linalg.norm(rows, axis=1, keepdims=True), 1e-12))

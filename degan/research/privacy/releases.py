@@ -21,7 +21,7 @@ class Releases(NamedTuple):
     vectors: int = 1
 
 
-OF_GOSSIP = Releases()
+GOSSIP_RELEASES = Releases()
 
 
 def noise_of(settings: Experiment) -> Any:

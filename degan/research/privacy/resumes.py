@@ -9,7 +9,7 @@ from typing import Any
 RESUMES = "resumes"
 
 
-def at_resume(
+def record_resume(
     record: dict[str, Any], earlier: Mapping[str, Any], step: int, log: Callable[[str], None]
 ) -> dict[str, Any]:
     """Return the privacy record for a run that starts at `step`; after a resume, log what epsilon omits.

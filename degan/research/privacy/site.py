@@ -18,7 +18,7 @@ from degan.data.sources import dataset
 from degan.errors import SettingsError
 from degan.research.privacy.gaussian import mu_of
 from degan.research.privacy.ledger import Ledger
-from degan.research.privacy.noisy_sum import NoisySum, deviation_of, weights_of
+from degan.research.privacy.noisy_sum import NoisySum, noise_std, patient_weights
 from degan.research.privacy.recipe import PrivateRecipe, State
 from degan.settings.schema.experiment import Experiment
 
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 BATCH_SIZE = 128
 # The interval between progress lines.
-LINE_S = 30.0
+LOG_INTERVAL_S = 30.0
 
 
 class PrivateSite:
@@ -71,14 +71,14 @@ class PrivateSite:
         self.ledger = Ledger(
             _digests(settings, history, len(source)),
             self._patients,
-            msgspec.json.encode(division).decode() if settings.deals_samples else "",
+            msgspec.json.encode(division).decode() if settings.splits_one_dataset else "",
             worker,
             privacy.budget or privacy.epsilon,
             privacy.delta,
         )
         mu = mu_of(privacy.epsilon, privacy.delta)
-        self._sum = NoisySum(weights_of(self._patients)[shard.indices], mu, self.noise_sites, self.ledger.charge)
-        self.deviation = deviation_of(mu, 1.0, self.noise_sites)
+        self._sum = NoisySum(patient_weights(self._patients)[shard.indices], mu, self.noise_sites, self.ledger.charge)
+        self.deviation = noise_std(mu, 1.0, self.noise_sites)
 
     def lines(self) -> list[str]:
         """Lines for the site's log: what is protected, and how much budget is spent. Raises UsageError."""
@@ -107,12 +107,12 @@ class PrivateSite:
         """The recipe's row of each image. A worker computes them before the rendezvous."""
         shard = self._shard
         rows = []
-        next_line_s = time.monotonic() + LINE_S
+        next_log_s = time.monotonic() + LOG_INTERVAL_S
         size = batch_size_for(BATCH_SIZE, shard.source.sample_shape)
         for start in range(0, len(shard), size):
-            if time.monotonic() > next_line_s:
+            if time.monotonic() > next_log_s:
                 log.info("starting: computing the features, %d of %d images", start, len(shard))
-                next_line_s += LINE_S
+                next_log_s += LOG_INTERVAL_S
             rows.append(self.recipe.inputs(shard.take(np.arange(start, min(start + size, len(shard)))).samples))
         return np.concatenate(rows)
 

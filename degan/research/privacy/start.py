@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from degan.research.privacy.releases import OF_GOSSIP, Releases, noise_of
+from degan.research.privacy.releases import GOSSIP_RELEASES, Releases, noise_of
 from degan.settings.schema.experiment import Experiment
 
 # Importing scipy takes about another half second.
-WAIT_S = 0.5
+TIME_LIMIT_S = 0.5
 
 
-def at_start(
-    settings: Experiment, log: Callable[[str], None], wait_s: float = WAIT_S, releases: Releases = OF_GOSSIP
+def log_guarantee(
+    settings: Experiment, log: Callable[[str], None], wait_s: float = TIME_LIMIT_S, releases: Releases = GOSSIP_RELEASES
 ) -> dict[str, Any] | None:
     """Log what the noise of a run guarantees; returns the record for the report, None without gossip noise.
 

@@ -22,7 +22,7 @@ import numpy as np
 from peers.vectors import noise
 
 # A smaller singular value is rounding error.
-LEAST = 1e-9
+MIN_SINGULAR_VALUE = 1e-9
 
 
 class StepView(NamedTuple):
@@ -66,7 +66,7 @@ class Mixing(NamedTuple):
         Args:
             absent: workers whose states enter no other's average in this step, although they are sent.
         """
-        weights = without(self.weights, absent)
+        weights = disconnect(self.weights, absent)
         if self.noise == "zip":
             return self._zip(attackers, weights)
         identity = np.identity(len(weights))
@@ -75,8 +75,8 @@ class Mixing(NamedTuple):
             # x is the state without the noise that the next step takes back.
             sees, keeps, passed = identity[watched], weights, weights - identity
         else:
-            sees = _visible(weights, watched, self.rounds)
-            keeps = passed = _average(weights, self.rounds, self.rho)
+            sees = _visible_basis(weights, watched, self.rounds)
+            keeps = passed = _averaging_matrix(weights, self.rounds, self.rho)
         return StepView(sees, keeps, sees @ sees.T, passed @ passed.T, passed @ sees.T)
 
     def _zip(self, attackers: Collection[int], weights: np.ndarray) -> StepView:
@@ -95,57 +95,59 @@ class Mixing(NamedTuple):
         for sender in set(range(workers)) - set(attackers):
             # The noise for each receiver, with the weight that it has there, and as the attackers get it.
             noises = self.noises(sender)
-            places = [place for place, (other, _) in enumerate(edges) if other == sender]
-            seen = noises[[edges[place][1] for place in places]]
+            rows = [place for place, (other, _) in enumerate(edges) if other == sender]
+            seen = noises[[edges[place][1] for place in rows]]
             passed = weights[:, sender, None] * noises
-            blur[np.ix_(places, places)] = seen @ seen.T
+            blur[np.ix_(rows, rows)] = seen @ seen.T
             drift += passed @ passed.T
-            shared[:, places] = passed @ seen.T
+            shared[:, rows] = passed @ seen.T
         return StepView(sees, weights, blur, drift, shared)
 
     def noises(self, sender: int) -> np.ndarray:
         """(workers, draws): the weight of each of a sender's draws in the noise for each receiver."""
-        taken = {int(receiver): self.weights[receiver, sender] for receiver in np.flatnonzero(self.weights[:, sender])}
+        receivers = {
+            int(receiver): self.weights[receiver, sender] for receiver in np.flatnonzero(self.weights[:, sender])
+        }
         if not self.own_noise:
-            taken.pop(sender, None)
-        draws = iter(np.identity(len(taken)))
-        noise_weights = np.zeros((len(self.weights), len(taken)))
-        for receiver, added in noise.cancelling(len(taken), 1.0, taken, lambda size: next(draws)).items():
+            receivers.pop(sender, None)
+        draws = iter(np.identity(len(receivers)))
+        noise_weights = np.zeros((len(self.weights), len(receivers)))
+        for receiver, added in noise.zero_sum_noise(len(receivers), 1.0, receivers, lambda size: next(draws)).items():
             noise_weights[receiver] = added
         return noise_weights
 
 
-def without(weights: np.ndarray, absent: Collection[int]) -> np.ndarray:
+def disconnect(weights: np.ndarray, absent: Collection[int]) -> np.ndarray:
     """The mixing weights with the absent workers disconnected."""
     if not absent:
         return weights
     reduced, away = weights.copy(), list(absent)
     reduced[away] = reduced[:, away] = 0.0
-    own = np.arange(len(reduced))
-    reduced[own, own] += 1.0 - reduced.sum(axis=1)
+    diagonal = np.arange(len(reduced))
+    reduced[diagonal, diagonal] += 1.0 - reduced.sum(axis=1)
     return reduced
 
 
-def _average(weights: np.ndarray, rounds: int, rho: float | None) -> np.ndarray:
+def _averaging_matrix(weights: np.ndarray, rounds: int, rho: float | None) -> np.ndarray:
     """The rounds of a step as one matrix, (workers, workers)."""
     if rho is None:
         return np.linalg.matrix_power(weights, rounds)
     # T_k(W / rho) / T_k(1 / rho) for Chebyshev's polynomials T_k, both times rho^k, so that rho may be 0.
-    before, now, before_one, now_one = np.identity(len(weights)), weights, 1.0, 1.0
+    before, now, before_norm, now_norm = np.identity(len(weights)), weights, 1.0, 1.0
     for _ in range(rounds - 1):
         before, now = now, 2 * weights @ now - rho**2 * before
-        before_one, now_one = now_one, 2 * now_one - rho**2 * before_one
-    return np.asarray(now / now_one)
+        before_norm, now_norm = now_norm, 2 * now_norm - rho**2 * before_norm
+    return np.asarray(now / now_norm)
 
 
-def _visible(weights: np.ndarray, watched: Sequence[int], rounds: int) -> np.ndarray:
+def _visible_basis(weights: np.ndarray, watched: Sequence[int], rounds: int) -> np.ndarray:
     """Orthonormal rows (values seen, workers) that span what the posts of the watched workers reveal."""
     basis = newest = np.identity(len(weights))[:, watched]
     for _ in range(rounds - 1):
         newest = weights.T @ newest
         for _ in range(2):
             newest = newest - basis @ (basis.T @ newest)
-        directions, sizes, _ = np.linalg.svd(newest, full_matrices=False)
-        newest = directions[:, sizes > LEAST]
+        directions, singular_values, _ = np.linalg.svd(newest, full_matrices=False)
+        newest = directions[:, singular_values > MIN_SINGULAR_VALUE]
         basis = np.hstack([basis, newest])
     return basis.T

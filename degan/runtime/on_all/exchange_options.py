@@ -10,16 +10,16 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training.codecs import build_codec
 from degan.training.protocol import Learner
-from peers.exchange.auto import CHOICES, FIRST
+from peers.exchange.auto import INITIAL_PARTS, PART_COUNTS
 from peers.exchange.exchange import make_rule
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.vectors.buffers import BufferPool
 from peers.vectors.partition import Schedule
-from peers.wire.layout import payloads_of
+from peers.wire.layout import payload_sizes
 
 
-def least_rounds(settings: Experiment) -> int:
+def min_keep_rounds(settings: Experiment) -> int:
     """The rounds that an outbox must keep: no reader is more than 2 * (slack + 1) rounds behind."""
     mode = settings.mode_as(PartialExchange)
     if mode.slack is None:
@@ -33,7 +33,7 @@ def keep_rounds(settings: Experiment, round_bytes: int) -> int:
     """The rounds that an outbox keeps: enough for the slack and, if they fit, for a replay from the last checkpoint."""
     mode = settings.mode_as(PartialExchange)
     every = settings.checkpoint_every
-    needed = least_rounds(settings)
+    needed = min_keep_rounds(settings)
     replay = every + needed if every else 0
     budget_bytes = settings.bus.replay_bytes
     if budget_bytes is None:
@@ -45,11 +45,11 @@ def layout_of(settings: Experiment, learner: Learner, fingerprint: bytes = bytes
     """The layout of the exchanged vectors and their slices; the same on every worker."""
     mode = settings.mode_as(PartialExchange)
     return ExchangeLayout(
-        schedule=Schedule(learner.size, FIRST if mode.parts == "auto" else mode.parts),
+        schedule=Schedule(learner.size, INITIAL_PARTS if mode.parts == "auto" else mode.parts),
         codec=build_codec(mode.codec, mode.topk_fraction, mode.rounding, learner.shapes),
         state_size=learner.statistics().size,
         fingerprint=fingerprint,
-        parts=CHOICES if mode.parts == "auto" else (),
+        parts=PART_COUNTS if mode.parts == "auto" else (),
         may_be_whole=mode.exchange == "parameters",
     )
 
@@ -57,7 +57,7 @@ def layout_of(settings: Experiment, learner: Learner, fingerprint: bytes = bytes
 def options_of(settings: Experiment, layout: ExchangeLayout, learner: Learner | None = None) -> Options:
     mode = settings.mode_as(PartialExchange)
     run = settings.run
-    round_bytes = sum(payloads_of(layout.largest.size, layout.codec))
+    round_bytes = sum(payload_sizes(layout.largest.size, layout.codec))
     return Options(
         **limits(settings, learner),
         slack=mode.slack,
@@ -66,7 +66,7 @@ def options_of(settings: Experiment, layout: ExchangeLayout, learner: Learner | 
         reduce=mode.reduce,
         byzantine=mode.byzantine,
         keep_rounds=keep_rounds(settings, round_bytes),
-        least_rounds=least_rounds(settings),
+        least_rounds=min_keep_rounds(settings),
         sync_periods=tuple(n for n in (settings.checkpoint_every, run.evaluate_every, run.snapshot_every) if n),
     )
 
@@ -88,6 +88,6 @@ def needs(settings: Experiment, learner: Learner) -> Requirements:
     return Requirements(
         outbox_bytes=outbox_bytes,
         state_bytes=float_bytes(learner.sizes) + float_bytes(shared_vectors),
-        step_bytes=sum(payloads_of(layout.schedule.slice(1).size, layout.codec)),
+        step_bytes=sum(payload_sizes(layout.schedule.slice(1).size, layout.codec)),
         vector_bytes=4 * learner.size,
     )

@@ -24,7 +24,7 @@ import numpy as np
 from degan.algorithms import AllExchange
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.runtime.connect import agreement, fingerprint
+from degan.runtime.connect import agreed_values, fingerprint
 from degan.runtime.context import Context
 from degan.runtime.driver import Driver
 from degan.runtime.meeting import Meeting, peers_met
@@ -43,10 +43,10 @@ from peers.bus.interface import Bus
 from peers.exchange.exchange import Exchange
 from peers.exchange.remote import Vector
 from peers.types import Cursor
-from peers.wire.layout import payloads_of
+from peers.wire.layout import payload_sizes
 
 # An upper bound on the magnitude of an honest worker's weights.
-RUNAWAY = 1e6
+MAX_HONEST_WEIGHT = 1e6
 # In a checkpoint: the running statistics with which this worker continues training.
 OWN_STATISTICS = "trained.statistics"
 
@@ -60,12 +60,12 @@ def check_exchange(settings: Experiment, learner: Learner, found: Rehearsal) -> 
     if kind != mode.exchange:
         method = "combine" if kind == "gradients" else "agree"
         raise UsageError(f"mode.exchange: {mode.algorithm} calls {method}, which exchanges {kind}; set it to that")
-    wanted = learner.size + (learner.statistics().size if kind == "parameters" else 0)
-    if size != wanted:
-        raise UsageError(f"{mode.algorithm}: exchanges {size:,} values; expected all {wanted:,} {kind}")
+    expected = learner.size + (learner.statistics().size if kind == "parameters" else 0)
+    if size != expected:
+        raise UsageError(f"{mode.algorithm}: exchanges {size:,} values; expected all {expected:,} {kind}")
 
 
-def _with_head(vector: np.ndarray, head: np.ndarray) -> np.ndarray:
+def _overwrite_head(vector: np.ndarray, head: np.ndarray) -> np.ndarray:
     """Overwrite the vector's first values; numpy skips the copy if `head` is a view of them."""
     vector[: head.size] = head
     return vector
@@ -78,10 +78,10 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
         mode = self._mode = settings.mode_as(PartialExchange)
-        agreed = agreement(settings, learner, context.facts)
+        agreed = agreed_values(settings, learner, context.facts)
         self._layout = layout_of(settings, learner, fingerprint(agreed))
         self._options = options_of(settings, self._layout, learner)
-        round_bytes = sum(payloads_of(self._layout.largest.size, self._layout.codec))
+        round_bytes = sum(payload_sizes(self._layout.largest.size, self._layout.codec))
         log(
             f"{learner.size:,} values in {mode.parts} parts of at most {round_bytes / 1024:,.0f} KiB; "
             f"the outbox keeps {self._options.keep_rounds} rounds; {exchange_options.needs(settings, learner)}"
@@ -90,10 +90,10 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         self.driver = Driver(settings, bus.worker, self._training, self)
         self._steps = 0
         # The weights before this step; kept only for an attack, which corrupts the step's update.
-        self._before = np.zeros(0, np.float32)
+        self._weights_before = np.zeros(0, np.float32)
         self._is_last_step = self._is_flushing = self._has_exchanged = False
         # The mean statistics of the newest sync point, and this worker's statistics while the learner holds the mean.
-        self._shown = np.zeros(self._layout.state_size, np.float32)
+        self._mean_statistics = np.zeros(self._layout.state_size, np.float32)
         self._own: np.ndarray | None = None
         self.meeting = Meeting(context, bus, agreed, self._options, follows_all=True, may_replay=True)
 
@@ -113,7 +113,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
     # --- beginning ----------------------------------------------------------------------------
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
-        cursors = {int(peer): Cursor.from_plain(plain) for peer, plain in saved.get("followed", {}).items()}
+        cursors = {int(peer): Cursor.from_plain(fields) for peer, fields in saved.get("followed", {}).items()}
         followed = {peer: (cursor.incarnation, cursor.sequence) for peer, cursor in cursors.items()}
         start = self.meeting.meet(checkpoints, followed)
         initial = self._learner.parameters((0, self._learner.size))
@@ -124,20 +124,20 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
                 # No peer can give a script its optimiser, or its privacy accountant.
                 load(checkpoints[-1])
             with self.meeting.joining():
-                last = self._exchange.start(start, 0, self._learner.sizes, self.take_over)
-            self.meeting.lease.joined(last)
+                last_step = self._exchange.start(start, 0, self._learner.sizes, self.take_over)
+            self.meeting.lease.joined(last_step)
         else:
             if start.step:
                 arrays, values = load(start.step)
                 self._exchange.load_state(arrays, values)
-                self._shown = self._learner.statistics()
+                self._mean_statistics = self._learner.statistics()
                 self._own = arrays.get(OWN_STATISTICS)
-            last = self._exchange.start(start, start.step)
+            last_step = self._exchange.start(start, start.step)
         self.meeting.check()
         self.driver.start(arrays)
         how = {"together": "begins", "replay": "replays", "join": "joins"}[start.kind]
-        self._log(f"{how} at step {last} with worker {peers_met(start)}")
-        return last
+        self._log(f"{how} at step {last_step} with worker {peers_met(start)}")
+        return last_step
 
     # --- a step -------------------------------------------------------------------------------
 
@@ -145,7 +145,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         if self._own is not None:
             self._learner.load_statistics(self._own)
         self._own, self._is_last_step = None, step == self._settings.run.steps
-        losses = self._turn(step, next_batch)
+        losses = self._run_step(step, next_batch)
         self._steps += 1
         self._exchange.serve(self._learner.state)
         self.meeting.lease.progress(step)
@@ -156,10 +156,10 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         self._exchange.serve(self._learner.state)
         return bool(self._exchange.roster.members())
 
-    def _turn(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
+    def _run_step(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
         """Run one step of the algorithm. Raises UsageError: it has exchanged nothing."""
         if self.attack:
-            self._before = self._learner.parameters((0, self._learner.size)).copy()
+            self._weights_before = self._learner.parameters((0, self._learner.size)).copy()
         self._has_exchanged = False
         losses = self.driver.step(step, next_batch)
         if not self._has_exchanged:
@@ -171,13 +171,13 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
     def combine(self, gradient: np.ndarray) -> np.ndarray:
         """As `OnAll.combine`; changes the vector of a `zero_copy` algorithm in place."""
         gradient = self._begin_exchange("gradients", gradient)
-        return _with_head(gradient, self._combine(gradient[: self._learner.size]))
+        return _overwrite_head(gradient, self._combine(gradient[: self._learner.size]))
 
     def agree(self, model: np.ndarray) -> np.ndarray:
         """As `OnAll.agree`; changes the vector of a `zero_copy` algorithm in place."""
         model = self._begin_exchange("parameters", model)
         # The running statistics are averaged only at sync points.
-        return _with_head(model, self._agree(model[: self._learner.size]))
+        return _overwrite_head(model, self._agree(model[: self._learner.size]))
 
     def agree_in_place(self) -> bool:
         if self.attack or self._is_flushing:
@@ -191,7 +191,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         def combine(gradient: DeviceVector) -> None:
             with self.driver.exchanging():
                 self._count_exchange("gradients")
-                self._combine_own(gradient)
+                self._exchange_gradient(gradient)
 
         return not self.attack and self._training.step_on_device(combine)
 
@@ -209,13 +209,13 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
     def _combine(self, gradient: np.ndarray) -> np.ndarray:
         """The combined gradient; zeros if nothing is left after the last step."""
         if self._is_flushing:
-            together = self._exchange.finish(gradient)
-            return np.zeros_like(gradient) if together is None else together
+            combined = self._exchange.finish(gradient)
+            return np.zeros_like(gradient) if combined is None else combined
         if self.attack:
             gradient[:] = self.attack(gradient)
-        return self._combine_own(gradient)
+        return self._exchange_gradient(gradient)
 
-    def _combine_own(self, gradient: Vector) -> Vector:
+    def _exchange_gradient(self, gradient: Vector) -> Vector:
         # With `own: delayed` all replicas apply the same update, so only values that all workers have may decide
         # whether to apply it.
         self._training.is_fresh &= self._mode.own == "immediate"
@@ -224,16 +224,16 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
     def _agree(self, weights: np.ndarray) -> np.ndarray:
         """The weights that the workers agree on."""
         if self._is_flushing:
-            together = self._exchange.finish(weights)
-            return weights if together is None else together
+            combined = self._exchange.finish(weights)
+            return weights if combined is None else combined
         if not self.attack:
             return self._exchange.exchange(weights, lambda: self._is_last_step)
         honest = weights.copy()
-        weights[:] = self._before + self.attack(weights - self._before)
-        together = self._exchange.exchange(weights, lambda: self._is_last_step)
+        weights[:] = self._weights_before + self.attack(weights - self._weights_before)
+        combined = self._exchange.exchange(weights, lambda: self._is_last_step)
         # A byzantine worker must keep training, so its own runaway weights are restored.
-        np.copyto(together, honest, where=~(np.abs(together) < RUNAWAY))
-        return together
+        np.copyto(combined, honest, where=~(np.abs(combined) < MAX_HONEST_WEIGHT))
+        return combined
 
     # --- sync points and the end --------------------------------------------------------------
 
@@ -242,15 +242,15 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         own = self._learner.statistics() if self._own is None else self._own
         mean = self._exchange.average(own)
         # A statistic that no live worker has ever updated, such as that of a dead worker's class, keeps its last mean.
-        self._shown = np.where(mean == 0, self._shown, mean)
-        self._learner.load_statistics(self._shown)
+        self._mean_statistics = np.where(mean == 0, self._mean_statistics, mean)
+        self._learner.load_statistics(self._mean_statistics)
         self._own = own if own.size and step < self._settings.run.steps else None
         return True
 
     def finish(self) -> None:
         self.meeting.lease.leaving()
         self._is_flushing = True
-        self._turn(self.driver.algorithm.t + 1, None)
+        self._run_step(self.driver.algorithm.t + 1, None)
 
     def leave(self, is_together: bool) -> None:
         self.meeting.lease.leaving()

@@ -18,7 +18,7 @@ from degan.training.gan_pair import GanPair
 from degan.training.names import AVERAGE
 from degan.training.schedule import share
 
-RANDOM = "random."
+RANDOM_PREFIX = "random."
 
 
 class AuxiliaryGan:
@@ -54,12 +54,14 @@ class AuxiliaryGan:
     def state(self) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
         """Arrays and values for a checkpoint."""
         vectors, counters = self._pair.state()
-        random = {RANDOM + name: tensor.numpy() for name, tensor in self._pair.random_state().items()}
+        random = {RANDOM_PREFIX + name: tensor.numpy() for name, tensor in self._pair.random_state().items()}
         return vectors | random, {"counters": counters}
 
     def load(self, arrays: dict[str, np.ndarray], values: dict[str, Any]) -> None:
         """Restore the result of `state`, ignoring unrelated arrays."""
         vectors = {name: array for name, array in arrays.items() if name in self._pair.sizes}
         self._pair.load(vectors, values["counters"])
-        random = {name.removeprefix(RANDOM): array for name, array in arrays.items() if name.startswith(RANDOM)}
+        random = {
+            name.removeprefix(RANDOM_PREFIX): array for name, array in arrays.items() if name.startswith(RANDOM_PREFIX)
+        }
         self._pair.load_random_state({name: torch.from_numpy(array) for name, array in random.items()})

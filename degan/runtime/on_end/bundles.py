@@ -31,31 +31,31 @@ from degan.algorithms import Received
 from degan.errors import UsageError
 from degan.research.one_shot.bundle import FOLDER, Bundle, BundleError
 from degan.runtime import final_model
-from degan.runtime.connect import agreement, fingerprint
+from degan.runtime.connect import agreed_values, fingerprint
 from degan.runtime.context import Context
 from degan.runtime.rehearsal import Sizes
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import outgoing, outgoing_fields
 from degan.storage.runs.lines import read_object
 from degan.training.codecs import build_codec
-from degan.training.learner import UNTRAINED
+from degan.training.learner import UNTRAINED_PREFIX
 from degan.training.names import BUFFERS, split
 from degan.utils.atomic import write_atomically
 from degan.utils.integer_vectors import is_carrier
 from peers.bus.interface import Bus
-from peers.codecs.base import Codec, round_off
+from peers.codecs.base import Codec, round_trip
 from peers.errors import BusError, MessageError
 from peers.session.session import names
-from peers.session.states import FACTS, fetch_state, post_state
+from peers.session.states import METADATA_KIND, fetch_state, post_state
 from peers.types import RoundQuery
 from peers.vectors.reduce import weighted_sum
 from peers.wire.layout import WholeVectors
 
 BOARD = "bundle"
-RECORD = "exchange.json"
-LOOK_S = 0.5
+RECORD_FILE = "exchange.json"
+POLL_S = 0.5
 # The number of samples from which the mean and standard deviation of the images are estimated.
-MEASURED = 1000
+STATISTICS_SAMPLES = 1000
 
 
 class BundleLayout:
@@ -75,8 +75,8 @@ class BundleLayout:
     def __init__(self, given: Sizes, networks: Mapping[str, int], model: tuple[int, int]):
         self.parts: dict[str, Sizes] = {}
         for name, size in given.items():
-            of_network = networks.get(name, 0), networks.get(f"{name}.{BUFFERS}", 0)
-            trained, statistics = next((both for both in (of_network, model) if sum(both) == size), (size, 0))
+            network_sizes = networks.get(name, 0), networks.get(f"{name}.{BUFFERS}", 0)
+            trained, statistics = next((both for both in (network_sizes, model) if sum(both) == size), (size, 0))
             self.parts[name] = {name: trained, f"{name}.{BUFFERS}": statistics}
         self.sizes = {part: size for parts in self.parts.values() for part, size in parts.items()}
         self.rest = {
@@ -86,20 +86,20 @@ class BundleLayout:
 
     def split(self, vectors: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
         """Split an algorithm's vectors into their parts."""
-        found: dict[str, np.ndarray] = {}
+        result: dict[str, np.ndarray] = {}
         for name, parts in self.parts.items():
-            found |= split(vectors[name], parts, parts)
-        return found
+            result |= split(vectors[name], parts, parts)
+        return result
 
     def joined(self, vectors: Mapping[str, np.ndarray], name: str) -> np.ndarray:
         """The inverse of `split`, for one vector; a copy."""
         return np.concatenate([vectors[part] for part in self.parts[name]])
 
-    def on_board(self, digest: bytes, mode: AtTheEnd) -> WholeVectors:
+    def board_layout(self, digest: bytes, mode: AtTheEnd) -> WholeVectors:
         """The layout of a bundle at a node: the weights use the codec, and the statistics are raw."""
         kinds = {name: (size, build_codec(mode.codec)) for name, size in self.weights.items()}
         kinds |= {name: (size, build_codec("raw")) for name, size in self.rest.items()}
-        return WholeVectors(digest, kinds, frozenset({FACTS}))
+        return WholeVectors(digest, kinds, frozenset({METADATA_KIND}))
 
 
 class Bundles:
@@ -108,7 +108,7 @@ class Bundles:
     Args:
         context: this worker's context.
         layout: the layout of a bundle.
-        record: see `record_of`.
+        record: see `read_record`.
 
     Attributes:
         is_kept: whether this worker has written its own bundle, so its last step is done.
@@ -147,9 +147,9 @@ class Bundles:
         """Write our bundle as the others will read it, and note that this worker has done its steps."""
         parts = self._layout.split(vectors)
         for name in self._layout.weights:
-            parts[name] = round_off(self._codec, parts[name])
+            parts[name] = round_trip(self._codec, parts[name])
         self._as_bundle(parts).write(self._folder)
-        self._note({})
+        self._write_record({})
 
     def _as_bundle(self, vectors: dict[str, np.ndarray]) -> Bundle:
         """Our bundle, with the metadata of this worker's data."""
@@ -161,14 +161,14 @@ class Bundles:
         std: tuple[float, ...] = ()
         if _channels(context):
             assert context.shard is not None, "a worker has its samples"
-            samples = context.shard.take(np.arange(min(MEASURED, len(context.shard)))).samples
+            samples = context.shard.take(np.arange(min(STATISTICS_SAMPLES, len(context.shard)))).samples
             mean = tuple(samples.mean(dim=(0, 2, 3)).tolist())
             std = tuple(samples.std(dim=(0, 2, 3)).clamp(min=1e-3).tolist())
         return Bundle(context.worker, vectors, tuple(counts.tolist()), _accuracy(context), mean, std)
 
-    def _note(self, more: dict[str, Any]) -> None:
-        self._record = {"digest": digest_of(self._context)} | more
-        write_atomically(self._folder / RECORD, json.dumps(self._record))
+    def _write_record(self, fields: dict[str, Any]) -> None:
+        self._record = {"digest": run_digest(self._context)} | fields
+        write_atomically(self._folder / RECORD_FILE, json.dumps(self._record))
 
     def own(self) -> Bundle:
         """Our bundle. Raises UsageError: it cannot be read."""
@@ -180,18 +180,18 @@ class Bundles:
         context = self._context
         settings = self._context.settings
         is_site = settings.security.study is not None
-        form = {"sample_shape": list(context.learner.sample_shape), "classes": _classes(context)} if is_site else {}
+        shape = {"sample_shape": list(context.learner.sample_shape), "classes": _classes(context)} if is_site else {}
         facts = own.facts
         if not outgoing.is_sent(settings, "summary"):
             facts = outgoing_fields.without_summary(facts, outgoing.is_sent(settings, "samples"))
-        post_state(bus, self._on_board, BOARD, 0, own.vectors, facts | form)
-        bus.keep(BOARD, outgoing.kept_s(settings))
+        post_state(bus, self._board_layout, BOARD, 0, own.vectors, facts | shape)
+        bus.keep(BOARD, outgoing.retention_s(settings))
         if is_site:
             final_model.mark(bus, settings)
 
     @property
-    def _on_board(self) -> WholeVectors:
-        return self._layout.on_board(bytes.fromhex(digest_of(self._context)), self._mode)
+    def _board_layout(self) -> WholeVectors:
+        return self._layout.board_layout(bytes.fromhex(run_digest(self._context)), self._mode)
 
     # --- the peers' bundles -------------------------------------------------------------------
 
@@ -199,7 +199,7 @@ class Bundles:
         """Whether another site of the study has published a compatible bundle. Raises BusError."""
         for peer, incarnation in self._marks(bus).items():
             with contextlib.suppress(BundleError, MessageError):
-                if self._take(bus, peer, incarnation) is not None:
+                if self._fetch(bus, peer, incarnation) is not None:
                     return True
         return False
 
@@ -219,45 +219,45 @@ class Bundles:
             UsageError: too few have arrived in time.
             StopRequestedError: a site is asked to stop; its local networks must not be mistaken for the study's result.
         """
-        began = time.monotonic()
+        started_s = time.monotonic()
         me = self._context.worker
         workers = self._context.settings.workers
         missing = set(range(workers)) - {me}
         refused = dict[int, str]()
-        doubted = set[int]()
+        retried = set[int]()
         gone_since = dict[int, float]()
-        enough = math.ceil(self._mode.quorum * workers)
+        quorum = math.ceil(self._mode.quorum * workers)
         lease_s = self._context.settings.bus.lease_s
         while missing:
-            _look(bus, missing, incarnations, gone_since)
+            _poll_leases(bus, missing, incarnations, gone_since)
             incarnations.update(self._marks(bus))
             for peer in sorted(missing & incarnations.keys()):
                 try:
-                    bundle = self._take(bus, peer, incarnations[peer])
+                    bundle = self._fetch(bus, peer, incarnations[peer])
                     if bundle is None:
                         continue
                     bundle.write(self._folder)
                 except BusError:
                     continue
                 except (BundleError, MessageError) as error:
-                    if isinstance(error, MessageError) and error.is_damage and peer not in doubted:
+                    if isinstance(error, MessageError) and error.is_damage and peer not in retried:
                         # It was corrupted in transit; read it once more.
-                        doubted.add(peer)
+                        retried.add(peer)
                         continue
                     refused[peer] = str(error)
                     self.counts[error.reason] += 1
                     self._log(f"the bundle of worker {peer} is left out: {error}")
                 missing.discard(peer)
             now = time.monotonic()
-            there = workers - len(missing)
-            is_over = now - began >= self._mode.deadline_s
+            arrived = workers - len(missing)
+            is_overdue = now - started_s >= self._mode.deadline_s
             are_gone = all(now - gone_since.get(peer, now) > lease_s for peer in missing)
-            if (is_over or are_gone) and there >= enough:
+            if (is_overdue or are_gone) and arrived >= quorum:
                 break
-            if is_over:
+            if is_overdue:
                 raise UsageError(
-                    f"{there} of {workers} bundles arrived within {self._mode.deadline_s:g} s "
-                    f"(mode.deadline_s), and mode.quorum requires {enough}; worker {names(missing)} is missing. "
+                    f"{arrived} of {workers} bundles arrived within {self._mode.deadline_s:g} s "
+                    f"(mode.deadline_s), and mode.quorum requires {quorum}; worker {names(missing)} is missing. "
                     "Raise the deadline, or lower the quorum"
                 )
             if self._context.settings.security.study and (self._context.is_leaving() or bus.is_asked_to_stop):
@@ -265,17 +265,17 @@ class Bundles:
             if self._context.is_leaving():
                 return
             self._context.tell(f"waiting for the bundle of worker {names(missing)}")
-            time.sleep(LOOK_S if missing else 0.0)
-        self.wait_s += time.monotonic() - began
+            time.sleep(POLL_S if missing else 0.0)
+        self.wait_s += time.monotonic() - started_s
         if missing:
             self.counts["late"] += len(missing)
             self._log(f"continuing without the bundle of worker {names(missing)}")
         usable = sorted(set(range(workers)) - missing - refused.keys())
-        self._note({"workers": usable, "late": sorted(missing), "refused": refused})
+        self._write_record({"workers": usable, "late": sorted(missing), "refused": refused})
 
-    def _take(self, bus: Bus, peer: int, incarnation: str) -> Bundle | None:
+    def _fetch(self, bus: Bus, peer: int, incarnation: str) -> Bundle | None:
         """Fetch a worker's bundle; None if it is not published yet. Raises BusError, MessageError, BundleError."""
-        state = fetch_state(bus, self._on_board, peer, RoundQuery(incarnation, 0, None, BOARD))
+        state = fetch_state(bus, self._board_layout, peer, RoundQuery(incarnation, 0, None, BOARD))
         context = self._context
         if state is None:
             return None
@@ -290,23 +290,23 @@ class Bundles:
     def received(self) -> Received:
         """The vectors of all workers whose bundles are here, read from their files when they are asked for."""
         layout = self._layout
-        weights = shares_of({worker: sum(self._read(worker).counts) for worker in self.workers}, self._mode)
+        weights = sample_fractions({worker: sum(self._read(worker).counts) for worker in self.workers}, self._mode)
 
         def vectors(worker: int) -> dict[str, np.ndarray]:
-            found = self._read(worker).vectors
-            return {name: layout.joined(found, name) for name in layout.parts}
+            stored = self._read(worker).vectors
+            return {name: layout.joined(stored, name) for name in layout.parts}
 
         def mean(name: str) -> np.ndarray:
             size = sum(layout.parts[name].values())
-            of_name = ((weight, vectors(worker)[name]) for worker, weight in weights.items())
+            weighted = ((weight, vectors(worker)[name]) for worker, weight in weights.items())
             total, scratch = np.empty(size, np.float32), np.empty(size, np.float32)
-            weighted_sum(of_name, total, scratch)
+            weighted_sum(weighted, total, scratch)
             return total
 
         return Received(weights, dict.fromkeys(weights, 0), vectors, mean)
 
 
-def shares_of(samples: dict[int, float], mode: AtTheEnd) -> dict[int, float]:
+def sample_fractions(samples: dict[int, float], mode: AtTheEnd) -> dict[int, float]:
     """Each worker's fraction of all samples; equal fractions if the workers do not send their sample counts."""
     if not mode.share_histograms:
         samples = dict.fromkeys(samples, 1.0)
@@ -332,7 +332,7 @@ def _channels(context: Context) -> int:
     return shape[0] if len(shape) == 3 else 0
 
 
-def _look(bus: Bus, missing: set[int], incarnations: dict[int, str], gone_since: dict[int, float]) -> None:
+def _poll_leases(bus: Bus, missing: set[int], incarnations: dict[int, str], gone_since: dict[int, float]) -> None:
     """For each missing worker, record its newest incarnation, or the time at which its lease was first absent."""
     for server, group in enumerate(bus.servers):
         peers = [peer for peer in group if peer in missing]
@@ -348,7 +348,7 @@ def _look(bus: Bus, missing: set[int], incarnations: dict[int, str], gone_since:
                 incarnations[peer] = lease.incarnation
 
 
-def digest_of(context: Context) -> str:
+def run_digest(context: Context) -> str:
     """The digest of all agreed values, which identifies the files of this run.
 
     The hashes of frozen parameters are left out, because earlier versions did not include them.
@@ -357,13 +357,13 @@ def digest_of(context: Context) -> str:
 
 
 def _agreed(context: Context) -> dict[str, Any]:
-    facts = {name: fact for name, fact in context.facts.items() if not name.startswith(UNTRAINED)}
-    return agreement(context.settings, context.learner, facts)
+    facts = {name: fact for name, fact in context.facts.items() if not name.startswith(UNTRAINED_PREFIX)}
+    return agreed_values(context.settings, context.learner, facts)
 
 
-def record_of(context: Context) -> dict[str, Any]:
+def read_record(context: Context) -> dict[str, Any]:
     """The record of an earlier incarnation of this worker in the same run; empty if there is none."""
-    record = {} if context.home is None else read_object(context.home / FOLDER / RECORD)
+    record = {} if context.home is None else read_object(context.home / FOLDER / RECORD_FILE)
     # The digests in existing run folders were computed from the value ranges themselves.
-    ranges = {name: fact for name, fact in context.facts.items() if name.startswith(outgoing_fields.RANGE)}
-    return record if record.get("digest") in (digest_of(context), fingerprint(_agreed(context) | ranges).hex()) else {}
+    ranges = {name: fact for name, fact in context.facts.items() if name.startswith(outgoing_fields.RANGE_PREFIX)}
+    return record if record.get("digest") in (run_digest(context), fingerprint(_agreed(context) | ranges).hex()) else {}

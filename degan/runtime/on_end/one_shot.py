@@ -12,8 +12,8 @@ import numpy as np
 from degan.data.base import Batch
 from degan.errors import UsageError
 from degan.metrics.task_evaluator import TaskEvaluator
-from degan.research.one_shot.cooperation import KEPT, Cooperation
-from degan.research.one_shot.parts import pair_of
+from degan.research.one_shot.cooperation import MAX_SHARED_BATCHES, Cooperation
+from degan.research.one_shot.parts import build_gan
 from degan.research.one_shot.pool import FOLDER as POOL
 from degan.research.one_shot.stages import Stages
 from degan.runtime.context import Context
@@ -48,32 +48,32 @@ class Distillation:
             self._context.log(f"stopped; its files stay, and {resume_option()} continues from them")
 
     def _stages(self) -> Stages:
-        worker, settings = self._context, self._context.settings
+        context, settings = self._context, self._context.settings
         mode = settings.mode_as(OneShot)
-        learner = worker.learner
-        evaluator = worker.evaluator
+        learner = context.learner
+        evaluator = context.evaluator
         assert isinstance(evaluator, TaskEvaluator), "a teacher is a classifier"
-        assert worker.home is not None, "a worker has a folder"
-        others = None
+        assert context.home is not None, "a worker has a folder"
+        cooperation = None
         if mode.cooperate and self._bus is not None:
-            others = Cooperation(
+            cooperation = Cooperation(
                 self._bus,
                 [number for number in range(settings.workers) if mode.gathers(number)],
                 (mode.student.batch, *learner.sample_shape),
                 learner.classes,
-                worker.home / POOL / "ahead",
-                worker.log,
+                context.home / POOL / "ahead",
+                context.log,
             )
         return Stages.of_worker(
             settings,
-            worker.home,
+            context.home,
             learner,
-            worker.shard,
+            context.shard,
             evaluator,
-            worker.log,
-            worker.tell,
-            worker.is_leaving,
-            others,
+            context.log,
+            context.tell,
+            context.is_leaving,
+            cooperation,
         )
 
 
@@ -82,8 +82,8 @@ class OneShotRunner(EndRunner):
 
     def __init__(self, context: Context, bus: Bus | None, record: dict[str, Any], rehearsal: Rehearsal | None = None):
         super().__init__(context, bus, record, rehearsal)
-        pair = pair_of(context.settings, context.learner, context.worker)
-        self._beside = None if pair is None else AuxiliaryGan(context.settings, pair, context.log)
+        pair = build_gan(context.settings, context.learner, context.worker)
+        self._auxiliary_gan = None if pair is None else AuxiliaryGan(context.settings, pair, context.log)
         self.driver.provide(distillation=Distillation(context, bus))
 
     @classmethod
@@ -91,7 +91,7 @@ class OneShotRunner(EndRunner):
         """A worker's bundle, and the images that it makes for the other students."""
         needed = super().needs(settings, learner, rehearsal)
         mode = settings.mode_as(OneShot)
-        image_bytes = KEPT * mode.student.batch * math.prod(learner.sample_shape) if mode.cooperate else 0
+        image_bytes = MAX_SHARED_BATCHES * mode.student.batch * math.prod(learner.sample_shape) if mode.cooperate else 0
         return dataclasses.replace(needed, state_bytes=needed.state_bytes + image_bytes)
 
     @classmethod
@@ -102,15 +102,15 @@ class OneShotRunner(EndRunner):
                 f"mode.name: one_shot needs image data, but the samples have the shape {tuple(learner.sample_shape)}; "
                 "choose another mode, such as federated"
             )
-        pair = pair_of(settings, learner, 0)
+        pair = build_gan(settings, learner, 0)
         if pair is None:
             return super().layout_of(settings, learner, rehearsal)
-        sizes = rehearsal.given | {AVERAGE: names.size_of(pair.sizes, names.of_average(pair.sizes))}
+        sizes = rehearsal.given | {AVERAGE: names.size_of(pair.sizes, names.ema_vectors(pair.sizes))}
         return BundleLayout(sizes, learner.sizes | pair.sizes, (learner.size, learner.statistics().size))
 
     def restore(self, step: int, arrays: Arrays, values: dict[str, Any]) -> int:
-        if step and self._beside is not None:
-            self._beside.load(arrays, values)
+        if step and self._auxiliary_gan is not None:
+            self._auxiliary_gan.load(arrays, values)
         super().restore(step, arrays, values)
 
         # The student needs only the bundles. A derived algorithm may need more, and repeats its last steps.
@@ -122,7 +122,7 @@ class OneShotRunner(EndRunner):
         return settings.run.steps
 
     def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
-        if self._beside is None:
+        if self._auxiliary_gan is None:
             return super().step(step, next_batch, is_sync_point)
         batches: list[Batch] = []
 
@@ -130,12 +130,12 @@ class OneShotRunner(EndRunner):
             batches.append(next_batch())
             return batches[-1]
 
-        return super().step(step, draw, is_sync_point) | self._beside.train(step, batches)
+        return super().step(step, draw, is_sync_point) | self._auxiliary_gan.train(step, batches)
 
     def give(self) -> dict[str, np.ndarray]:
         vectors = super().give()
-        return vectors if self._beside is None else vectors | {AVERAGE: self._beside.generator()}
+        return vectors if self._auxiliary_gan is None else vectors | {AVERAGE: self._auxiliary_gan.generator()}
 
     def state(self) -> tuple[Arrays, dict[str, Any]]:
-        arrays, values = ({}, {}) if self._beside is None else self._beside.state()
+        arrays, values = ({}, {}) if self._auxiliary_gan is None else self._auxiliary_gan.state()
         return arrays | self.driver.state(), values

@@ -16,13 +16,13 @@ import numpy as np
 
 from degan.errors import UsageError
 from degan.runtime.alone import AloneRunner
-from degan.runtime.connect import agreement, limits
+from degan.runtime.connect import agreed_values, limits
 from degan.runtime.context import Context
 from degan.runtime.meeting import Meeting
 from degan.runtime.mode import Arrays, Load
-from degan.runtime.on_end.bundles import BundleLayout, Bundles, record_of
+from degan.runtime.on_end.bundles import BundleLayout, Bundles, read_record
 from degan.runtime.peer_runner import connect
-from degan.runtime.rehearsal import Rehearsal, rehearse, returned
+from degan.runtime.rehearsal import Rehearsal, rehearse, returned_sizes
 from degan.runtime.requirements import Requirements, float_bytes
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
@@ -31,7 +31,7 @@ from degan.training.protocol import Learner
 from peers.bus.interface import Bus
 from peers.errors import UnreachableError
 from peers.options import Options
-from peers.wire.layout import payloads_of
+from peers.wire.layout import payload_sizes
 
 
 class EndRunner(AloneRunner):
@@ -40,7 +40,7 @@ class EndRunner(AloneRunner):
     Args:
         context: this worker's context; also an attribute.
         bus: the bus to the others; None if no Redis answers and all bundles are here already.
-        record: see `degan.runtime.on_end.bundles.record_of`.
+        record: see `degan.runtime.on_end.bundles.read_record`.
         rehearsal: the sizes of the vectors that `give` returns; None to rehearse here. Also an attribute.
 
     Attributes:
@@ -59,7 +59,7 @@ class EndRunner(AloneRunner):
         self._incarnations: dict[int, str] = {}
         self._meeting: Meeting[Any] | None = None
         if bus is not None:
-            agreed = agreement(settings, learner, context.facts)
+            agreed = agreed_values(settings, learner, context.facts)
             self._meeting = Meeting(context, bus, agreed, Options(**limits(settings)), is_awaited=False)
         size_bytes = self.needs(settings, learner, self.rehearsal).state_bytes
         self._log(f"a bundle of {size_bytes / 1e6:,.2f} MB is sent once to each worker")
@@ -67,7 +67,7 @@ class EndRunner(AloneRunner):
     @classmethod
     def open(cls, context: Context) -> EndRunner:
         rehearsal = rehearse(context.settings, context.learner)
-        record = record_of(context)
+        record = read_record(context)
         try:
             bus = connect(context)
         except UnreachableError as error:
@@ -82,7 +82,7 @@ class EndRunner(AloneRunner):
         """The requirements of a worker: room for its bundle, which stays readable at its node."""
         layout = cls.layout_of(settings, learner, rehearsal or rehearse(settings, learner))
         codec = build_codec(settings.mode_as(AtTheEnd).codec)
-        size_bytes = sum(sum(payloads_of(one, codec)) for one in layout.weights.values()) + float_bytes(layout.rest)
+        size_bytes = sum(sum(payload_sizes(one, codec)) for one in layout.weights.values()) + float_bytes(layout.rest)
         return Requirements(state_bytes=size_bytes, vector_bytes=4 * learner.size)
 
     @classmethod
@@ -143,7 +143,7 @@ class EndRunner(AloneRunner):
         """The vectors for the others. Raises UsageError: their names or sizes differ from the rehearsal's."""
         name = self._settings.mode.algorithm
         vectors = self.driver.give()
-        if (sizes := returned(name, "give", vectors)) != self.rehearsal.given:
+        if (sizes := returned_sizes(name, "give", vectors)) != self.rehearsal.given:
             raise UsageError(
                 f"{name}.give: returned {self.rehearsal.given} at first, and now {sizes}; "
                 "return the same names and sizes"

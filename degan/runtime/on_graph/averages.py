@@ -22,7 +22,7 @@ from degan.algorithms import Received, Vectors
 from degan.errors import UsageError
 from degan.runtime.on_graph.balance import Balance
 from degan.runtime.on_graph.channel import Boards, Channel, VectorParts
-from degan.runtime.on_graph.outgoing_pipeline import clip_of, state_to_send
+from degan.runtime.on_graph.outgoing_pipeline import clip_norm, state_to_send
 from degan.runtime.rehearsal import Rehearsal
 from degan.runtime.requirements import Requirements, float_bytes
 from degan.settings.graph import kind_of
@@ -44,7 +44,7 @@ from peers.vectors.graph import Graph
 
 def layout_of(channels: Mapping[str, Channel], fingerprint: bytes = bytes(8)) -> StateLayout:
     """The layout of a state: each vector's shared values and its running statistics, if any."""
-    kinds = {kind: of for channel in channels.values() for kind, of in channel.kinds.items()}
+    kinds = {kind: spec for channel in channels.values() for kind, spec in channel.kinds.items()}
     return StateLayout(fingerprint, kinds, alternatives=tuple(one.alternatives for one in channels.values()))
 
 
@@ -53,13 +53,13 @@ def is_direct(settings: Experiment, found: Rehearsal) -> bool:
     mode = settings.mode_as(Gossip)
     if not found.is_direct:
         return kind_of(mode.noise) == "zip"
-    wanted = {
+    required = {
         "mode.noise.kind: none": kind_of(mode.noise) == "none",
         "mode.share.kind: full": kind_of(mode.share) == "full",
         "mode.averaging_rounds: 1": mode.averaging_rounds == 1,
     }
-    if wrong := [setting for setting, is_so in wanted.items() if not is_so]:
-        raise UsageError(f"{mode.algorithm} gives each neighbour vectors of its own; set {' and '.join(wrong)}")
+    if unmet := [setting for setting, is_met in required.items() if not is_met]:
+        raise UsageError(f"{mode.algorithm} gives each neighbour vectors of its own; set {' and '.join(unmet)}")
     return True
 
 
@@ -67,7 +67,7 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
     """The requirements of a worker: the rounds that its boards keep, and the state for one joiner."""
     mode = settings.mode_as(Gossip)
     layout = layout_of({name: Channel(settings, learner, name, size) for name, size in found.given.items()})
-    boards = max(map(len, map(graph.ever, range(graph.workers)))) if is_direct(settings, found) else 1
+    boards = max(map(len, map(graph.all_neighbours, range(graph.workers)))) if is_direct(settings, found) else 1
     return Requirements(
         outbox_bytes=boards * (kept_rounds(graph, mode.slack) + 1) * layout.state_bytes(),
         state_bytes=float_bytes(learner.sizes),
@@ -102,7 +102,7 @@ class Averages:
         recorder: Recorder | None = None,
     ):
         mode = self._mode = settings.mode_as(Gossip)
-        self._learner, self._graph, self._found, self._me = learner, graph, found, worker
+        self._learner, self._graph, self._rehearsal, self._me = learner, graph, found, worker
         self._settings, self._workers, self._recorder = settings, settings.workers, recorder
         self._channels = {
             name: Channel(settings, learner, name, size, worker, attack) for name, size in found.given.items()
@@ -137,7 +137,7 @@ class Averages:
         self.round = round
         weights = self._learner.parameters((0, self._learner.size))
         for name, channel in self._channels.items():
-            zeros = channel.parts(np.zeros(self._found.given[name], np.float32)).values
+            zeros = channel.parts(np.zeros(self._rehearsal.given[name], np.float32)).values
             known = weights if name == MODEL else zeros
             channel.begin(known, round, saved)
 
@@ -149,12 +149,12 @@ class Averages:
         if each is not None:
             self.round += 1
             for peer in self._graph.readers(self._me, self.round):
-                self._states.post(self.round, self._whole_vectors(self._released(step, index, each(peer))), to=peer)
+                self._states.post(self.round, self._full_state(self._release(step, index, each(peer))), to=peer)
             own = self._parts(each(self._me))
-            received = self._take(step, own, {name: parts.values for name, parts in own.items()})
+            received = self._collect(step, own, {name: parts.values for name, parts in own.items()})
         else:
-            own = self._released(step, index, vectors)
-            received = self._balance.with_flows(step, self._averaged(step, index, own), own)
+            own = self._release(step, index, vectors)
+            received = self._balance.with_flows(step, self._average(step, index, own), own)
         self._exchanges += 1
         for name, channel in self._channels.items():
             if channel.release.needs_known:
@@ -165,33 +165,33 @@ class Averages:
     def _parts(self, vectors: Vectors) -> dict[str, VectorParts]:
         return {name: self._channels[name].parts(vector) for name, vector in vectors.items()}
 
-    def _released(self, step: int, index: int, vectors: Vectors) -> dict[str, VectorParts]:
+    def _release(self, step: int, index: int, vectors: Vectors) -> dict[str, VectorParts]:
         """The outgoing vectors after clipping, any injected attack, and noise."""
         return {
             name: parts._replace(values=self._channels[name].release(step, index, parts.values))
             for name, parts in self._parts(vectors).items()
         }
 
-    def _whole_vectors(self, vectors: dict[str, VectorParts]) -> dict[str, np.ndarray]:
+    def _full_state(self, vectors: dict[str, VectorParts]) -> dict[str, np.ndarray]:
         """Build the state for a single neighbour from the full vectors."""
-        found: dict[str, np.ndarray] = {}
+        state: dict[str, np.ndarray] = {}
         for name, parts in vectors.items():
-            found |= self._channels[name].whole(parts)
-        return found
+            state |= self._channels[name].whole(parts)
+        return state
 
-    def _averaged(self, step: int, index: int, own: dict[str, VectorParts]) -> Received:
+    def _average(self, step: int, index: int, own: dict[str, VectorParts]) -> Received:
         """Run the averaging rounds of one exchange."""
         previous = own
         weight = 1.0
-        for turn in range(self._mode.averaging_rounds):
+        for iteration in range(self._mode.averaging_rounds):
             self.round += 1
             own, public = self._post(step, index, own)
-            received = self._take(step, own, public)
+            received = self._collect(step, own, public)
             if self._mode.averaging_rounds == 1:
                 return received
-            weight = self._chebyshev(turn, weight)
+            weight = self._chebyshev(iteration, weight)
             mixed = {name: self._channels[name].parts(received.mean(name)) for name in own}
-            if self._mode.gossip == "chebyshev" and turn:
+            if self._mode.gossip == "chebyshev" and iteration:
                 mixed = {
                     name: parts._replace(
                         values=previous[name].values + np.float32(weight) * (parts.values - previous[name].values)
@@ -210,14 +210,14 @@ class Averages:
             This worker's local vectors, and its contribution to the average; both by name.
         """
         if isinstance(self._mode.noise, Zip):
-            return self._post_apart(step, index, own, self._mode.noise)
+            return self._post_per_neighbour(step, index, own, self._mode.noise)
         offers = {name: self._channels[name].offer(self.round, parts) for name, parts in own.items()}
         vectors = {kind: vector for offer in offers.values() for kind, vector in offer.vectors.items()}
         extras = {name: value for offer in offers.values() for name, value in offer.extras.items()}
         self._states.post(self.round, vectors, extras)
         return own, {name: offer.public for name, offer in offers.items()}
 
-    def _post_apart(
+    def _post_per_neighbour(
         self, step: int, index: int, own: dict[str, VectorParts], noise: Zip
     ) -> tuple[dict[str, VectorParts], dict[str, np.ndarray]]:
         """Like `_post`, but adds per-neighbour noise that cancels in the weighted sum (`mode.noise.kind: zip`)."""
@@ -237,7 +237,7 @@ class Averages:
         own = {name: parts._replace(values=noised[name].get(me, parts.values)) for name, parts in own.items()}
         return own, {name: parts.values for name, parts in own.items()}
 
-    def _take(self, step: int, own: dict[str, VectorParts], public: dict[str, np.ndarray]) -> Received:
+    def _collect(self, step: int, own: dict[str, VectorParts], public: dict[str, np.ndarray]) -> Received:
         """Wait for the neighbours' states of this round, and return them with this worker's."""
         absent: Collection[int] = self._churn.absent(step) if self._mode.dropout.rate else ()
         if self._me in absent:
@@ -248,48 +248,48 @@ class Averages:
             read[peer] = {name: channel.read(peer, state) for name, channel in self._channels.items()}
             return read[peer][self._first]
 
-        taken = self._states.take(self.round, public[self._first], look, absent)
+        accepted = self._states.take(self.round, public[self._first], look, absent)
         if self._recorder is not None and self._recorder.is_due(self.round):
-            self._record(self._recorder, taken, read)
+            self._record(self._recorder, accepted, read)
 
         def vectors(worker: int) -> dict[str, np.ndarray]:
             if worker == self._me:
                 return {name: parts.joined().copy() for name, parts in own.items()}
-            state = taken.states[worker]
+            state = accepted.states[worker]
             return {
                 name: VectorParts(read[worker][name], channel.statistics_of(state)).joined().copy()
                 for name, channel in self._channels.items()
             }
 
         def mean(name: str) -> np.ndarray:
-            of_name = {worker: read[worker][name] for worker in taken.states}
+            by_worker = {worker: read[worker][name] for worker in accepted.states}
             channel = self._channels[name]
-            part = taken._replace(vectors=of_name)
+            part = accepted._replace(vectors=by_worker)
             return channel.mean(self._states, part, own[name], public[name], self._me).joined()
 
-        return Received(taken.weights, self._ages(taken), vectors, mean)
+        return Received(accepted.weights, self._ages(accepted), vectors, mean)
 
-    def _record(self, recorder: Recorder, taken: AcceptedStates, read: dict[int, dict[str, np.ndarray]]) -> None:
+    def _record(self, recorder: Recorder, accepted: AcceptedStates, read: dict[int, dict[str, np.ndarray]]) -> None:
         """Record the neighbours' models."""
-        statistics = {peer: self._channels[MODEL].statistics_of(state) for peer, state in taken.states.items()}
+        statistics = {peer: self._channels[MODEL].statistics_of(state) for peer, state in accepted.states.items()}
         recorder.write(
             self.round,
-            {peer: read[peer][MODEL] for peer in taken.states},
+            {peer: read[peer][MODEL] for peer in accepted.states},
             {peer: vector for peer, vector in statistics.items() if vector.size},
         )
 
-    def _ages(self, taken: AcceptedStates) -> dict[int, int]:
+    def _ages(self, accepted: AcceptedStates) -> dict[int, int]:
         """How many exchanges old each state is."""
-        rounds = {worker: self.round - taken.states[worker].round for worker in taken.states}
-        return {worker: -(-rounds.get(worker, 0) // self._mode.averaging_rounds) for worker in taken.weights}
+        rounds = {worker: self.round - accepted.states[worker].round for worker in accepted.states}
+        return {worker: -(-rounds.get(worker, 0) // self._mode.averaging_rounds) for worker in accepted.weights}
 
-    def _chebyshev(self, turn: int, weight: float) -> float:
-        """The Chebyshev weight after `turn` rounds, computed from the previous weight."""
-        if self._mode.gossip != "chebyshev" or not turn:
+    def _chebyshev(self, iteration: int, weight: float) -> float:
+        """The Chebyshev weight after `iteration` rounds, computed from the previous weight."""
+        if self._mode.gossip != "chebyshev" or not iteration:
             return 1.0
         assert self._gap is not None, "the settings refuse chebyshev on a graph that changes"
         rho = 1.0 - self._gap
-        return 2 / (2 - rho**2) if turn == 1 else 1 / (1 - rho**2 * weight / 4)
+        return 2 / (2 - rho**2) if iteration == 1 else 1 / (1 - rho**2 * weight / 4)
 
     # --- the state ----------------------------------------------------------------------------
 
@@ -309,7 +309,7 @@ class Averages:
             del found["distance"]
         elif self._gap is not None and self._graph.is_symmetric:
             found["gap"] = self._gap
-        if clip_of(self._mode):
+        if clip_norm(self._mode):
             clipped = sum(channel.release.clipped for channel in self._channels.values())
             found["clipped"] = clipped / max(1, self._exchanges * len(self._channels))
         return found

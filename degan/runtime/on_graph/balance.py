@@ -31,9 +31,9 @@ from peers.neighbours.weighing import AcceptedStates
 from peers.vectors.graph import Graph
 
 # The extra fields of a state that hold the repair steps. Two may be pending: one in an even period, one in an odd.
-REPAIRS = "repair0", "repair1"
+REPAIR_FIELDS = "repair0", "repair1"
 # In a checkpoint: the steps of the repairs, whether a fault awaits its repair, and the missing neighbours.
-SAVED = "balance"
+STATE_KEY = "balance"
 MIN_PERIOD = 20
 
 
@@ -63,8 +63,8 @@ class Balance:
         self._boards = boards
         # A worker that joins has lost its part of the sum.
         self._has_fault = round > 0
-        if SAVED in saved:
-            even, odd, has_fault, *missing = saved[SAVED].tolist()
+        if STATE_KEY in saved:
+            even, odd, has_fault, *missing = saved[STATE_KEY].tolist()
             self._repairs = [even, odd]
             self._has_fault = bool(has_fault)
             self._missing = set(missing)
@@ -73,14 +73,14 @@ class Balance:
 
     def state(self) -> dict[str, np.ndarray]:
         """The arrays for a checkpoint."""
-        return {SAVED: np.array([*self._repairs, self._has_fault, *sorted(self._missing)])} if self._is_used else {}
+        return {STATE_KEY: np.array([*self._repairs, self._has_fault, *sorted(self._missing)])} if self._is_used else {}
 
     # --- the boards ---------------------------------------------------------------------------
 
     def post(
         self, round: int, vectors: Mapping[str, np.ndarray], extras: Mapping[str, float] | None = None, to: int = -1
     ) -> None:
-        repairs = {name: float(step) for name, step in zip(REPAIRS, self._repairs, strict=True) if step}
+        repairs = {name: float(step) for name, step in zip(REPAIR_FIELDS, self._repairs, strict=True) if step}
         self._boards.post(round, vectors, {**(extras or {}), **repairs}, to)
 
     def take(
@@ -92,18 +92,20 @@ class Balance:
             arrived.add(peer)
             return read(peer, state)
 
-        taken = self._boards.take(round, own, noted, absent)
+        accepted = self._boards.take(round, own, noted, absent)
         self._round, self._absent = round, absent
         expected = {peer for peer in self._graph.neighbours(self._me, round) if peer not in absent}
         missing = expected - arrived
         # Two neighbours that keep missing each other exchange nothing. A directed edge loses what is sent over it.
         self._has_fault |= bool(missing) and self._graph.is_directed or missing != self._missing & expected
-        self._has_fault |= len(taken.states) < len(arrived) or any(one.round != round for one in taken.states.values())
+        self._has_fault |= len(accepted.states) < len(arrived) or any(
+            one.round != round for one in accepted.states.values()
+        )
         self._missing = self._missing - expected | missing
         if self._is_used:
-            for state in taken.states.values():
-                self._hear(state.extras, -(-round // self._rounds_per_step))
-        return taken
+            for state in accepted.states.values():
+                self._adopt_repairs(state.extras, -(-round // self._rounds_per_step))
+        return accepted
 
     def mix(self, taken: AcceptedStates, own: np.ndarray, name: str | None = None) -> np.ndarray:
         return self._boards.mix(taken, own, name)
@@ -119,11 +121,11 @@ class Balance:
     def _period(self) -> int:
         return max(MIN_PERIOD, self._lead_steps)
 
-    def _hear(self, extras: Mapping[str, float], step: int) -> None:
-        for index, name in enumerate(REPAIRS):
-            if self._repairs[index] < (heard := extras.get(name, 0.0)) <= step + 2 * self._period:
-                self._repairs[index] = int(heard)
-                self._has_fault |= heard < step
+    def _adopt_repairs(self, extras: Mapping[str, float], step: int) -> None:
+        for index, name in enumerate(REPAIR_FIELDS):
+            if self._repairs[index] < (announced := extras.get(name, 0.0)) <= step + 2 * self._period:
+                self._repairs[index] = int(announced)
+                self._has_fault |= announced < step
 
     def _repair_steps(self, step: int) -> int:
         """Schedule a repair for a new fault; returns the length of the repair that begins in this step, or 0."""
@@ -165,12 +167,12 @@ class Balance:
         round: int,
         absent: Collection[int],
         missing: Collection[int],
-        given: Mapping[str, VectorParts],
+        sent: Mapping[str, VectorParts],
         received: Received,
         name: str,
     ) -> np.ndarray:
         self._repair_steps(step)
-        own = given[name].joined()
+        own = sent[name].joined()
         if not self._has_shares:
             return np.asarray(received.mean(name) - own)
         readers = self._graph.readers(self._me, round)

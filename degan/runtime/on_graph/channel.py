@@ -28,7 +28,7 @@ from peers.vectors.reduce import is_finite
 
 STATISTICS = "statistics"
 # The prefix of the sharing's state in a checkpoint.
-SHARED = "share."
+SHARING_PREFIX = "share."
 
 
 class Boards(Protocol):
@@ -82,14 +82,14 @@ class Channel:
         attack: Callable[[np.ndarray], np.ndarray] | None = None,
     ):
         statistics = learner.statistics().size
-        self._border = learner.size if size == learner.size + statistics and not is_carrier(name) else size
+        self._values_size = learner.size if size == learner.size + statistics and not is_carrier(name) else size
         # The model's kinds have no prefix.
         self._prefix = "" if name == MODEL else f"{name}/"
         mode = settings.mode_as(Gossip)
         codec = codec_for(mode.codec, {name: size})
         seed = spawn_seed(settings.seed, "share")
         if not is_carrier(name):
-            self._sharing = sharing.build(mode.share, self._border, codec, seed, worker)
+            self._sharing = sharing.build(mode.share, self._values_size, codec, seed, worker)
         elif isinstance(mode.noise, NoNoise) and mode.averaging_rounds == 1:
             self._sharing = sharing.FullSharing(size, codec)
             attack = None
@@ -99,15 +99,17 @@ class Channel:
                 "set mode.noise.kind: none and mode.averaging_rounds: 1"
             )
         self.alternatives = frozenset(self._prefix + kind for kind in self._sharing.kinds)
-        self.kinds: dict[str, tuple[int, Codec]] = {self._prefix + kind: of for kind, of in self._sharing.kinds.items()}
+        self.kinds: dict[str, tuple[int, Codec]] = {
+            self._prefix + kind: spec for kind, spec in self._sharing.kinds.items()
+        }
         self._statistics = self._prefix + STATISTICS
-        if size > self._border:
-            self.kinds[self._statistics] = size - self._border, build_codec("raw")
+        if size > self._values_size:
+            self.kinds[self._statistics] = size - self._values_size, build_codec("raw")
         self.release = Release(settings, name, worker, attack)
 
     def parts(self, vector: np.ndarray) -> VectorParts:
         """Split the vector into views of its values and its running statistics."""
-        return VectorParts(vector[: self._border], vector[self._border :])
+        return VectorParts(vector[: self._values_size], vector[self._values_size :])
 
     # --- checkpoints --------------------------------------------------------------------------
 
@@ -118,9 +120,9 @@ class Channel:
             values: the vector after that round, without the statistics; zeros if it is not known yet.
             saved: arrays that include the result of `state` at that round; empty for a fresh start or a join.
         """
-        beginning = SHARED + self._prefix
-        names = [name for name in saved if name.startswith(beginning) and "/" not in name.removeprefix(beginning)]
-        self._sharing.begin(values, round, {name.removeprefix(beginning): saved[name] for name in names})
+        prefix = SHARING_PREFIX + self._prefix
+        names = [name for name in saved if name.startswith(prefix) and "/" not in name.removeprefix(prefix)]
+        self._sharing.begin(values, round, {name.removeprefix(prefix): saved[name] for name in names})
         self.release.last_noise = saved.get(self._prefix + "noise")
         if self.release.needs_known:
             self.release.known = saved.get(self._prefix + KNOWN, values).copy()
@@ -128,7 +130,7 @@ class Channel:
 
     def state(self) -> Vectors:
         """The vectors for a checkpoint."""
-        arrays = {f"{SHARED}{self._prefix}{name}": vector for name, vector in self._sharing.state().items()}
+        arrays = {f"{SHARING_PREFIX}{self._prefix}{name}": vector for name, vector in self._sharing.state().items()}
         if self.release.last_noise is not None:
             arrays[self._prefix + "noise"] = self.release.last_noise
         if self.release.known is not None:
@@ -158,27 +160,29 @@ class Channel:
         """The vector of a neighbour without its statistics. Raises KeyError, ValueError: the state is incomplete."""
         if self._statistics in self.kinds and not is_finite(state.vectors[self._statistics]):
             raise ValueError("the statistics are not finite")
-        mine = {
+        vectors = {
             kind.removeprefix(self._prefix): vector
             for kind, vector in state.vectors.items()
             if kind in self.alternatives
         }
         extras = {name.removeprefix(self._prefix): value for name, value in state.extras.items()}
-        return self._sharing.read(peer, state._replace(vectors=mine, extras=extras))
+        return self._sharing.read(peer, state._replace(vectors=vectors, extras=extras))
 
     def statistics_of(self, state: NeighbourState) -> np.ndarray:
         """The statistics in a neighbour's state; empty if the vector has none."""
         return state.vectors.get(self._statistics, np.zeros(0, np.float32))
 
-    def mean(self, states: Boards, taken: AcceptedStates, own: VectorParts, public: np.ndarray, me: int) -> VectorParts:
+    def mean(
+        self, states: Boards, accepted: AcceptedStates, own: VectorParts, public: np.ndarray, me: int
+    ) -> VectorParts:
         """The vector after a round.
 
         Args:
-            taken: the states, with this channel's vectors.
+            accepted: the states, with this channel's vectors.
             own: our vector.
             public: our vector as the neighbours see it.
         """
-        mixed = self._sharing.move(own.values, public, states.mix(taken, public), taken.weights[me])
+        mixed = self._sharing.move(own.values, public, states.mix(accepted, public), accepted.weights[me])
         if not own.statistics.size:
             return VectorParts(mixed, own.statistics)
-        return VectorParts(mixed, states.mix(taken, own.statistics, self._statistics))
+        return VectorParts(mixed, states.mix(accepted, own.statistics, self._statistics))

@@ -36,12 +36,12 @@ from peers.neighbours.parcels import Parcels, ParcelVersion
 from peers.neighbours.states import NeighbourState
 from peers.vectors.graph import Graph
 from peers.vectors.reduce import is_finite, weighted_sum
-from peers.wire.layout import payloads_of
+from peers.wire.layout import payload_sizes
 
 # The one vector of a state: the versions, then the `details`.
 OFFER = "offer"
 # Integers up to this are exact in float32.
-EXACT = 2**24
+MAX_EXACT_INT = 2**24
 
 Numbers = np.ndarray
 
@@ -73,18 +73,18 @@ def graph_mode(settings: Experiment) -> Gossip | Cellular:
 def check(settings: Experiment) -> None:
     """Refuse the settings that apply only to averaging. Raises UsageError."""
     mode = settings.mode_as(Gossip)
-    wanted = {
+    required = {
         "mode.noise.kind: none": kind_of(mode.noise) == "none",
         "mode.share.kind: full": kind_of(mode.share) == "full",
         "mode.averaging_rounds: 1": mode.averaging_rounds == 1,
         "mode.dropout.rate: 0": not mode.dropout.rate,
         "mode.record.every: 0": not mode.record.every,
     }
-    if wrong := [setting for setting, is_so in wanted.items() if not is_so]:
-        raise UsageError(f"{mode.algorithm} offers vectors, and averages none; set {' and '.join(wrong)}")
+    if unmet := [setting for setting, is_met in required.items() if not is_met]:
+        raise UsageError(f"{mode.algorithm} offers vectors, and averages none; set {' and '.join(unmet)}")
 
 
-def parcels_of(learner: Learner, given: Mapping[str, int]) -> dict[str, dict[str, int]]:
+def parcel_sizes(learner: Learner, given: Mapping[str, int]) -> dict[str, dict[str, int]]:
     """The sizes of the parts of each vector, by name.
 
     A vector that has a network's name and size, such as `generator.0`, is split into that network's parts: a codec
@@ -96,7 +96,7 @@ def parcels_of(learner: Learner, given: Mapping[str, int]) -> dict[str, dict[str
             continue
         parcels[name] = {name: size}
         for has_moments in (True, False):
-            parts = names.of_network(learner.sizes, names.network_of(name), has_moments)
+            parts = names.network_vectors(learner.sizes, names.network_of(name), has_moments)
             if parts and names.size_of(learner.sizes, parts) == size:
                 parcels[name] = {part: learner.sizes[part] for part in parts}
     return parcels
@@ -115,14 +115,14 @@ def kept_versions(graph: Graph, slack: int | None) -> int:
 def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Requirements:
     """The requirements of a worker: the kept versions of its vectors, and the state for one joiner."""
     mode = graph_mode(settings)
-    parcels = parcels_of(learner, found.given)
+    parcels = parcel_sizes(learner, found.given)
     codecs = codecs_of(settings, parcels)
-    all_bytes = sum(sum(payloads_of(size, codecs[name])) for name in parcels for size in parcels[name].values())
+    parcel_bytes = sum(sum(payload_sizes(size, codecs[name])) for name in parcels for size in parcels[name].values())
     offer_bytes = 4 * (len(parcels) + found.given.get(DETAILS, 0))
     return Requirements(
         outbox_bytes=(kept_rounds(graph, mode.slack) + 1) * offer_bytes,
-        state_bytes=(kept_versions(graph, mode.slack) + 1) * all_bytes + float_bytes(learner.sizes),
-        step_bytes=found.exchanges * (all_bytes + offer_bytes),
+        state_bytes=(kept_versions(graph, mode.slack) + 1) * parcel_bytes + float_bytes(learner.sizes),
+        step_bytes=found.exchanges * (parcel_bytes + offer_bytes),
         vector_bytes=4 * learner.size,
     )
 
@@ -158,7 +158,7 @@ class Offers:
         self._fingerprint = bytes(8)
         self._graph, self._bus, self._me = graph, bus, bus.worker
         self._learner, self._attack, self._check, self._is_alone = learner, attack, check, is_alone
-        self._sizes = parcels_of(learner, found.given)
+        self._sizes = parcel_sizes(learner, found.given)
         self._all = found.given
         self._codecs = codecs_of(settings, self._sizes)
         self.given = list(learner.sizes)
@@ -173,7 +173,7 @@ class Offers:
 
     def options(self) -> dict[str, Any]:
         # The workers differ, so distances reveal no outlier. Without a bound, a worker may be far ahead.
-        return {"norm_gate": 0.0, "lead": EXACT if self._slack is None else None}
+        return {"norm_gate": 0.0, "lead": MAX_EXACT_INT if self._slack is None else None}
 
     def layout(self, fingerprint: bytes) -> StateLayout:
         self._fingerprint = fingerprint
@@ -198,10 +198,12 @@ class Offers:
         self.round += 1
         self._post(vectors)
         states = self._states.collect(self.round)
-        self._order({} if self._is_alone else states)
+        self._request({} if self._is_alone else states)
         if self._slack is not None:
             waited = sorted(self._awaited)
-            self._states.roster.until(lambda: not self._parcels.is_waiting(), lambda: f"the vectors of worker {waited}")
+            self._states.roster.until(
+                lambda: not self._parcels.has_pending(), lambda: f"the vectors of worker {waited}"
+            )
         read_bytes = self._read()
         for peer, state in states.items():
             self._states.note_used(peer, state, read_bytes[peer])
@@ -219,7 +221,7 @@ class Offers:
         details = vectors.get(DETAILS, versions[:0])
         self._states.post(self.round, {OFFER: np.concatenate([versions, details])})
 
-    def _order(self, states: Mapping[int, NeighbourState]) -> None:
+    def _request(self, states: Mapping[int, NeighbourState]) -> None:
         """Request the vectors that this worker lacks; only one set per neighbour is read at a time."""
         orders = []
         for peer, state in states.items():
@@ -245,7 +247,7 @@ class Offers:
         numbers = values[: len(self._sizes)].tolist()
         details = values[len(self._sizes) :].copy()
         versions = {name: int(number) for name, number in zip(self._sizes, numbers, strict=True)}
-        if not all(0 <= version < EXACT for version in versions.values()) or not is_finite(details):
+        if not all(0 <= version < MAX_EXACT_INT for version in versions.values()) or not is_finite(details):
             raise ValueError("missing or invalid versions")
         self._check(details)
         return versions, details
@@ -253,15 +255,15 @@ class Offers:
     def _read(self) -> Counter[int]:
         """Take the vectors that have arrived; returns their bytes by neighbour."""
         read_bytes: Counter[int] = Counter()
-        for order, found in self._parcels.found().items():
-            parts = found or {}
+        for order, fetched in self._parcels.found().items():
+            parts = fetched or {}
             codec = self._codecs[order.name]
-            read_bytes[order.peer] += sum(sum(payloads_of(part.size, codec)) for part in parts.values())
+            read_bytes[order.peer] += sum(sum(payload_sizes(part.size, codec)) for part in parts.values())
             awaited = self._awaited.get(order.peer)
             if awaited is None or awaited.order(order.peer, order.name) != order:
                 continue
             if parts and all(map(is_finite, parts.values())):
-                awaited.vectors[order.name] = names.joined(parts)
+                awaited.vectors[order.name] = names.concatenate(parts)
                 continue
             if parts:
                 self._states.states.count("not_finite")

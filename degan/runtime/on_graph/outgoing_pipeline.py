@@ -27,7 +27,7 @@ from peers.vectors.reduce import norm
 KNOWN, SEEN = "known", "seen"
 
 
-def clip_of(mode: Gossip) -> float:
+def clip_norm(mode: Gossip) -> float:
     """The bound on an update's norm; 0 if updates are not clipped."""
     return 0.0 if isinstance(mode.noise, NoNoise) else mode.noise.clip
 
@@ -55,7 +55,7 @@ def state_to_send(
         return vectors, counters
     assert not any(map(names.is_moment, vectors)), "the optimiser's state is made of gradients without noise"
     mode = settings.mode_as(Gossip)
-    if not clip_of(mode):
+    if not clip_norm(mode):
         # Nothing is guaranteed, and no worker keeps track of what its neighbours know.
         return vectors, counters
 
@@ -87,8 +87,8 @@ class Release:
     """
 
     def __init__(self, settings: Experiment, name: str, worker: int, attack: Callable[[np.ndarray], np.ndarray] | None):
-        wanted = self._wanted = settings.mode_as(Gossip).noise
-        self._clip = 0.0 if isinstance(wanted, NoNoise) else wanted.clip
+        noise_settings = self._noise = settings.mode_as(Gossip).noise
+        self._clip = 0.0 if isinstance(noise_settings, NoNoise) else noise_settings.clip
         self._name, self._worker, self._seed, self._attack = name, worker, settings.seed, attack
         self.known: np.ndarray | None = None
         self.seen: np.ndarray | None = None
@@ -107,18 +107,18 @@ class Release:
             step: the algorithm's step.
             exchange: the index of the exchange within the step, from 0.
         """
-        values = self._changed(values)
-        if isinstance(self._wanted, NoNoise | Zip):
+        values = self._clip_and_attack(values)
+        if isinstance(self._noise, NoNoise | Zip):
             return values
-        fresh = np.float32(self._wanted.std) * self.draw(step, exchange)(values.size)
-        noisy: np.ndarray = values + fresh
+        new_noise = np.float32(self._noise.std) * self.draw(step, exchange)(values.size)
+        noisy: np.ndarray = values + new_noise
         if self.last_noise is not None:
             noisy -= self.last_noise
-        if isinstance(self._wanted, Anticorrelated):
-            self.last_noise = fresh
+        if isinstance(self._noise, Anticorrelated):
+            self.last_noise = new_noise
         return noisy
 
-    def _changed(self, values: np.ndarray) -> np.ndarray:
+    def _clip_and_attack(self, values: np.ndarray) -> np.ndarray:
         """Clip the vector's change, and apply any attack to it."""
         if not self._clip and not self._attack:
             return values
@@ -133,11 +133,11 @@ class Release:
 
     def draw(self, step: int, exchange: int) -> noise.Normal:
         """The noise of one release; with a seed it is independent of earlier releases, so a resume is exact."""
-        seed = None if isinstance(self._wanted, NoNoise) else self._wanted.seed
+        seed = None if isinstance(self._noise, NoNoise) else self._noise.seed
         if seed is None:
             return noise.normal()
-        more = () if (self._name, exchange) == (MODEL, 0) else (self._name, exchange)
-        return noise.normal((spawn_seed(seed, "noise", self._worker, *more), step))
+        extra_keys = () if (self._name, exchange) == (MODEL, 0) else (self._name, exchange)
+        return noise.normal((spawn_seed(seed, "noise", self._worker, *extra_keys), step))
 
     def cancelling(
         self, step: int, exchange: int, weights: Mapping[int, float], values: np.ndarray
@@ -147,9 +147,9 @@ class Release:
         Args:
             weights: the weight that each receiver gives our vector.
         """
-        assert isinstance(self._wanted, Zip), "other noises are the same for all receivers"
-        noises = noise.cancelling(values.size, self._wanted.std, weights, self.draw(step, exchange))
-        hidden = {receiver: values + added for receiver, added in noises.items()}
+        assert isinstance(self._noise, Zip), "other noises are the same for all receivers"
+        noises = noise.zero_sum_noise(values.size, self._noise.std, weights, self.draw(step, exchange))
+        noised = {receiver: values + added for receiver, added in noises.items()}
         if self.needs_known:
-            self.seen = next((vector for receiver, vector in hidden.items() if receiver != self._worker), self.seen)
-        return hidden
+            self.seen = next((vector for receiver, vector in noised.items() if receiver != self._worker), self.seen)
+        return noised

@@ -22,7 +22,7 @@ import numpy as np
 from degan.algorithms import GraphExchange, Received, Vectors
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.runtime.connect import agreement, fingerprint, limits
+from degan.runtime.connect import agreed_values, fingerprint, limits
 from degan.runtime.context import Context
 from degan.runtime.driver import Driver
 from degan.runtime.meeting import Meeting, peers_met, step_to_load
@@ -31,13 +31,13 @@ from degan.runtime.on_graph import averages, offers
 from degan.runtime.on_graph.averages import Averages
 from degan.runtime.on_graph.offers import Offers, graph_mode
 from degan.runtime.peer_runner import PeerRunner, connect
-from degan.runtime.rehearsal import Rehearsal, copied, rehearse, sizes_of
+from degan.runtime.rehearsal import Rehearsal, copy_vectors, rehearse, sizes_of
 from degan.runtime.requirements import Requirements
 from degan.runtime.training import Training
 from degan.settings.graph import graph_of, kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
-from degan.storage.runs.recordings import Recorder, recorder_of
+from degan.storage.runs.recordings import Recorder, create_recorder
 from degan.training.protocol import Counters, Learner
 from peers.bus.interface import Bus
 from peers.neighbours.layout import StateLayout
@@ -97,13 +97,13 @@ class GraphTransport(Protocol):
         """Release all resources."""
 
 
-def _needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Requirements:
-    of_way = offers.needs if found.is_offered else averages.needs
-    return of_way(settings, learner, graph, found)
+def _needs(settings: Experiment, learner: Learner, graph: Graph, rehearsal: Rehearsal) -> Requirements:
+    needs_fn = offers.needs if rehearsal.is_offered else averages.needs
+    return needs_fn(settings, learner, graph, rehearsal)
 
 
 class GraphRunner(PeerRunner[Neighbours], GraphExchange):
-    """See `degan.runtime.mode.Mode`. A subclass may override `new_way`, `describe`, `restore` and `after_step`.
+    """See `degan.runtime.mode.Mode`. A subclass may override `new_transport`, `describe`, `restore` and `after_step`.
 
     Args:
         graph: the communication graph of all workers; also an attribute.
@@ -129,13 +129,13 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         settings, learner = context.settings, context.learner
         self.graph, self._me = graph, bus.worker
         self.rehearsal = rehearsal or rehearse(settings, learner)
-        agreed = agreement(settings, learner, context.facts) | {f"{self.graph_setting} (edges)": graph.digest}
+        agreed = agreed_values(settings, learner, context.facts) | {f"{self.graph_setting} (edges)": graph.digest}
         if settings.mode.is_own:
             agreed["mode (vectors)"] = str(self.rehearsal)
         # Workers that offer their networks, instead of averaging them, end with different models.
         self.ends_alike = not self.rehearsal.is_offered
 
-        self.way = self.new_way(recorder)
+        self.way = self.new_transport(recorder)
         self._layout = self.way.layout(fingerprint(agreed))
         self._training = Training(settings, learner, context.log)
         self.driver = Driver(settings, bus.worker, self._training, self)
@@ -143,9 +143,9 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         self._exchange_s = 0.0
 
         self.rounds_per_step = self.rehearsal.exchanges * self.way.rounds
-        chosen = limits(settings, learner) | self.way.options()
-        self._options = Options(**chosen, slack=graph_mode(settings).slack, rounds_per_step=self.rounds_per_step)
-        self.meeting = Meeting(context, bus, agreed, self._options, near=graph.acquaintances(bus.worker))
+        options = limits(settings, learner) | self.way.options()
+        self._options = Options(**options, slack=graph_mode(settings).slack, rounds_per_step=self.rounds_per_step)
+        self.meeting = Meeting(context, bus, agreed, self._options, near=graph.rendezvous_peers(bus.worker))
         context.log(f"{self.describe()}; {_needs(settings, learner, graph, self.rehearsal)}")
 
     @classmethod
@@ -154,13 +154,13 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         graph = graph_of(settings)
         rehearsal = rehearse(settings, context.learner)
         received_bytes = 4 * sum(rehearsal.given.values()) * len(graph.neighbours(worker, 1))
-        recorder = recorder_of(settings, worker, context.home, received_bytes, context.log, rehearsal.exchanges)
+        recorder = create_recorder(settings, worker, context.home, received_bytes, context.log, rehearsal.exchanges)
         if recorder is not None and MODEL not in rehearsal.given:
             name = settings.mode.algorithm
             raise UsageError(f"mode.record: records only a vector named {MODEL}, and {name} sends none; leave it out")
 
-        near = graph.acquaintances(worker)
-        later = [peer for peer in graph.ever(worker) if peer not in near]
+        near = graph.rendezvous_peers(worker)
+        later = [peer for peer in graph.all_neighbours(worker) if peer not in near]
         return cls(context, connect(context, near, later), graph, rehearsal, recorder)
 
     @classmethod
@@ -175,14 +175,14 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         graph = graph_of(settings)
         least = settings.bus.min_peers
         for worker in range(settings.workers):
-            if least and (peers := len(graph.ever(worker))) < least:
+            if least and (peers := len(graph.all_neighbours(worker))) < least:
                 raise UsageError(
                     f"bus.min_peers: {least}, but worker {worker} has only {peers} neighbours on this graph; lower it"
                 )
         if kind_of(settings.mode_as(Gossip).share) == "wavelet" and importlib.util.find_spec("pywt") is None:
             raise UsageError("mode.share.kind: wavelet needs PyWavelets; pip install 'degan[gossip]'")
 
-    def new_way(self, recorder: Recorder | None) -> GraphTransport:
+    def new_transport(self, recorder: Recorder | None) -> GraphTransport:
         """Create the transport for the kind of exchange that the algorithm uses."""
         settings, learner, graph, rehearsal = self._settings, self._learner, self.graph, self.rehearsal
         if rehearsal.is_offered:
@@ -194,43 +194,43 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
     def _gap(self) -> float | None:
         """The spectral gap of a static graph. With symmetric weights it bounds the distance between the workers."""
         graph = self.graph
-        is_left_out = graph.is_large and self._settings.mode_as(Gossip).gossip != "chebyshev"
-        return None if graph.is_dynamic or is_left_out else graph.spectral_gap()
+        is_skipped = graph.is_large and self._settings.mode_as(Gossip).gossip != "chebyshev"
+        return None if graph.is_dynamic or is_skipped else graph.spectral_gap()
 
     def describe(self) -> str:
         """The graph and this worker's place on it, for the log."""
         graph = self.graph
         kind = kind_of(self._settings.mode_as(Gossip).graph)
-        begun = f"{self._learner.size:,} values; graph {kind}"
+        prefix = f"{self._learner.size:,} values; graph {kind}"
         near = f"neighbours {', '.join(map(str, graph.neighbours(self._me, 1))) or 'none'}"
         if graph.is_large:
-            return f"{begun}, too large for its gap, diameter at most {graph.diameter}; {near}"
+            return f"{prefix}, too large for its gap, diameter at most {graph.diameter}; {near}"
         if self._gap is None:
-            return f"{begun}, new in each round, mean gap {graph.mean_gap():.3f}; {near} in the first"
-        return f"{begun}, gap {self._gap:.3f}, diameter {graph.diameter}; {near}"
+            return f"{prefix}, new in each round, mean gap {graph.mean_gap():.3f}; {near} in the first"
+        return f"{prefix}, gap {self._gap:.3f}, diameter {graph.diameter}; {near}"
 
     # --- beginning ----------------------------------------------------------------------------
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
-        way, rounds = self.way, self.rounds_per_step
+        transport, rounds = self.way, self.rounds_per_step
         start = self.meeting.meet(checkpoints)
         lease = self.meeting.lease
         self.meeting.pattern = Neighbours(self.bus, self._layout, self.graph, self._options, lease, self._log)
         step = step_to_load(start, checkpoints)
         arrays, values = load(step) if step else ({}, {})
-        is_own = step > 0 and way.keeps_own
-        take_over = (lambda vectors, counters: None) if is_own else self.take_over
-        sizes = {name: self._learner.sizes[name] for name in way.given}
+        keeps_checkpoint = step > 0 and transport.keeps_own
+        take_over = (lambda vectors, counters: None) if keeps_checkpoint else self.take_over
+        sizes = {name: self._learner.sizes[name] for name in transport.given}
         with self.meeting.joining():
             round = self._states.start(start, step * rounds, sizes, take_over)
         self.meeting.check()
         last = round // rounds
-        if last != step and not is_own:
+        if last != step and not keeps_checkpoint:
             # The weights are a neighbour's, so the rest of the checkpoint does not fit them.
             arrays, values = {}, {}
         # A model that the algorithm loads at its start is private, so begin the transport first, with the earlier
         # model.
-        way.begin(self._states, round, arrays)
+        transport.begin(self._states, round, arrays)
         self.restore(last, arrays, values)
         self._log(
             f"{('joins' if start.kind == 'join' else 'begins')} at step {last}; connected to worker {peers_met(start)}"
@@ -289,22 +289,22 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
             raise ValueError(
                 f"too many exchanges: every step must make as many as the first step did ({self.rehearsal.exchanges})"
             )
-        began = time.monotonic()
+        started_s = time.monotonic()
         step = self.driver.algorithm.t
         index = self._exchanges
         if each is None:
-            received = self.way.exchange(step, index, None, self._checked(vectors))
+            received = self.way.exchange(step, index, None, self._check_vectors(vectors))
         else:
-            received = self.way.exchange(step, index, lambda peer: self._checked(each(peer)), {})
+            received = self.way.exchange(step, index, lambda peer: self._check_vectors(each(peer)), {})
         self._exchanges += 1
-        self._exchange_s += time.monotonic() - began
+        self._exchange_s += time.monotonic() - started_s
         return received
 
-    def _checked(self, vectors: Vectors) -> Vectors:
+    def _check_vectors(self, vectors: Vectors) -> Vectors:
         """Check the algorithm's vectors, and copy them if needed. Raises ValueError: unexpected names or sizes."""
         if (sizes := sizes_of(vectors)) != self.rehearsal.given:
             raise ValueError(f"the first exchange had {self.rehearsal.given} values, and this one has {sizes}")
-        return copied(vectors) if self._training.copies else vectors
+        return copy_vectors(vectors) if self._training.copies else vectors
 
     # --- sync points and the end --------------------------------------------------------------
 

@@ -23,9 +23,9 @@ import numpy as np
 from degan.algorithms import Received as Answers
 from degan.runtime.on_rounds.layout import has_scale
 from degan.runtime.on_rounds.selection import CohortPolicy, quorum
-from degan.runtime.rehearsal import Rehearsal, copied
+from degan.runtime.rehearsal import Rehearsal, copy_vectors
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import in_rounds
+from degan.settings.schema.modes import as_round_settings
 from degan.training import names, scaling
 from peers.types import PeerMessage, Slice
 from peers.vectors import reduce as robust
@@ -81,8 +81,8 @@ class Aggregation(NamedTuple):
 
     def begin(self, shared: np.ndarray, asked: int) -> Aggregator:
         """Create the aggregator for a cohort of `asked` workers; `shared` is the concatenated shared vectors."""
-        is_plain = in_rounds(self.settings.mode).reduce == "mean"
-        return (PlainAggregator if is_plain else RobustAggregator)(self, shared, asked)
+        is_mean = as_round_settings(self.settings.mode).reduce == "mean"
+        return (PlainAggregator if is_mean else RobustAggregator)(self, shared, asked)
 
 
 class PlainAggregator(Aggregator):
@@ -90,9 +90,9 @@ class PlainAggregator(Aggregator):
 
     def __init__(self, aggregation: Aggregation, shared: np.ndarray, asked: int):
         super().__init__()
-        self._mode = in_rounds(aggregation.settings.mode)
-        self._found = aggregation.found
-        self._screen, self._choices = aggregation.screen, aggregation.choices
+        self._mode = as_round_settings(aggregation.settings.mode)
+        self._rehearsal = aggregation.found
+        self._screen, self._cohort_policy = aggregation.screen, aggregation.choices
         self._buffers, self._log = aggregation.buffers, aggregation.log
         self._has_scale = has_scale(aggregation.settings, aggregation.found)
         self._shared = shared
@@ -105,14 +105,14 @@ class PlainAggregator(Aggregator):
         # An answer with an impossible exponent keeps the norm NaN.
         with contextlib.suppress(ValueError):
             if self._has_scale:
-                values = scaling.unscaled(values, answer.extras.get("exponent", 0.0))
-            norm = self._measure(values)
+                values = scaling.unscale(values, answer.extras.get("exponent", 0.0))
+            norm = self._norm(values)
         self._answers[answer.sender] = dataclasses.replace(answer, values=values, norm=norm)
 
-    def _measure(self, answer: np.ndarray) -> float:
+    def _norm(self, answer: np.ndarray) -> float:
         """The norm of an answer, or its distance from the shared vectors if it has the same names and sizes."""
-        sizes = self._found.answer
-        if sizes == self._found.given:
+        sizes = self._rehearsal.answer
+        if sizes == self._rehearsal.given:
             return robust.distance(answer, self._shared)
         if 1 not in sizes.values() or not robust.is_finite(answer):
             return robust.norm(answer)
@@ -122,7 +122,7 @@ class PlainAggregator(Aggregator):
 
     def close(self) -> bool:
         answers = [self._answers[worker] for worker in sorted(self._answers)]
-        self.counted = sorted(self._screen.usable(Slice(0, sum(self._found.answer.values())), answers))
+        self.counted = sorted(self._screen.usable(Slice(0, sum(self._rehearsal.answer.values())), answers))
         self.left_out = sorted(self._answers.keys() - self.counted)
         for worker in self.left_out:
             if not self._screen.is_banned(worker):
@@ -132,27 +132,27 @@ class PlainAggregator(Aggregator):
         return len(self.counted) >= max(1, self._quorum)
 
     def result(self) -> Answers:
-        self._weights = self._choices.weights(self.counted)
+        self._weights = self._cohort_policy.weights(self.counted)
         return Answers(self._weights, dict.fromkeys(self.counted, 0), self._copy, self._mean, self._total)
 
     def release(self) -> list[np.ndarray]:
         return [self._answers[worker].values for worker in self.counted]
 
     def _vectors(self, worker: int) -> dict[str, np.ndarray]:
-        return names.split(self._answers[worker].values, self._found.answer, self._found.answer)
+        return names.split(self._answers[worker].values, self._rehearsal.answer, self._rehearsal.answer)
 
     def _copy(self, worker: int) -> dict[str, np.ndarray]:
-        return copied(self._vectors(worker))
+        return copy_vectors(self._vectors(worker))
 
     def _mean(self, name: str) -> np.ndarray:
         terms = [(weight, self._vectors(worker)[name]) for worker, weight in self._weights.items()]
-        total, scratch = (self._buffers.take(self._found.answer[name]) for _ in range(2))
+        total, scratch = (self._buffers.take(self._rehearsal.answer[name]) for _ in range(2))
         robust.weighted_sum(terms, total, scratch)
         self._buffers.give(scratch)
         return total
 
     def _total(self, vectors: list[np.ndarray]) -> np.ndarray:
-        return robust.plain_sum(vectors)
+        return robust.ordered_sum(vectors)
 
 
 class RobustAggregator(PlainAggregator):
@@ -163,8 +163,8 @@ class RobustAggregator(PlainAggregator):
         self._rule = robust.build(self._mode.reduce, self._mode.byzantine)
 
     def _mean(self, name: str) -> np.ndarray:
-        sizes = self._found.given
-        is_shared = sizes.get(name) == self._found.answer[name]
+        sizes = self._rehearsal.given
+        is_shared = sizes.get(name) == self._rehearsal.answer[name]
         centre = names.split(self._shared, sizes, sizes)[name] if is_shared else np.float32(0)
         changes = [self._vectors(worker)[name] - centre for worker in self.counted]
         if self._mode.reduce == "clipped_mean":

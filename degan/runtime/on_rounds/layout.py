@@ -13,16 +13,16 @@ from __future__ import annotations
 
 from degan.algorithms import OnRounds
 from degan.errors import UsageError
-from degan.runtime.driver import class_of
+from degan.runtime.driver import algorithm_class
 from degan.runtime.on_rounds import swaps
 from degan.runtime.on_rounds.recovery import GIVEN
 from degan.runtime.rehearsal import Rehearsal
 from degan.runtime.requirements import Requirements, leader_outbox_bytes, leaders_of
 from degan.runtime.secure_sum.fixed_point import FixedPoint
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import in_rounds
+from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
-from degan.settings.schema.modes.optional import optional
+from degan.settings.schema.modes.optional import optional_settings
 from degan.training import names
 from degan.training.codecs import build_codec, codec_for
 from degan.training.protocol import Learner
@@ -33,42 +33,42 @@ from peers.rounds.layout import RoundLayout
 # The message kinds of an answer: plain, or masked for a secure sum.
 RESULT, MASKED = "result", "masked"
 # The vectors of a state: all shared vectors, G's EMA, and for the next leader the moments of an optimiser.
-MODEL, SMOOTH, MOMENTS = "model", "smooth", "moments"
+MODEL, EMA, MOMENTS = "model", "smooth", "moments"
 # If an algorithm defines `ask`: the name of its vectors, and the separate board for the shared vectors.
 ASKED, SHARED = "asked", "shared"
 # How many rounds the leader's boards keep; each is named after the announcement of its models. A slow worker may still
 # read the previous round's model, and the newest sync point's.
-KEPT = {"round_start": 2, "round_end": 1}
+KEPT_ROUNDS = {"round_start": 2, "round_end": 1}
 # How many states are kept on the board that only potential leaders read.
 KEPT_STATES = 2
 
 Kinds = dict[str, tuple[int, Codec]]
 
 
-def swapped_of(settings: Experiment, learner: Learner) -> str:
+def swapped_network(settings: Experiment, learner: Learner) -> str:
     """The name of the network that the members pass on to each other; "" if there is none, or it is kept local."""
-    name = _wanted_swap(settings)
+    name = _configured_swap(settings)
     return "" if name in learner.local_networks else name
 
 
-def _wanted_swap(settings: Experiment) -> str:
-    algorithm = class_of(settings)
+def _configured_swap(settings: Experiment) -> str:
+    algorithm = algorithm_class(settings)
     if isinstance(settings.mode, MultiDiscriminator) and settings.mode.own_classes:
         return ""
     return algorithm.swapped if issubclass(algorithm, OnRounds) else ""
 
 
-def kinds_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
+def message_kinds(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
     """The size and codec of each message kind. Raises UsageError: `swapped` is not the name of a network."""
-    mode = in_rounds(settings.mode)
-    swapped = swapped_of(settings, learner)
+    mode = as_round_settings(settings.mode)
+    swapped = swapped_network(settings, learner)
     if settings.privacy.has_secure_sum:
         kinds = {MASKED: (fixed_point_of(settings, learner, found).size, build_codec("raw"))}
     else:
         kinds = {RESULT: (sum(found.answer.values()), codec_for(answer_codec(settings), found.answer))}
     if found.asked is None:
         kinds[GIVEN] = sum(found.given.values()), codec_for(mode.codec, found.given)
-    if swapped and not names.of_network(learner.sizes, swapped):
+    if swapped and not names.network_vectors(learner.sizes, swapped):
         known = ", ".join(dict.fromkeys(map(names.network_of, learner.sizes)))
         raise UsageError(f"{mode.algorithm}.swapped: there is no network {swapped!r}; this run has {known}")
     if swapped:
@@ -76,15 +76,15 @@ def kinds_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
     return kinds
 
 
-def states_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
+def state_kinds(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
     """The vectors of a leader's states: number of values and codec by name."""
-    codec = in_rounds(settings.mode).codec
+    codec = as_round_settings(settings.mode).codec
     raw = build_codec("raw")
     # Send the shared vectors raw if only potential leaders read them, as they are read rarely.
     states = {MODEL: (sum(found.given.values()), raw if found.asked else codec_for(codec, found.given))}
-    if average := names.size_of(learner.sizes, names.of_average(learner.sizes)):
-        states[SMOOTH] = average, raw
-    if moments := names.size_of(learner.sizes, moments_of(learner, found)):
+    if average := names.size_of(learner.sizes, names.ema_vectors(learner.sizes)):
+        states[EMA] = average, raw
+    if moments := names.size_of(learner.sizes, moment_names(learner, found)):
         states[MOMENTS] = moments, raw
     if found.asked:
         states[ASKED] = sum(found.asked.values()), codec_for(codec, found.asked)
@@ -104,13 +104,13 @@ def fixed_point_of(settings: Experiment, learner: Learner, found: Rehearsal) -> 
 
 def buffer_counters(learner: Learner) -> dict[str, int]:
     """The integer buffers of the trained networks, by name."""
-    buffers = [name for name in names.of_model(learner.sizes) if name.endswith(names.BUFFERS)]
+    buffers = [name for name in names.model_vectors(learner.sizes) if name.endswith(names.BUFFERS)]
     return {name: count for name, count in learner.state(buffers)[1].items() if name not in learner.sizes}
 
 
 def answer_codec(settings: Experiment) -> str:
     """The codec of the answers: `feedback_codec` if the mode sets it, else `codec`."""
-    return optional(settings.mode).feedback_codec or in_rounds(settings.mode).codec
+    return optional_settings(settings.mode).feedback_codec or as_round_settings(settings.mode).codec
 
 
 def has_scale(settings: Experiment, found: Rehearsal) -> bool:
@@ -119,7 +119,7 @@ def has_scale(settings: Experiment, found: Rehearsal) -> bool:
     return answer_codec(settings) == "float16" and found.answer != found.given and not has_integers
 
 
-def moments_of(learner: Learner, found: Rehearsal) -> list[str]:
+def moment_names(learner: Learner, found: Rehearsal) -> list[str]:
     """The moments of the shared networks, if the leader trains them and the other workers only read them."""
     if not found.asked or not found.learns:
         return []
@@ -127,24 +127,26 @@ def moments_of(learner: Learner, found: Rehearsal) -> list[str]:
     return [name for name in moments if MODEL in found.given or names.network_of(name) in found.given]
 
 
-def peers_of(settings: Experiment, worker: int) -> tuple[int, ...]:
+def followed_peers(settings: Experiment, worker: int) -> tuple[int, ...]:
     """The workers that a worker follows: all others if it may lead or they swap, else the potential leaders."""
     leaders = leaders_of(settings)
     # Any two workers may swap. In a secure sum each worker counts the sites, and pins their identities.
-    follows_all = worker in leaders or bool(_wanted_swap(settings)) or settings.privacy.has_secure_sum
+    follows_all = worker in leaders or bool(_configured_swap(settings)) or settings.privacy.has_secure_sum
     return tuple(peer for peer in range(settings.workers) if peer != worker and (follows_all or peer in leaders))
 
 
-def needs_of(settings: Experiment, learner: Learner, found: Rehearsal) -> Requirements:
+def worker_requirements(settings: Experiment, learner: Learner, found: Rehearsal) -> Requirements:
     """The requirements of a worker: its answers for each leader, networks for each peer, and as a leader its boards."""
-    layout = RoundLayout(bytes(8), kinds_of(settings, learner, found), states=states_of(settings, learner, found))
-    sizes = {name: layout.on_boards.payload_bytes(name) for name in layout.states}
+    layout = RoundLayout(
+        bytes(8), message_kinds(settings, learner, found), states=state_kinds(settings, learner, found)
+    )
+    sizes = {name: layout.board_layout.payload_bytes(name) for name in layout.states}
     streams: list[tuple[str, ...]] = [(answer_kind(settings),)] * min(len(leaders_of(settings)), settings.workers - 1)
     if swaps.SWAP in layout.kinds:
         streams = [(RESULT, swaps.SWAP)] * (settings.workers - 1)
     round_bytes = sizes.pop(ASKED, sizes[MODEL])
-    states = KEPT["round_end"] + (KEPT_STATES if found.asked else 0)
-    boards_bytes = KEPT["round_start"] * round_bytes + states * sum(sizes.values())
+    states = KEPT_ROUNDS["round_end"] + (KEPT_STATES if found.asked else 0)
+    boards_bytes = KEPT_ROUNDS["round_start"] * round_bytes + states * sum(sizes.values())
     return Requirements(
         outbox_bytes=leader_outbox_bytes(layout, streams) + boards_bytes,
         step_bytes=round_bytes,

@@ -26,7 +26,7 @@ from peers.rounds.rounds import AwaitedAnswers, term_of
 from peers.types import PeerMessage
 
 # How many times as long as the leader a member may take to evaluate.
-SLOWER = 20
+MAX_EVALUATION_RATIO = 20
 
 
 class Round(NamedTuple):
@@ -82,12 +82,12 @@ class Leader:
         self._announcements, self._cohort, self._member = announcements, cohort, member
         self._rounds, self._mode, self._me, self._log = link.rounds, link.mode, link.me, link.log
         self._state = state
-        self._needs_a_peer = link.settings.bus.never_alone(link.settings.workers)
+        self._needs_a_peer = link.settings.bus.waits_when_alone(link.settings.workers)
         rounds = link.rounds
         self._aggregation = Aggregation(link.settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log)
-        all_have_it = len(self._rounds.leadership.leaders) == 1 or self._mode.standby == 1 or cohort.has_all
+        is_replicated = len(self._rounds.leadership.leaders) == 1 or self._mode.standby == 1 or cohort.has_all
         # Whether a successor may lack the newest model, and could then request it from the cohort's members.
-        self._may_recall = not (all_have_it or shared.is_apart)
+        self._may_recall = not (is_replicated or shared.is_separate)
         # The incarnation of each worker that can be asked.
         self._incarnations: dict[int, str] = {}
 
@@ -100,7 +100,7 @@ class Leader:
         if self._is_deserted():
             raise DesertedError(f"no other worker is here for round {step}")
 
-        common = self._announcements.own(step)
+        common_fields = self._announcements.own(step)
         self._driver.begin(step, next_batch)
         live = self._await_live()
         # The last peer may have left since the check above.
@@ -108,9 +108,9 @@ class Leader:
             self._withdraw(step)
         cohort = self._choose(live)
         deadline_s = self._rounds.deadline.seconds
-        began = time.monotonic()
+        began_s = time.monotonic()
         self._open_round(step)
-        fields = common | {
+        fields = common_fields | {
             "cohort": cohort,
             "model": list(self._shared.named),
             "steps": self._shared.steps,
@@ -125,7 +125,7 @@ class Leader:
         # The members learn of the round, and wait for its vectors, while this worker is still sending them.
         asked = self._shared.ask(step, self._driver.ask(self._shared.by_name()))
         self._state.note_asked(cohort)
-        gathered = self._gather(Round(step, cohort, began, deadline_s, bool(fields.get("is_swap"))), asked)
+        gathered = self._gather(Round(step, cohort, began_s, deadline_s, bool(fields.get("is_swap"))), asked)
         answered = gathered.messages if self._conclude(step, gathered) else {}
         self._swaps.wait(step, lambda sender: sender in answered)
         return gathered.losses or mean_losses(answered, self._driver.training.learner.losses)
@@ -141,14 +141,14 @@ class Leader:
 
     def _gather(self, round: Round, asked: Vectors) -> Gathered:
         """Do this worker's own part of a round, and wait for the others' answers."""
-        own, losses = self._member.answer(asked) if self._me in round.cohort else (None, {})
-        if own is not None and round.is_swap:
+        own_answer, losses = self._member.answer(asked) if self._me in round.cohort else (None, {})
+        if own_answer is not None and round.is_swap:
             self._swaps.begin(round.step, round.cohort, round.deadline_s, self._incarnations)
 
         aggregator = self._aggregation.begin(self._shared.model, len(round.cohort))
-        awaited = self._awaited(round)
-        if own is not None:
-            aggregator.add(PeerMessage("result", self._me, "", round.step, values=own))
+        awaited = self._awaited_answers(round)
+        if own_answer is not None:
+            aggregator.add(PeerMessage("result", self._me, "", round.step, values=own_answer))
         answered = self._rounds.gather(awaited, aggregator.add)
         while (returned := self._await_return(awaited, answered)) is not None:
             answered |= self._rounds.gather(returned, aggregator.add)
@@ -174,7 +174,7 @@ class Leader:
 
         def are_back() -> bool:
             are_catching_up = set(missing) & set(roster.live()) - set(roster.members())
-            return not roster.lacking(step) and not are_catching_up
+            return not roster.missing_peer_count(step) and not are_catching_up
 
         roster.until(are_back, lambda: f"workers {', '.join(map(str, missing))} to resume round {step} (bus.min_peers)")
         senders = [worker for worker in missing if worker in roster.members(step)]
@@ -198,7 +198,7 @@ class Leader:
         every = self._link.settings.run.evaluate_every
         if not every or (step - 1) % every:
             return 0.0
-        return min(self._mode.deadline.ceiling_s, SLOWER * (began_s - self._state.paused_s))
+        return min(self._mode.deadline.ceiling_s, MAX_EVALUATION_RATIO * (began_s - self._state.paused_at_s))
 
     def _is_deserted(self) -> bool:
         return self._needs_a_peer and not self._rounds.roster.members()
@@ -219,32 +219,32 @@ class Leader:
         mine = {self._me} if self._mode.leader_trains else set()
         live: list[int] = []
 
-        def look() -> bool:
+        def poll() -> bool:
             # A worker that is still catching up could not answer, and the others would wait for it.
             live[:] = sorted({*self._rounds.roster.members(), *mine})
             self._incarnations = self._rounds.roster.incarnations()
             return bool(live) or self._needs_a_peer
 
-        self._rounds.roster.until(look, lambda: "workers that take part")
+        self._rounds.roster.until(poll, lambda: "workers that take part")
         return live
 
-    def _awaited(self, round: Round) -> AwaitedAnswers:
+    def _awaited_answers(self, round: Round) -> AwaitedAnswers:
         """Specify which answers to wait for, and for how long; called after this worker's own training."""
         step, cohort, began_s, deadline_s, _ = round
         own_s = time.monotonic() - began_s
         # This worker's own steps may have taken until the deadline; the others still get the shortest wait.
-        left_s = max(self._mode.deadline.floor_s, deadline_s + self._allowance_s(step, began_s) - own_s)
+        remaining_s = max(self._mode.deadline.floor_s, deadline_s + self._allowance_s(step, began_s) - own_s)
         if own_s > self._mode.deadline.ceiling_s:
             # A round takes longer than the ceiling, so the others get as long as this worker has needed.
-            left_s = max(left_s, own_s)
+            remaining_s = max(remaining_s, own_s)
         # If no peer answers, all may be dead; wait until their leases would have expired.
         grace_s = 1.5 * self._link.settings.bus.lease_s if self._needs_a_peer else 0.0
         others = [worker for worker in cohort if worker != self._me]
-        return AwaitedAnswers("result", step, others, left_s, self._incarnations, grace_s=grace_s, refusal=DECLINE)
+        return AwaitedAnswers("result", step, others, remaining_s, self._incarnations, grace_s=grace_s, refusal=DECLINE)
 
     def _discard(self, step: int) -> None:
         """Drop the round of a worker that no longer leads."""
-        peers = len(self._rounds.roster.reached(0))
+        peers = len(self._rounds.roster.live_or_finished(0))
         needed = self._link.settings.bus.min_peers
         if peers >= needed:
             why = f"worker {self._rounds.leader()} has taken over the lead; this worker's round is discarded"
@@ -271,5 +271,5 @@ class Leader:
             answered = f"{len(aggregator.counted)} of {self._state.asked} answered"
             self._log(f"round {step} is void: {answered}; the model is unchanged")
         self._shared.end_round(step)
-        self._rounds.reuse(aggregator.release())
+        self._rounds.recycle(aggregator.release())
         return True

@@ -16,7 +16,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from degan.runtime.on_rounds.peer_fields import whole
+from degan.runtime.on_rounds.peer_fields import read_count
 from degan.runtime.on_rounds.recovery import version_of
 from degan.runtime.on_rounds.selection import CohortPolicy
 from peers.errors import MessageError
@@ -44,11 +44,11 @@ class LeaderState:
         void_rounds: how many rounds had no quorum.
         stop_at: the round after which all workers stop early, if any.
         joined_at: the round at which this worker has joined; None if it has begun with the others.
-        paused_s: the `time.monotonic()` at which the latest evaluation and checkpoint began.
+        paused_at_s: the `time.monotonic()` at which the latest evaluation and checkpoint began.
     """
 
     def __init__(self, me: int, leadership: Leadership, deadline: AdaptiveDeadline, choices: CohortPolicy):
-        self._me, self._leadership, self._deadline, self._choices = me, leadership, deadline, choices
+        self._me, self._leadership, self._deadline, self._cohort_policy = me, leadership, deadline, choices
         self.step = self.asked = self.void_rounds = 0
         self.leader: int | None = None
         self.own_term = math.inf
@@ -56,7 +56,7 @@ class LeaderState:
         self.answered: int | None = None
         self.stop_at: int | None = None
         self.joined_at: int | None = None
-        self.paused_s = 0.0
+        self.paused_at_s = 0.0
         self._wants_stop = False
         # Whether this worker has discarded its newest round, and nobody has led since.
         self._has_discarded = False
@@ -80,7 +80,7 @@ class LeaderState:
 
     def note_pause(self, now_s: float) -> None:
         """Note that this worker begins to evaluate and to save."""
-        self.paused_s = now_s
+        self.paused_at_s = now_s
 
     def ask_to_stop(self) -> None:
         """Make this worker's next announcement set the final round."""
@@ -103,7 +103,7 @@ class LeaderState:
             self.void_rounds = max(self.void_rounds, fields["void"])
         deadline_s = fields.get("deadline_s")
         if isinstance(deadline_s, int | float) and math.isfinite(deadline_s):
-            self._deadline.suggest(deadline_s)
+            self._deadline.set_fallback(deadline_s)
 
     def note_start(self, message: PeerMessage) -> list[int]:
         """Validate and record a round_start message; returns its cohort. Raises MessageError."""
@@ -113,10 +113,10 @@ class LeaderState:
         if len(set(cohort)) < len(cohort):
             raise MessageError("malformed", f"round {message.round} names a worker twice")
         # Validate the version and the step count now, because the next leader relies on them.
-        version_of(message), whole(message.fields, "steps")
+        version_of(message), read_count(message.fields, "steps")
         if sampled is not None:
             try:
-                self._choices.load_plain(sampled)
+                self._cohort_policy.load_plain(sampled)
             except ValueError as error:
                 raise MessageError("malformed", f"round {message.round}: {error}") from None
         self.asked = len(cohort)
@@ -127,12 +127,12 @@ class LeaderState:
 
     def claim(self) -> bool:
         """Take the lead; returns whether that begins a new term."""
-        before = self.term
+        previous_term = self.term
         self.leader, self.own_term = self._me, self._leadership.claim(self._me)
-        if self._has_discarded and self.term == before:
+        if self._has_discarded and self.term == previous_term:
             self.void_rounds += 1
         self._has_discarded = False
-        return self.term != before
+        return self.term != previous_term
 
     def announce(self, step: int, term: int, is_asked_to_stop: bool) -> dict[str, Any]:
         """The fields of every announcement.
@@ -145,7 +145,7 @@ class LeaderState:
             self.stop_at = step
         return {"term": term, "stop_at": self.stop_at, "void": self.void_rounds}
 
-    def tell_left_out(self) -> dict[str, Any]:
+    def pop_left_out_field(self) -> dict[str, Any]:
         """The announcement field that lists the workers whose answers were dropped; each is listed only once."""
         workers = self._left_out
         self._left_out = []
@@ -190,7 +190,7 @@ class LeaderState:
         return {
             "void_rounds": self.void_rounds,
             "answers_s": self._deadline.to_plain(),
-            "sampled": self._choices.to_plain(),
+            "sampled": self._cohort_policy.to_plain(),
         }
 
     def load_plain(self, values: Mapping[str, Any], term: int) -> None:
@@ -198,6 +198,6 @@ class LeaderState:
         self.void_rounds = int(values.get("void_rounds", 0))
         self._deadline.load_plain(values.get("answers_s", []))
         if sampled := values.get("sampled"):
-            self._choices.load_plain(sampled)
+            self._cohort_policy.load_plain(sampled)
         # Older MD-GAN checkpoints stored the term separately from the vectors' version.
         self._leadership.raise_term(max(term, int(values.get("term", 0))))

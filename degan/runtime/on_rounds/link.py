@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from degan.runtime.rehearsal import Rehearsal
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import InRounds, in_rounds
-from degan.settings.script import LONGEST_PASS_S
+from degan.settings.schema.modes import RoundSettings, as_round_settings
+from degan.settings.script import MAX_PASS_S
 from degan.storage.runs import outgoing
 from peers.errors import LeaseExpiredError
 from peers.rounds.layout import RoundLayout
@@ -54,12 +54,12 @@ class Link:
     predicted: Traffic = field(default_factory=Traffic)
 
     @property
-    def mode(self) -> InRounds:
-        return in_rounds(self.settings.mode)
+    def mode(self) -> RoundSettings:
+        return as_round_settings(self.settings.mode)
 
     @property
     def has_deadline(self) -> bool:
-        return self.mode.deadline.floor_s < LONGEST_PASS_S
+        return self.mode.deadline.floor_s < MAX_PASS_S
 
     @property
     def has_reminders(self) -> bool:

@@ -13,7 +13,7 @@ from degan.runtime.on_rounds.layout import has_scale
 from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import Link
 from degan.runtime.on_rounds.peer_fields import answer_extras
-from degan.runtime.on_rounds.recovery import MISSED
+from degan.runtime.on_rounds.recovery import FETCH_ERRORS
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.on_rounds.swaps import Swaps
 from degan.storage.runs import outgoing
@@ -57,25 +57,25 @@ class Member:
             self._driver.set_cohort(cohort)
             if self._me in cohort:
                 asked = self._shared.read_asked(received)
-            elif self._shared.stands_by(step) and not self._shared.is_apart:
+            elif self._shared.is_standby(step) and not self._shared.is_separate:
                 self._shared.read(received)
-        except MISSED as error:
+        except FETCH_ERRORS as error:
             if not self._link.has_deadline:
                 # Without a deadline the leader waits for as long as this incarnation lives.
                 raise LeaseExpiredError(f"round {step}: {error}") from None
             self._log(f"round {step}: {error}; not taking part in it")
-            self._stay_out(sender, received)
+            self._skip_round(sender, received)
         losses = {} if asked is None else self._take_part(sender, received, cohort, asked)
-        if self._shared.stands_by(step) and self._shared.is_apart:
+        if self._shared.is_standby(step) and self._shared.is_separate:
             # Read these after answering, so that the round does not wait for vectors that only potential leaders need.
             try:
                 self._shared.read(received)
-            except MISSED as error:
+            except FETCH_ERRORS as error:
                 self._log(f"round {step}: {error}")
         self._swaps.wait(step)
         return losses
 
-    def _stay_out(self, sender: int, received: PeerMessage) -> None:
+    def _skip_round(self, sender: int, received: PeerMessage) -> None:
         """Skip a round. Nothing is sent: the leader notices at the deadline."""
 
     def _take_part(self, sender: int, received: PeerMessage, cohort: list[int], asked: Vectors) -> dict[str, float]:
@@ -85,11 +85,11 @@ class Member:
         answer, losses = self.answer(asked)
         extras = answer_extras(received, losses if self._sends_losses else {})
         if self._has_scale:
-            answer, exponent = scaling.scaled(answer)
+            answer, exponent = scaling.scale_for_float16(answer)
             extras["exponent"] = float(exponent)
         self._link.predicted.add(sent_bytes=self._link.layout.payload_bytes("result"))
         self._rounds.session.send(sender, "result", step, answer, extras)
-        self._rounds.reuse([answer])
+        self._rounds.recycle([answer])
         if self._swaps.network and received.fields.get("is_swap") is True and len(cohort) > 1:
             self._swaps.begin(step, cohort, self._rounds.deadline.seconds, incarnations)
         return losses
@@ -103,11 +103,11 @@ class Member:
             answer = self._driver.answer(asked)
         self._shared.receipts.note_answer(self._driver)
         if self._attack is not None:
-            answer = {name: _attacked(self._attack, vector, asked.get(name)) for name, vector in answer.items()}
+            answer = {name: _apply_attack(self._attack, vector, asked.get(name)) for name, vector in answer.items()}
         return self._shared.joined("answer", answer, self._link.rehearsal.answer), self._training.losses
 
 
-def _attacked(attack: Attack, vector: np.ndarray, before: np.ndarray | None) -> np.ndarray:
+def _apply_attack(attack: Attack, vector: np.ndarray, before: np.ndarray | None) -> np.ndarray:
     """Apply a byzantine worker's attack to the update in a vector."""
     if before is None or before.size != vector.size:
         return attack(vector)

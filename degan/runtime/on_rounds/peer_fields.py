@@ -14,7 +14,7 @@ MAX_COUNT = 2**48  # The upper bound on sample counts, rounds and terms.
 MAX_CLASSES = 2**16
 
 
-def whole(fields: dict[str, Any], name: str) -> int:
+def read_count(fields: dict[str, Any], name: str) -> int:
     """Read a non-negative integer from a leader's announcement.
 
     Raises:
@@ -26,7 +26,7 @@ def whole(fields: dict[str, Any], name: str) -> int:
     return value
 
 
-def counters(extras: dict[str, float], names: Iterable[str], what: str) -> dict[str, int]:
+def read_counters(extras: dict[str, float], names: Iterable[str], what: str) -> dict[str, int]:
     """Read the counters that are sent with a network's vectors.
 
     Args:
@@ -41,7 +41,7 @@ def counters(extras: dict[str, float], names: Iterable[str], what: str) -> dict[
     return {name: int(count) for name, count in counts.items()}
 
 
-def plain_peer_info(peer_info: dict[str, Any]) -> dict[str, Any]:
+def valid_peer_info(peer_info: dict[str, Any]) -> dict[str, Any]:
     """Keep only the valid values of a worker's peer info: `samples`, and `histogram` over the classes."""
     valid: dict[str, Any] = {}
     if is_count(peer_info.get("samples")):

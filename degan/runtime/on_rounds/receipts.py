@@ -18,7 +18,7 @@ from degan.runtime.on_rounds.peer_fields import is_count
 
 FIELD = "merged"
 # In a checkpoint: the receipts, and then the round of this worker's pending answer.
-SAVED = "receipts"
+STATE_KEY = "receipts"
 
 
 class Receipts:
@@ -32,8 +32,8 @@ class Receipts:
     """
 
     def __init__(self, algorithm: type[Algorithm], workers: int):
-        is_wanted = issubclass(algorithm, OnRounds) and algorithm.on_unmerged is not OnRounds.on_unmerged
-        self.rounds = [0] * workers if is_wanted else []
+        is_enabled = issubclass(algorithm, OnRounds) and algorithm.on_unmerged is not OnRounds.on_unmerged
+        self.rounds = [0] * workers if is_enabled else []
         # This worker's newest answer, until it has been reported as unmerged: its driver and its round.
         self._open: tuple[Driver, int] | None = None
 
@@ -51,19 +51,19 @@ class Receipts:
         """As the leader: the receipts for an announcement."""
         return {FIELD: list(self.rounds)} if self.rounds else {}
 
-    def _of(self, fields: Mapping[str, Any]) -> list[int] | None:
+    def _parse(self, fields: Mapping[str, Any]) -> list[int] | None:
         rounds = fields.get(FIELD)
         is_valid = isinstance(rounds, list) and len(rounds) == len(self.rounds) and all(map(is_count, rounds))
         return rounds if is_valid else None
 
     def adopt(self, fields: Mapping[str, Any], round: int) -> None:
         """Adopt an announcement's receipts for the shared vectors of `round`, which may predate the announcement."""
-        if (announced := self._of(fields)) is not None:
+        if (announced := self._parse(fields)) is not None:
             self.rounds = [merged if merged <= round else 0 for merged in announced]
 
     def settle(self, fields: Mapping[str, Any]) -> None:
         """Call `on_unmerged` if an announcement made after this worker's newest answer has no receipt for it."""
-        if self._open is None or (announced := self._of(fields)) is None:
+        if self._open is None or (announced := self._parse(fields)) is None:
             return
         driver, round = self._open
         if announced[driver.algorithm.worker] < round:
@@ -72,11 +72,11 @@ class Receipts:
 
     def state(self) -> dict[str, np.ndarray]:
         """The arrays for a checkpoint."""
-        return {SAVED: np.array([*self.rounds, self._open[1] if self._open else 0])} if self.rounds else {}
+        return {STATE_KEY: np.array([*self.rounds, self._open[1] if self._open else 0])} if self.rounds else {}
 
     def load_state(self, driver: Driver, arrays: Mapping[str, np.ndarray]) -> None:
         """The inverse of `state`; the number of seats may have changed."""
-        if self.rounds and SAVED in arrays:
-            *rounds, answered = arrays[SAVED].tolist()
+        if self.rounds and STATE_KEY in arrays:
+            *rounds, answered = arrays[STATE_KEY].tolist()
             self.rounds = (rounds + [0] * len(self.rounds))[: len(self.rounds)]
             self._open = (driver, answered) if answered else None

@@ -1,4 +1,4 @@
-"""Recovers the run's newest state: a new leader uses `Recall`, and a restarted worker uses `join`.
+"""Recovers the run's newest state: a new leader uses `ModelRecovery`, and a restarted worker uses `join`.
 
 The workers that trained in the newest round have its model. A new leader asks them in turn, and takes the first model
 that matches that round's announcement.
@@ -28,10 +28,10 @@ Version = tuple[int, int]
 # The message kinds of the request (a small map) and of the reply (a model).
 WANT, GIVEN = "want", "given"
 # The errors raised if an announced model cannot be used; this worker then misses one round.
-MISSED = (StalledError, BusError, MessageError)
+FETCH_ERRORS = (StalledError, BusError, MessageError)
 
 
-class Recall:
+class ModelRecovery:
     """Asks for the newest model, or provides it; main thread only.
 
     Args:
@@ -43,17 +43,19 @@ class Recall:
         self._rounds, self._messages, self._log = rounds, rounds.messages, log
         self._roster = rounds.roster
 
-    def askers(self) -> list[int]:
+    def requesters(self) -> list[int]:
         """The workers that may lead and are waiting for this worker's model."""
-        return [sender for sender in self._messages.all_of(WANT) if self._rounds.leadership.may_lead(sender)]
+        return [
+            sender for sender in self._messages.messages_by_sender(WANT) if self._rounds.leadership.may_lead(sender)
+        ]
 
     def give(self, model: np.ndarray) -> int:
         """Send this worker's global model, float32 (model,), to the workers that asked; returns their number."""
-        askers = self.askers()
-        for sender in askers:
+        requesters = self.requesters()
+        for sender in requesters:
             self._messages.take_newest(WANT, sender)
             self._rounds.session.send(sender, GIVEN, 0, model)
-        return len(askers)
+        return len(requesters)
 
     def ask(self, workers: Iterable[int], digest: str, patience_s: float) -> np.ndarray | None:
         """Fetch the model with this digest, float32 (model,), from one of these workers; None if nobody has it.
@@ -65,14 +67,14 @@ class Recall:
         for worker in workers:
             # This worker itself may have been in the cohort, and is not in the roster.
             peer = self._roster.peers.get(worker)
-            left_s = max(0.0, until_s - time.monotonic())
-            received = self._ask(worker, left_s) if peer is not None and peer.is_here else None
+            remaining_s = max(0.0, until_s - time.monotonic())
+            received = self._ask(worker, remaining_s) if peer is not None and peer.is_here else None
             if received is not None and digest_of(received.values) == digest:
                 self._log(f"worker {worker} has given the model of the newest round")
                 return received.values
         return None
 
-    def _ask(self, worker: int, patience_s: float) -> PeerMessage | None:
+    def _ask(self, worker: int, timeout_s: float) -> PeerMessage | None:
         incarnation = self._roster.peers[worker].incarnation
         self._messages.take_newest(GIVEN, worker)
         self._rounds.session.send(worker, WANT, 0, {})
@@ -85,7 +87,7 @@ class Recall:
                     or self._roster.peers[worker].incarnation != incarnation
                 ),
                 lambda: f"the model of worker {worker}",
-                patience_s,
+                timeout_s,
             )
         return self._messages.take_newest(GIVEN, worker)
 
@@ -122,7 +124,7 @@ def join(
         steps: the total number of rounds in the run.
         patience_s: how long to wait for an announcement that is as recent as the round shown in the peers' leases.
         may_lead: whether this worker leads if no other worker does.
-        catch_up: fetches the state that an announcement names; raises one of `MISSED`.
+        catch_up: fetches the state that an announcement names; raises one of `FETCH_ERRORS`.
         log: called with each log message.
 
     Returns:
@@ -139,9 +141,9 @@ def join(
 
     def is_left_alone() -> bool:
         live = roster.live()
-        now = roster.incarnations()
+        current = roster.incarnations()
         return any(peer in live for peer in start.incarnations) and all(
-            peer not in live or now[peer] != incarnation for peer, incarnation in start.incarnations.items()
+            peer not in live or current[peer] != incarnation for peer, incarnation in start.incarnations.items()
         )
 
     def announced() -> tuple[int, PeerMessage] | None:
@@ -151,20 +153,20 @@ def join(
         # The oldest kept announcement is read first. A worker in a round has read the previous round's.
         return newest if newest[1].round >= start.furthest - 1 or time.monotonic() >= until_s else None
 
-    def look() -> bool:
+    def poll() -> bool:
         nonlocal announcement
         announcement = announced()
         return announcement is not None or (rounds.leader() is None if may_lead else is_left_alone())
 
     while True:
-        roster.until(look, lambda: "a leader's next round")
+        roster.until(poll, lambda: "a leader's next round")
         if announcement:
             sender, received = announcement
             tried = received
             try:
                 catch_up(sender, received)
                 return received.round, received
-            except MISSED as error:
+            except FETCH_ERRORS as error:
                 log(f"{error}; waiting for the next round")
         elif may_lead:
             furthest, term = rendezvous.furthest(start)

@@ -42,7 +42,7 @@ import numpy as np
 
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.runtime.connect import agreement, fingerprint, limits
+from degan.runtime.connect import agreed_values, fingerprint, limits
 from degan.runtime.context import Context
 from degan.runtime.driver import Driver
 from degan.runtime.meeting import Meeting, peers_met, step_to_load
@@ -52,17 +52,17 @@ from degan.runtime.on_rounds.announcements import Announcements
 from degan.runtime.on_rounds.layout import (
     answer_kind,
     fixed_point_of,
-    kinds_of,
-    needs_of,
-    peers_of,
-    states_of,
-    swapped_of,
+    followed_peers,
+    message_kinds,
+    state_kinds,
+    swapped_network,
+    worker_requirements,
 )
 from degan.runtime.on_rounds.leader import Leader
 from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import Link
 from degan.runtime.on_rounds.member import Member
-from degan.runtime.on_rounds.recovery import MISSED, WANT, join
+from degan.runtime.on_rounds.recovery import FETCH_ERRORS, WANT, join
 from degan.runtime.on_rounds.reminders import DECLINE
 from degan.runtime.on_rounds.selection import Cohort
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
@@ -78,8 +78,8 @@ from degan.runtime.secure_sum.vectors import SecureVectors
 from degan.runtime.sums import SumOverSites
 from degan.runtime.training import Training
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import in_rounds
-from degan.settings.schema.modes.optional import optional
+from degan.settings.schema.modes import as_round_settings
+from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.script import holds_rounds_open
 from degan.storage.runs import contributors, outgoing
 from degan.storage.runs.provenance import training_seats
@@ -109,14 +109,14 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     def __init__(self, context: Context, bus: Bus, found: Rehearsal | None = None):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
-        mode = in_rounds(settings.mode)
+        mode = as_round_settings(settings.mode)
         found = found or rehearse(settings, learner)
         sent = [name for name in ("samples", "histogram") if outgoing.is_sent(settings, name)]
         peer_info = {name: fact for name, fact in context.peer_info.items() if name in sent}
         keyring = None
         if settings.privacy.has_secure_sum:
             run = None if context.home is None else context.home.parent
-            keyring = sites.keyring_of(settings, bus.worker, context.peer_info["samples"], run, log)
+            keyring = sites.create_keyring(settings, bus.worker, context.peer_info["samples"], run, log)
         link = self._link = self._new_link(found, peer_info | (sites.peer_info_of(keyring) if keyring else {}))
         # None without a secure sum.
         self._sites = sites.Sites(settings, keyring, link.rendezvous, link.rounds.roster, log) if keyring else None
@@ -124,7 +124,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
         weak = stragglers(settings)
         steps = weak.get(self._me, mode.local_steps)
-        model = names.of_model(learner.sizes, has_moments=mode.optimiser_state == "average")
+        model = names.model_vectors(learner.sizes, has_moments=mode.optimiser_state == "average")
         self._training = Training(settings, learner, log, model, steps, link.rounds.buffers.take)
         self.driver = Driver(settings, self._me, self._training)
         if context.site is not None:
@@ -132,18 +132,18 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
         self._cohort = Cohort(link, peer_info)
         self._shared = (SecureVectors if keyring else SharedVectors)(link, self._training)
-        self._swaps = swaps.Swaps(link, learner, swapped_of(settings, learner))
+        self._swaps = swaps.Swaps(link, learner, swapped_network(settings, learner))
         state = self._state = LeaderState(self._me, link.rounds.leadership, link.rounds.deadline, self._cohort)
         self._announcements = Announcements(link, state, self._shared)
-        self._member, self._leader = self._new_sides()
+        self._member, self._leader = self._new_roles()
         # Whether this worker needs the vectors of each round, so that it can prefetch them before their announcement.
         self._reads_all = self._cohort.has_all or mode.standby == 1 and link.may_lead
         # A round that a new leader repeats at a sync point needs data, too.
         self._next_batch: Callable[[], Batch] | None = None
         # The round and the term of the newest announcement of `serve`.
-        self._served: tuple[int, int] | None = None
-        needed = needs_of(settings, learner, found)
-        time_s = optional(settings.mode).local_time_s
+        self._last_served: tuple[int, int] | None = None
+        needed = worker_requirements(settings, learner, found)
+        time_s = optional_settings(settings.mode).local_time_s
         work = f"trains for {time_s:g} s" if time_s else f"takes {steps} local steps"
         work = "sends its noised sums once" if settings.has_epsilon else work
         log(
@@ -152,7 +152,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
             + (" (a weak worker)" if self._me in weak else "")
         )
 
-    def _new_sides(self) -> tuple[Member, Leader]:
+    def _new_roles(self) -> tuple[Member, Leader]:
         """Create this worker's `Member` and `Leader`."""
         common = self._link, self._state, self.driver, self._shared, self._swaps
         if self._sites is None:
@@ -162,18 +162,18 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         member = SecureMember(self._sites.keyring, encoding, *common, self.attack)
         return member, SecureLeader(self._sites, encoding, *common, self._announcements, self._cohort, member)
 
-    def _new_link(self, found: Rehearsal, peer_info: dict[str, Any]) -> Link:
+    def _new_link(self, rehearsal: Rehearsal, peer_info: dict[str, Any]) -> Link:
         """Create the `LeaderRounds` and the `Meeting`."""
         settings, learner, bus, facts = self._settings, self._learner, self.bus, self.context.facts
         if settings.mode.is_own:
-            facts = facts | {"mode (vectors)": str(found)}
+            facts = facts | {"mode (vectors)": str(rehearsal)}
         agreed, leaders, options = (
-            agreement(settings, learner, facts),
+            agreed_values(settings, learner, facts),
             leaders_of(settings),
             Options(**limits(settings)),
         )
-        kinds = kinds_of(settings, learner, found)
-        states = states_of(settings, learner, found)
+        kinds = message_kinds(settings, learner, rehearsal)
+        states = state_kinds(settings, learner, rehearsal)
         is_secure = settings.privacy.has_secure_sum
         maps = frozenset({"stop", WANT, swaps.WANT, DECLINE, *((ATTEMPT, SEED) if is_secure else ())})
         layout = RoundLayout(fingerprint(agreed), kinds, maps, states)
@@ -186,7 +186,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
             self.context, bus, agreed, options, follows_all=follows_all, peer_info=peer_info, sum_of=sum_of
         )
         self.meeting.pattern = rounds
-        return Link(settings, bus.worker, found, layout, rounds, self.meeting.rendezvous, self._log)
+        return Link(settings, bus.worker, rehearsal, layout, rounds, self.meeting.rendezvous, self._log)
 
     def _secure_sites(self) -> sites.Sites:
         assert self._sites is not None, "the run has a secure sum"
@@ -195,11 +195,11 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     @classmethod
     def open(cls, context: Context) -> RoundsRunner:
         rehearsal = rehearse(context.settings, context.learner)
-        return cls(context, connect(context, peers_of(context.settings, context.worker)), rehearsal)
+        return cls(context, connect(context, followed_peers(context.settings, context.worker)), rehearsal)
 
     @classmethod
     def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
-        return needs_of(settings, learner, rehearse(settings, learner))
+        return worker_requirements(settings, learner, rehearse(settings, learner))
 
     # --- beginning ----------------------------------------------------------------------------
 
@@ -256,13 +256,13 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         return holds_rounds_open(self._settings) and is_next and isinstance(cohort, list) and self._me in cohort
 
     def _catch_up(self, sender: int, received: PeerMessage) -> None:
-        """Fetch the state needed to join a running run after this announcement. Raises one of `MISSED`."""
+        """Fetch the state needed to join a running run after this announcement. Raises one of `FETCH_ERRORS`."""
         if self._link.may_lead:
             self._shared.read(received)
         if self._swaps.network:
             # A leader that does not train has an untrained network.
-            but = () if self._link.mode.leader_trains else (sender,)
-            self._swaps.ask(received.round, self._rounds.deadline.seconds, but)
+            excluded = () if self._link.mode.leader_trains else (sender,)
+            self._swaps.ask(received.round, self._rounds.deadline.seconds, excluded)
 
     # --- a round ------------------------------------------------------------------------------
 
@@ -289,17 +289,17 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self.meeting.lease.progress(step + 1)
         self._swaps.give(step + 1)
         self._record_members()
-        if self._has_company(step):
+        if self._can_run_next_round(step):
             return True
 
-        if roster.live() and self._rounds.leader() == self._me and self._served != (step, leadership.term):
+        if roster.live() and self._rounds.leader() == self._me and self._last_served != (step, leadership.term):
             # A worker that joins takes the model from an announcement.
             self._state.move_to(step + 1)
             self._announcements.publish_end(step, step + 1)
-            self._served = step, leadership.term
+            self._last_served = step, leadership.term
         return False
 
-    def _has_company(self, step: int) -> bool:
+    def _can_run_next_round(self, step: int) -> bool:
         """Whether the round after this one can take place."""
         # A stage of a private recipe needs all its members, and only a leader is sure to follow all.
         if self._settings.has_epsilon and self._rounds.leader() == self._me:
@@ -327,11 +327,11 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     # --- sync points --------------------------------------------------------------------------
 
     def synchronise(self, step: int) -> bool:
-        has_model = self._share_model(step)
+        has_model = self._sync_model(step)
         self._state.note_pause(time.monotonic())
         return has_model
 
-    def _share_model(self, step: int) -> bool:
+    def _sync_model(self, step: int) -> bool:
         tried: PeerMessage | None = None
         while True:
             announced = self._announcements.await_end(step, tried)
@@ -353,7 +353,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
                 self._shared.hold()
                 self._rounds.session.drain()
                 return True
-            except MISSED as error:
+            except FETCH_ERRORS as error:
                 self._log(f"{error}; waiting for the next round")
                 tried = received
 
@@ -408,7 +408,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         # Every worker follows the potential leaders, so all agree on the first of them.
         may_lead = self._rounds.leadership.may_lead
         return may_lead(self._me) and not any(
-            peer < self._me and may_lead(peer) for peer in self._rounds.roster.reached(self._state.step)
+            peer < self._me and may_lead(peer) for peer in self._rounds.roster.live_or_finished(self._state.step)
         )
 
     # --- statistics and checkpoints ---------------------------------------------------------------
@@ -427,7 +427,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
     def state(self) -> tuple[Arrays, dict[str, Any]]:
         self._hide_update()
-        arrays = self._shared.beside_networks() | self._shared.own_networks() | self.driver.state()
+        arrays = self._shared.non_network_state() | self._shared.own_networks() | self.driver.state()
         return arrays, self._shared.to_plain() | self._state.to_plain() | self._swaps.to_plain()
 
     def _load_state(self, arrays: Arrays, values: dict[str, Any]) -> None:
@@ -441,17 +441,17 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
 def deadline_of(settings: Experiment) -> AdaptiveDeadline:
     """The deadline of a run's rounds, before the first answer."""
-    deadline = in_rounds(settings.mode).deadline
-    training_s = optional(settings.mode).local_time_s or 0.0
+    deadline = as_round_settings(settings.mode).deadline
+    training_s = optional_settings(settings.mode).local_time_s or 0.0
     # Most answers come right after the training time; a slow site's last step and its upload take longer.
     return AdaptiveDeadline(deadline.floor_s + 1.25 * training_s, deadline.ceiling_s + training_s)
 
 
 def stragglers(settings: Experiment) -> dict[int, int]:
     """FeGAN's stragglers (weak workers) and their local steps; drawn from the seed, the same on every worker."""
-    mode = in_rounds(settings.mode)
+    mode = as_round_settings(settings.mode)
     random = np.random.default_rng(spawn_seed(settings.seed, "stragglers"))
     count = round(mode.stragglers.fraction * settings.workers)
-    wanted = mode.stragglers.local_steps
-    steps = max(1, mode.local_steps // 2) if wanted == "half" else min(wanted, mode.local_steps)
+    configured = mode.stragglers.local_steps
+    steps = max(1, mode.local_steps // 2) if configured == "half" else min(configured, mode.local_steps)
     return {int(worker): steps for worker in random.choice(settings.workers, count, replace=False)}

@@ -25,11 +25,11 @@ from typing import Any, Literal
 import numpy as np
 
 from degan.runtime.on_rounds.link import Link
-from degan.runtime.on_rounds.peer_fields import plain_peer_info
-from degan.runtime.on_rounds.recovery import MISSED
+from degan.runtime.on_rounds.peer_fields import valid_peer_info
+from degan.runtime.on_rounds.recovery import FETCH_ERRORS
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import in_rounds
-from degan.settings.schema.modes.optional import optional
+from degan.settings.schema.modes import as_round_settings
+from degan.settings.schema.modes.optional import optional_settings
 from degan.utils.seeds import spawn_seed
 from peers.session.rendezvous import Start
 
@@ -37,7 +37,7 @@ Weighting = Literal["uniform", "size", "kl"]
 Scheme = Literal["exp", "linear", "dirac"]
 Sign = Literal["divergent_less", "as_released"]
 
-_PURPOSE = 0xC040  # keeps this stream of random numbers apart from others drawn from the same seed
+_SEED_SALT = 0xC040  # keeps this stream of random numbers apart from others drawn from the same seed
 
 
 @dataclass(frozen=True)
@@ -70,12 +70,12 @@ class BalancedState:
         """
         if not isinstance(plain, dict) or plain.keys() != {"counts", "turns"}:
             raise ValueError("the state of balanced sampling is a mapping of counts and turns")
-        for key, least in (("counts", 0), ("turns", -1)):
+        for key, minimum in (("counts", 0), ("turns", -1)):
             values = plain[key]
             if not isinstance(values, list | tuple):
                 raise ValueError(f"the {key} of balanced sampling are a list, got {type(values).__name__}")
-            if any(type(value) is not int or not least <= value < 2**63 for value in values):
-                raise ValueError(f"the {key} of balanced sampling must be integers of at least {least}")
+            if any(type(value) is not int or not minimum <= value < 2**63 for value in values):
+                raise ValueError(f"the {key} of balanced sampling must be integers of at least {minimum}")
         if not plain["counts"] or len(plain["counts"]) != len(plain["turns"]):
             raise ValueError(
                 f"balanced sampling needs one count and one turn per class, got {len(plain['counts'])} and "
@@ -117,11 +117,11 @@ def uniform(live: Sequence[int], size: int, seed: int, round: int) -> list[int]:
     Raises:
         ValueError: a worker is listed twice, or `size` does not fit.
     """
-    workers = _members(live, size)
+    workers = _sort_workers(live, size)
     if size == len(workers):
         return workers
-    random = np.random.default_rng(np.random.SeedSequence([seed, round, _PURPOSE]))
-    return sorted(workers[at] for at in random.choice(len(workers), size=size, replace=False))
+    random = np.random.default_rng(np.random.SeedSequence([seed, round, _SEED_SALT]))
+    return sorted(workers[index] for index in random.choice(len(workers), size=size, replace=False))
 
 
 def balanced(
@@ -151,8 +151,8 @@ def balanced(
     Raises:
         ValueError: a worker is listed twice, `size` does not fit, a histogram is missing or of another length.
     """
-    workers = _members(live, size)
-    rows = _table(workers, histograms)
+    workers = _sort_workers(live, size)
+    rows = _stack_histograms(workers, histograms)
     if rows.shape[1] != len(state.counts) or rows.shape[1] != len(state.turns):
         raise ValueError(f"balanced sampling has seen {len(state.counts)} classes, the histograms have {rows.shape[1]}")
     counts, turns = list(state.counts), list(state.turns)
@@ -161,21 +161,21 @@ def balanced(
         holds = (rows > 0) & outside[:, None]  # (workers, classes)
         classes = np.flatnonzero(holds.any(axis=0))
         if len(classes):
-            name = min(classes.tolist(), key=counts.__getitem__)  # the first of equal classes
-            at = _next(workers, holds[:, name], turns[name])
-            turns[name] = workers[at]
+            label = min(classes.tolist(), key=counts.__getitem__)  # the first of equal classes
+            index = _next_holder(workers, holds[:, label], turns[label])
+            turns[label] = workers[index]
         else:
-            at = int(np.flatnonzero(outside)[0])
-        outside[at] = False
-        counts = [count + more for count, more in zip(counts, rows[at].tolist(), strict=True)]
-    cohort = [worker for worker, left in zip(workers, outside, strict=True) if not left]
+            index = int(np.flatnonzero(outside)[0])
+        outside[index] = False
+        counts = [count + added for count, added in zip(counts, rows[index].tolist(), strict=True)]
+    cohort = [worker for worker, is_outside in zip(workers, outside, strict=True) if not is_outside]
     return cohort, BalancedState(tuple(counts), tuple(turns))
 
 
-def _next(workers: list[int], holds: np.ndarray, turn: int) -> int:
+def _next_holder(workers: list[int], holds: np.ndarray, turn: int) -> int:
     """The position in `workers` of the first holder after worker `turn`, cyclically; `holds` is bool `(workers,)`."""
     holders = np.flatnonzero(holds).tolist()
-    return next((at for at in holders if workers[at] > turn), holders[0])
+    return next((index for index in holders if workers[index] > turn), holders[0])
 
 
 def weights(
@@ -224,7 +224,7 @@ def weights(
     """
     if not len(answered):
         raise ValueError("nobody answered, so there is nothing to weigh")
-    workers = _members(answered, 1)
+    workers = _sort_workers(answered, 1)
     if weighting == "uniform":
         raw = np.ones(len(workers))
     elif weighting == "size":
@@ -232,7 +232,7 @@ def weights(
     elif weighting == "kl":
         if not histograms:
             raise ValueError("weighting kl needs the workers' label histograms (share_histograms: true)")
-        raw = _by_divergence(scheme, sign, workers, histograms)
+        raw = _divergence_weights(scheme, sign, workers, histograms)
     else:
         raise ValueError(f"unknown weighting {weighting!r}; expected uniform, size or kl")
     if raw.sum() == 0:
@@ -240,19 +240,21 @@ def weights(
     return dict(zip(workers, (raw / raw.sum()).tolist(), strict=True))
 
 
-def _by_divergence(scheme: Scheme, sign: Sign, workers: list[int], histograms: Mapping[int, np.ndarray]) -> np.ndarray:
+def _divergence_weights(
+    scheme: Scheme, sign: Sign, workers: list[int], histograms: Mapping[int, np.ndarray]
+) -> np.ndarray:
     """Weights before they are divided by their sum: float64 `(workers,)`."""
     if sign not in ("divergent_less", "as_released"):
         raise ValueError(f"unknown sign {sign!r}; expected divergent_less or as_released")
-    everyone = _table(sorted(histograms), histograms).sum(axis=0)
-    rows = _table(workers, histograms)
+    global_histogram = _stack_histograms(sorted(histograms), histograms).sum(axis=0)
+    rows = _stack_histograms(workers, histograms)
     sizes = rows.sum(axis=1)
-    total = max(int(everyone.sum()), 1)
+    total = max(int(global_histogram.sum()), 1)
     per_row = np.maximum(sizes, 1).astype(np.float64)[:, None]  # a worker without samples has a share of 0 in all
     shares = rows / per_row  # (workers, classes)
     # A class of one worker is in the global histogram. Only 0 log 0 = 0 needs care; a ratio of 1 gives it.
     # The product comes before the quotient, so the ratio of equal shares is exactly 1.
-    ratio = np.divide(rows * float(total), per_row * everyone, out=np.ones_like(shares), where=rows > 0)
+    ratio = np.divide(rows * float(total), per_row * global_histogram, out=np.ones_like(shares), where=rows > 0)
     divergence = np.maximum((shares * np.log(ratio)).sum(axis=1), 0.0)  # rounding can make a zero negative
     score: np.ndarray = divergence * (sizes / total)
     if scheme == "linear":
@@ -262,11 +264,11 @@ def _by_divergence(scheme: Scheme, sign: Sign, workers: list[int], histograms: M
     exponent = score if sign == "as_released" else -score
     raw: np.ndarray = np.exp(exponent - exponent.max())
     if scheme == "dirac":
-        raw = without_light(raw)
+        raw = zero_small_weights(raw)
     return raw
 
 
-def without_light(raw: np.ndarray) -> np.ndarray:
+def zero_small_weights(raw: np.ndarray) -> np.ndarray:
     """Set weights under half of the uniform share to 0; the largest weight always stays.
 
     Args:
@@ -275,7 +277,7 @@ def without_light(raw: np.ndarray) -> np.ndarray:
     return np.where(raw < 0.5 * raw.sum() / len(raw), 0.0, raw)
 
 
-def _members(workers: Sequence[int], size: int) -> list[int]:
+def _sort_workers(workers: Sequence[int], size: int) -> list[int]:
     """Sort the workers, after checking that each is listed once and that there are enough for `size`."""
     if len(set(workers)) != len(workers):
         raise ValueError(f"a worker is listed twice: {sorted(workers)}")
@@ -284,7 +286,7 @@ def _members(workers: Sequence[int], size: int) -> list[int]:
     return sorted(int(worker) for worker in workers)
 
 
-def _table(workers: Sequence[int], histograms: Mapping[int, np.ndarray]) -> np.ndarray:
+def _stack_histograms(workers: Sequence[int], histograms: Mapping[int, np.ndarray]) -> np.ndarray:
     """The workers' histograms, int64 `(workers, classes)`."""
     rows: list[np.ndarray] = []
     for worker in workers:
@@ -321,7 +323,7 @@ class CohortPolicy:
 
     def __init__(self, settings: Experiment, peer_infos: dict[int, dict[str, Any]]):
         self._settings = settings
-        self._mode = in_rounds(settings.mode)
+        self._mode = as_round_settings(settings.mode)
         self._peer_infos = peer_infos
         self.sampled: BalancedState | None = None
         self.has_all = self._mode.cohort is None and self._mode.fraction == 1
@@ -339,8 +341,8 @@ class CohortPolicy:
 
     def sample(self, live: list[int], step: int) -> list[int]:
         """Sample a cohort from the live workers, as the settings specify."""
-        wanted = self._mode.cohort or cohort_size(self._mode.fraction, max(1, len(live)))
-        size = min(wanted, len(live))
+        target = self._mode.cohort or cohort_size(self._mode.fraction, max(1, len(live)))
+        size = min(target, len(live))
         if self._mode.sampling == "uniform":
             return uniform(live, size, spawn_seed(self._settings.seed, "cohorts"), step)
         histograms = self._histograms(live)
@@ -355,8 +357,8 @@ class CohortPolicy:
         mode = self._mode
         sizes = {worker: int(self.peer_info(worker).get("samples", 0)) for worker in workers}
         histograms = self._histograms(sorted(self._peer_infos)) if mode.weighting == "kl" else None
-        found = weights(mode.weighting, mode.scheme, mode.sign, workers, sizes, histograms)
-        return {worker: found[worker] for worker in workers}
+        by_worker = weights(mode.weighting, mode.scheme, mode.sign, workers, sizes, histograms)
+        return {worker: by_worker[worker] for worker in workers}
 
     def _histograms(self, workers: list[int]) -> dict[int, np.ndarray]:
         """The samples of each class that each worker holds; zeros for a worker whose histogram cannot be read."""
@@ -366,7 +368,7 @@ class CohortPolicy:
 
     def swaps_after(self, step: int, members: int) -> bool:
         """Whether the members swap networks after a round: every `swap_every` epochs of the mean shard."""
-        every = optional(self._mode).swap_every
+        every = optional_settings(self._mode).swap_every
         every = 1.0 if every is None else every
         samples = [peer_info["samples"] for peer_info in self._peer_infos.values() if "samples" in peer_info]
         if not every or members < 2 or not samples:
@@ -392,7 +394,7 @@ class Cohort(CohortPolicy):
     def note(self, start: Start) -> None:
         """Note the peer info from the rendezvous."""
         for peer, peer_info in start.peer_infos.items():
-            self._peer_infos[peer] = plain_peer_info(peer_info)
+            self._peer_infos[peer] = valid_peer_info(peer_info)
             self._senders[peer] = start.incarnations.get(peer, "")
 
     def peer_info(self, worker: int) -> dict[str, Any]:
@@ -400,8 +402,8 @@ class Cohort(CohortPolicy):
         incarnation = self._roster.incarnations().get(worker)
         if incarnation is not None and incarnation != self._senders.get(worker):
             try:
-                self._peer_infos[worker] = plain_peer_info(self._rendezvous.peer_info(worker, incarnation))
+                self._peer_infos[worker] = valid_peer_info(self._rendezvous.peer_info(worker, incarnation))
                 self._senders[worker] = incarnation
-            except MISSED as error:
+            except FETCH_ERRORS as error:
                 self._log(f"{error}")
         return super().peer_info(worker)

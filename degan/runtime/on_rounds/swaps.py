@@ -23,9 +23,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from degan.runtime.on_rounds.link import Link
-from degan.runtime.on_rounds.peer_fields import counters
+from degan.runtime.on_rounds.peer_fields import read_counters
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.optional import optional
+from degan.settings.schema.modes.optional import optional_settings
 from degan.training import names
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
@@ -36,7 +36,7 @@ from peers.types import PeerMessage
 WANT = "want_network"
 SWAP = "swap"
 
-_PURPOSE = 0x5A1D  # keeps this stream of random numbers apart from others drawn from the same seed
+_SEED_SALT = 0x5A1D  # keeps this stream of random numbers apart from others drawn from the same seed
 
 
 def derangement(seed: int, round: int, workers: Collection[int]) -> dict[int, int]:
@@ -53,16 +53,16 @@ def derangement(seed: int, round: int, workers: Collection[int]) -> dict[int, in
     Raises:
         ValueError: a worker is listed twice.
     """
-    givers = np.array(sorted(workers), dtype=np.int64)
-    if np.unique(givers).size < givers.size:
+    senders = np.array(sorted(workers), dtype=np.int64)
+    if np.unique(senders).size < senders.size:
         raise ValueError(f"a worker is listed twice in {sorted(workers)}")
-    if givers.size < 2:
+    if senders.size < 2:
         return {}
-    random = np.random.default_rng(np.random.SeedSequence([seed, round, _PURPOSE]))
+    random = np.random.default_rng(np.random.SeedSequence([seed, round, _SEED_SALT]))
     while True:
-        takers = random.permutation(givers)
-        if not (takers == givers).any():
-            return {int(giver): int(taker) for giver, taker in zip(givers, takers, strict=True)}
+        receivers = random.permutation(senders)
+        if not (receivers == senders).any():
+            return {int(giver): int(receiver) for giver, receiver in zip(senders, receivers, strict=True)}
 
 
 class IncomingSwap(NamedTuple):
@@ -95,7 +95,7 @@ class Swaps:
         self._seed, self._learner, self.network = link.settings.seed, learner, network
         self._rounds, self._messages, self._roster = link.rounds, link.rounds.messages, link.rounds.roster
         self._me, self._predicted, self._log = link.me, link.predicted, link.log
-        self._names = names_of(learner, link.settings, network)
+        self._names = vector_names(learner, link.settings, network)
         self._bytes = 4 * size(learner, link.settings, network)
         self._incoming: IncomingSwap | None = None
         self.done = self.missed = 0
@@ -112,9 +112,9 @@ class Swaps:
         """
         if self._incoming is not None:
             self._give_up(self._incoming)
-        takers = derangement(self._seed, round, workers)
-        (sender,) = (giver for giver, taker in takers.items() if taker == self._me)
-        self._send(takers[self._me], round, {})
+        receivers = derangement(self._seed, round, workers)
+        (sender,) = (giver for giver, receiver in receivers.items() if receiver == self._me)
+        self._send(receivers[self._me], round, {})
         until_s = time.monotonic() + deadline_s
         self._incoming = IncomingSwap(sender, incarnations.get(sender), round, until_s, deadline_s / 2)
 
@@ -138,7 +138,7 @@ class Swaps:
         # `take` logs a network that has not arrived by the deadline.
         with contextlib.suppress(StalledError):
             self._roster.until(
-                lambda: self._come(incoming) or self._is_lost(incoming) or is_late(),
+                lambda: self._get_arrived(incoming) or self._is_lost(incoming) or is_late(),
                 lambda: f"the {self.network} of worker {incoming.sender}",
                 max(0.0, incoming.until_s - time.monotonic()),
             )
@@ -149,7 +149,7 @@ class Swaps:
         incoming = self._incoming
         if incoming is None:
             return
-        received = self._come(incoming)
+        received = self._get_arrived(incoming)
         if received is None:
             if self._is_lost(incoming) or time.monotonic() >= incoming.until_s:
                 self._give_up(incoming)
@@ -164,14 +164,17 @@ class Swaps:
         self.givers[received.sender] += 1
         self._end(incoming)
 
-    def _come(self, incoming: IncomingSwap) -> PeerMessage | None:
+    def _get_arrived(self, incoming: IncomingSwap) -> PeerMessage | None:
         return self._messages.get(SWAP, incoming.sender, incoming.round)
 
     def _is_lost(self, incoming: IncomingSwap) -> bool:
         """Whether the sender is gone. A message that it sent before its goodbye may still come."""
         # In the first round no incarnation of the sender may be known yet.
-        now = self._roster.peers[incoming.sender].incarnation
-        return incoming.sender not in self._roster.reached(incoming.round) or incoming.incarnation not in (None, now)
+        incarnation = self._roster.peers[incoming.sender].incarnation
+        return incoming.sender not in self._roster.live_or_finished(incoming.round) or incoming.incarnation not in (
+            None,
+            incarnation,
+        )
 
     def _give_up(self, incoming: IncomingSwap) -> None:
         self.missed += 1
@@ -210,7 +213,7 @@ class Swaps:
         self._log(f"nobody has given its {self.network}; continuing with the one that this worker has")
 
     def _ask(self, giver: int, round: int, token: int, until_s: float) -> bool:
-        def given() -> PeerMessage | None:
+        def reply() -> PeerMessage | None:
             received = self._messages.get(SWAP, giver)
             return received if received is not None and received.extras.get("token") == token else None
 
@@ -218,11 +221,11 @@ class Swaps:
         self._rounds.session.send(giver, WANT, round, {"token": token})
         self._roster.until(
             # A new incarnation of the giver never reads this request.
-            lambda: given() or self._is_gone(giver, incarnation),
+            lambda: reply() or self._is_gone(giver, incarnation),
             lambda: f"the {self.network} of worker {giver}",
             max(0.0, until_s - time.monotonic()),
         )
-        received = given()
+        received = reply()
         if received is not None:
             self._load(received)
             self._messages.close_round(SWAP, received.round)
@@ -234,7 +237,7 @@ class Swaps:
 
     def give(self, step: int) -> None:
         """Before a step: send the network, as the previous step left it, to the workers that have asked."""
-        for sender in self._messages.all_of(WANT):
+        for sender in self._messages.messages_by_sender(WANT):
             received = self._messages.take_newest(WANT, sender)
             token = received.fields.get("token") if received else None
             if isinstance(token, int) and 0 <= token < 2**48:
@@ -258,23 +261,23 @@ class Swaps:
     def _send(self, peer: int, round: int, extras: dict[str, float]) -> None:
         vectors, counts = self._learner.state(self._names)
         count_extras = {name: float(count) for name, count in counts.items()}
-        self._rounds.session.send(peer, SWAP, round, names.joined(vectors), count_extras | extras)
+        self._rounds.session.send(peer, SWAP, round, names.concatenate(vectors), count_extras | extras)
         self._predicted.add(sent_bytes=self._bytes)
 
     def _load(self, message: PeerMessage) -> None:
         self._predicted.add(received_bytes=self._bytes)
         what = f"the {self.network} after round {message.round}"
-        counts = counters(message.extras, self._learner.state(self._names)[1], what)
+        counts = read_counters(message.extras, self._learner.state(self._names)[1], what)
         if not np.isfinite(message.values).all():
             raise MessageError("malformed", f"{what} cannot be used")
         self._learner.load(names.split(message.values, self._learner.sizes, self._names), counts)
 
 
-def names_of(learner: Learner, settings: Experiment, network: str) -> list[str]:
+def vector_names(learner: Learner, settings: Experiment, network: str) -> list[str]:
     """The vectors of a swapped network; Adam's moments are among them unless `swap_optimiser` is false."""
-    return names.of_network(learner.sizes, network, optional(settings.mode).swap_optimiser)
+    return names.network_vectors(learner.sizes, network, optional_settings(settings.mode).swap_optimiser)
 
 
 def size(learner: Learner, settings: Experiment, network: str) -> int:
     """Number of values of a network on the wire."""
-    return names.size_of(learner.sizes, names_of(learner, settings, network))
+    return names.size_of(learner.sizes, vector_names(learner, settings, network))

@@ -59,7 +59,7 @@ class SecureAggregator(Aggregator):
         if self._total is None or not self._cards.keys() == self.summed == self._seeds.keys():
             return False
         masks.apply([Mask(seed, np.subtract) for seed in self._seeds.values()], self._encoding.parts(self._total))
-        if self._encoding.terms_in(self._total) != len(self._cards):
+        if self._encoding.count_terms(self._total) != len(self._cards):
             self._aggregation.log(
                 f"warning: round {self._round}: the masks do not cancel; a site has trained from another model, or has "
                 "not followed the protocol"
@@ -71,19 +71,19 @@ class SecureAggregator(Aggregator):
         weight = sum(card.weight for card in self._cards.values())
         weights = {worker: self._cards[worker].weight / weight for worker in self.counted}
         carriers = {name: NAME.fullmatch(name) for name in self._aggregation.found.answer}
-        kinds = {one[1] if one else name: np.dtype(one[2] if one else "float32") for name, one in carriers.items()}
-        return MeansOnly(self._aggregation.settings, weights, kinds, self._mean)
+        dtypes = {one[1] if one else name: np.dtype(one[2] if one else "float32") for name, one in carriers.items()}
+        return MeansOnly(self._aggregation.settings, weights, dtypes, self._mean)
 
-    def counted_mean(self) -> np.ndarray:
+    def mean_counter_changes(self) -> np.ndarray:
         """The mean change of each of the networks' counters."""
         assert self._total is not None, "close has found a result"
-        return self._encoding.counters_in(self._total)
+        return self._encoding.decode_counters(self._total)
 
     def release(self) -> list[np.ndarray]:
         return [] if self._total is None else [self._total]
 
-    def _mean(self, name: str, kind: type) -> np.ndarray:
+    def _mean(self, name: str, dtype: type) -> np.ndarray:
         assert self._total is not None, "close has found a result"
         size = self._encoding.size_of(name)
-        out = self._aggregation.buffers.take(size) if kind is np.float32 else np.empty(size, kind)
+        out = self._aggregation.buffers.take(size) if dtype is np.float32 else np.empty(size, dtype)
         return self._encoding.decode(name, self._total, self._asked, out)

@@ -23,44 +23,46 @@ from degan.runtime.sums import VECTOR, SumOverSites
 from degan.training.summed import Summed, Total, digest_of
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
-from peers.session.states import fetch_state, layout_of, post_state
+from peers.session.states import fetch_state, post_state, state_layout
 from peers.types import RoundQuery
 
 BOARD = "masked_sums"
 LIMBS, FRACTION_BITS = 6, 96
 # The largest value in a term; the ring has room for the sum of 2^15 such terms.
-LARGEST = 2.0**80
+MAX_VALUE = 2.0**80
 
 
-def _carried(limbs: np.ndarray) -> np.ndarray:
+def _propagate_carries(limbs: np.ndarray) -> np.ndarray:
     """Propagate carries in place, so that each limb of int64 (LIMBS, values) is in [0, 2^32), modulo the ring."""
-    for place in range(LIMBS - 1):
-        limbs[place + 1] += limbs[place] >> 32
+    for index in range(LIMBS - 1):
+        limbs[index + 1] += limbs[index] >> 32
     limbs &= 0xFFFFFFFF
     return limbs
 
 
-def masked(term: np.ndarray, pair_masks: list[Mask]) -> np.ndarray:
+def mask_term(term: np.ndarray, pair_masks: list[Mask]) -> np.ndarray:
     """Append a check word to a term, and mask it; returns uint32 (LIMBS, values + 1)."""
     values = np.append(term, 1.0)
     scaled = np.rint(np.ldexp(np.abs(values), FRACTION_BITS))
-    limbs = np.stack([np.floor(np.ldexp(scaled, -32 * place)) % 2.0**32 for place in range(LIMBS)]).astype(np.int64)
+    limbs = np.stack([np.floor(np.ldexp(scaled, -32 * index)) % 2.0**32 for index in range(LIMBS)]).astype(np.int64)
     limbs[:, values < 0] *= -1
     for mask in pair_masks:
         stream = np.zeros(limbs.size, "<u4")
         masks.apply([Mask(mask.seed, np.add)], [stream])
         mask.operation(limbs, stream.reshape(limbs.shape), out=limbs)
-    return _carried(limbs).astype("<u4")
+    return _propagate_carries(limbs).astype("<u4")
 
 
-def total_of(terms: list[np.ndarray]) -> np.ndarray | None:
-    """The sum of all results of `masked`, float64 (values,); None if their masks do not cancel."""
+def sum_masked(terms: list[np.ndarray]) -> np.ndarray | None:
+    """The sum of all results of `mask_term`, float64 (values,); None if their masks do not cancel."""
     limbs = np.zeros(terms[0].shape, np.int64)
     for term in terms:
         limbs += term
-    signs = np.where(_carried(limbs)[-1] >> 31, -1, 1)
-    sizes = [np.ldexp(limb, 32 * place - FRACTION_BITS) for place, limb in enumerate(_carried(limbs * signs))]
-    values: np.ndarray = signs * sum(sizes)
+    signs = np.where(_propagate_carries(limbs)[-1] >> 31, -1, 1)
+    magnitudes = [
+        np.ldexp(limb, 32 * index - FRACTION_BITS) for index, limb in enumerate(_propagate_carries(limbs * signs))
+    ]
+    values: np.ndarray = signs * sum(magnitudes)
     return values[:-1] if values[-1] == len(terms) else None
 
 
@@ -74,18 +76,18 @@ class MaskedSumOverSites(SumOverSites):
 
     def __init__(self, sites: Callable[[], Sites], context: Context, bus: Bus, agreed: dict[str, Any], summed: Summed):
         super().__init__(context, bus, agreed, summed)
-        if not np.abs(self._own).max() <= LARGEST:
+        if not np.abs(self._own).max() <= MAX_VALUE:
             raise UsageError(f"{summed.what} are not finite, or too large for the secure sum; check or scale the data")
         self._sites = sites
         self._seat = self._seats[bus.worker]
-        self._masked_layout = layout_of(self._layout.fingerprint, {VECTOR: LIMBS * (self._own.size + 1)})
+        self._masked_layout = state_layout(self._layout.fingerprint, {VECTOR: LIMBS * (self._own.size + 1)})
         # The digests of the cards with which this process has posted its term, oldest first.
         self._posted: list[str] = []
 
-    def _offer_term(self) -> None:
+    def _post_own_term(self) -> None:
         """Nothing can be masked before the cards of all seats are known."""
 
-    def _added(self) -> Total | None:
+    def _sum_terms(self) -> Total | None:
         sites, me = self._sites(), self._bus.worker
         cards = dict(sorted((sites.cards(self._incarnations) | {me: sites.keyring.card}).items()))
         if len(cards) < len(self._seats):
@@ -101,13 +103,13 @@ class MaskedSumOverSites(SumOverSites):
         if len(self._terms) < len(cards):
             return None
 
-        if (values := total_of(list(self._terms.values()))) is None:
+        if (values := sum_masked(list(self._terms.values()))) is None:
             raise UsageError(f"the masks of {self._summed.what} do not cancel; a site has not followed the protocol")
         return Total(values, dict.fromkeys(self._seats, digest) | {self._seat: digest_of(self._own)})
 
     def _post_term(self, cards: list[Card], digest: str) -> None:
         facts = [BOARD, self._layout.fingerprint.hex(), self._own.size]
-        words = masked(self._own, self._sites().keyring.pair_masks(cards, facts))
+        words = mask_term(self._own, self._sites().keyring.pair_masks(cards, facts))
         vectors = {VECTOR: words.reshape(-1).view("<f4")}
         post_state(self._bus, self._masked_layout, BOARD, len(self._posted), vectors, {"cards": digest})
         self._posted.append(digest)
@@ -124,12 +126,12 @@ class MaskedSumOverSites(SumOverSites):
             return None
         return state[0][VECTOR].view("<u4").reshape(LIMBS, -1)
 
-    def _of_a_peer(self) -> Total | None:
-        total = super()._of_a_peer()
+    def _fetch_peer_total(self) -> Total | None:
+        total = super()._fetch_peer_total()
         if total is not None and total.terms.get(self._seat) in self._posted:
             return Total(total.values, total.terms | {self._seat: digest_of(self._own)})
         return total
 
     def _post_total(self, total: Total) -> None:
-        of_cards = next(digest for seat, digest in total.terms.items() if seat != self._seat)
-        super()._post_total(Total(total.values, total.terms | {self._seat: of_cards}))
+        cards_digest = next(digest for seat, digest in total.terms.items() if seat != self._seat)
+        super()._post_total(Total(total.values, total.terms | {self._seat: cards_digest}))

@@ -10,9 +10,9 @@ import numpy as np
 from degan.algorithms import Algorithm, OnRounds, Received, Vectors
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import in_rounds
+from degan.settings.schema.modes import as_round_settings
 from degan.training import names
-from degan.utils.integer_vectors import unpacked
+from degan.utils.integer_vectors import unpack_integers
 
 
 class MeansOnly(Received):
@@ -31,15 +31,15 @@ class MeansOnly(Received):
         mean: Callable[[str, type], np.ndarray],
     ):
         super().__init__(weights, dict.fromkeys(weights, 0), self._refuse, self._refuse)
-        self._algorithm, self._kinds, self._mean_as = settings.mode.algorithm, kinds, mean
-        self._is_uniform = in_rounds(settings.mode).weighting == "uniform"
+        self._algorithm, self._dtypes, self._mean_as = settings.mode.algorithm, kinds, mean
+        self._is_uniform = as_round_settings(settings.mode).weighting == "uniform"
 
     @classmethod
     def alone(cls, settings: Experiment, answer: Vectors) -> MeansOnly:
         """The answers of a rehearsal, which has one worker."""
-        kept = {name: vector.copy() for name, vector in unpacked(answer).items()}
-        kinds = {name: vector.dtype for name, vector in kept.items()}
-        return cls(settings, {0: 1.0}, kinds, lambda name, kind: kept[name].astype(kind))
+        copies = {name: vector.copy() for name, vector in unpack_integers(answer).items()}
+        dtypes = {name: vector.dtype for name, vector in copies.items()}
+        return cls(settings, {0: 1.0}, dtypes, lambda name, dtype: copies[name].astype(dtype))
 
     def _refuse(self, _: object) -> NoReturn:
         raise UsageError(
@@ -54,14 +54,14 @@ class MeansOnly(Received):
         if not self._is_uniform or workers is not None and sorted(workers) != list(self.weights):
             self._refuse(name)
         total: np.ndarray = self._mean_as(name, np.float64) * len(self.weights)
-        return np.asarray(total, np.float32) if self._kinds[name].kind == "f" else np.asarray(np.rint(total), np.int64)
+        return np.asarray(total, np.float32) if self._dtypes[name].kind == "f" else np.asarray(np.rint(total), np.int64)
 
     def __contains__(self, worker: object) -> bool:
         return worker in self.weights
 
     def keep(self) -> None:
-        means = {name: self._mean_as(name, np.float64) for name in self._kinds}
-        self._mean_as = lambda name, kind: means[name].astype(kind)
+        means = {name: self._mean_as(name, np.float64) for name in self._dtypes}
+        self._mean_as = lambda name, dtype: means[name].astype(dtype)
 
 
 def check(algorithm: Algorithm, learner: Mapping[str, int], shared: Mapping[str, int], posts_moments: bool) -> None:
@@ -86,7 +86,7 @@ def check(algorithm: Algorithm, learner: Mapping[str, int], shared: Mapping[str,
             "the state of the outer step in shared vectors, as degan/library/fedadam.py does"
         )
 
-    trained = names.of_model(learner)
+    trained = names.model_vectors(learner)
     if shared.get(names.MODEL) != names.size_of(learner, trained):
         for network in dict.fromkeys(names.network_of(one) for one in trained if learner[one]):
             if network not in shared:

@@ -19,10 +19,10 @@ import numpy as np
 from degan.algorithms import Vectors
 from degan.settings.schema.privacy import Privacy
 from degan.training import names
-from degan.utils.integer_vectors import NAME, unpacked
+from degan.utils.integer_vectors import NAME, unpack_integers
 
 # The number of values that are converted or masked at once; a block stays in the CPU cache.
-BLOCK = 1 << 15
+BLOCK_VALUES = 1 << 15
 
 
 class RangeError(Exception):
@@ -51,7 +51,7 @@ class Piece(NamedTuple):
 
 
 def blocks(size: int) -> Iterator[slice]:
-    return (slice(start, min(start + BLOCK, size)) for start in range(0, size, BLOCK))
+    return (slice(start, min(start + BLOCK_VALUES, size)) for start in range(0, size, BLOCK_VALUES))
 
 
 class FixedPoint:
@@ -81,11 +81,17 @@ class FixedPoint:
         self._counters = counters
         ends = {True: 0, False: counters}
         for name, size in answer.items():
-            held = names.of_model(learner) if name == names.MODEL else names.of_network(learner, name, False)
-            is_change = asked.get(name) == size == names.size_of(learner, held)
+            vector_names = (
+                names.model_vectors(learner) if name == names.MODEL else names.network_vectors(learner, name, False)
+            )
+            is_change = asked.get(name) == size == names.size_of(learner, vector_names)
             if integers := NAME.fullmatch(name):
                 name, size = integers[1], int(integers[3])
-            runs = [(learner[one], not one.endswith(names.BUFFERS)) for one in held] if is_change else [(size, False)]
+            runs = (
+                [(learner[one], not one.endswith(names.BUFFERS)) for one in vector_names]
+                if is_change
+                else [(size, False)]
+            )
             start, self._pieces[name] = 0, []
             for count, is_narrow in runs:
                 words = slice(ends[is_narrow], ends[is_narrow] + count)
@@ -98,8 +104,8 @@ class FixedPoint:
 
     def parts(self, words: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Views of a vector on the wire: int64, with the check word last, and int32. Their sums wrap around."""
-        border = 2 * (self._wide + 1)
-        return words[:border].view("<i8"), words[border:].view("<i4")
+        boundary = 2 * (self._wide + 1)
+        return words[:boundary].view("<i8"), words[boundary:].view("<i4")
 
     def update(
         self, answer: Vectors, asked: Vectors, counted: np.ndarray | int = 0, spare: Update | None = None
@@ -108,7 +114,7 @@ class FixedPoint:
         update = spare or Update(np.empty(self._wide), np.empty(self._narrow, np.float32))
         update.wide[: self._counters] = counted
         self._check("counters", update.wide[: self._counters], is_narrow=False)
-        for name, vector in unpacked(answer).items():
+        for name, vector in unpack_integers(answer).items():
             for piece in self._pieces[name]:
                 out = (update.narrow if piece.is_narrow else update.wide)[piece.words]
                 base = asked[name][piece.values] if piece.is_change else 0
@@ -132,17 +138,17 @@ class FixedPoint:
         """Encode a site's update into `words`, scaled by `share`, its fraction of the cohort's weight."""
         wide, narrow = self.parts(words)
         wide[-1] = 1
-        scratch = np.empty(BLOCK)
+        scratch = np.empty(BLOCK_VALUES)
         for values, out, scale in ((update.wide, wide, self._wide_scale), (update.narrow, narrow, self._narrow_scale)):
             for block in blocks(values.size):
                 scaled = np.multiply(values[block], share * scale, out=scratch[: block.stop - block.start], dtype=float)
                 out[block] = np.rint(scaled, out=scaled)
 
-    def terms_in(self, total: np.ndarray) -> int:
+    def count_terms(self, total: np.ndarray) -> int:
         """The check word of an unmasked sum: the number of its terms, unless the masks have not cancelled."""
         return int(self.parts(total)[0][-1])
 
-    def counters_in(self, total: np.ndarray) -> np.ndarray:
+    def decode_counters(self, total: np.ndarray) -> np.ndarray:
         """The mean change of each counter, float64."""
         return np.asarray(self.parts(total)[0][: self._counters] / self._wide_scale)
 
@@ -153,7 +159,7 @@ class FixedPoint:
     def decode(self, name: str, total: np.ndarray, asked: Vectors, out: np.ndarray) -> np.ndarray:
         """Write the weighted mean of one vector, from the unmasked sum, into `out`; returns `out`."""
         wide, narrow = self.parts(total)
-        scratch = np.empty(BLOCK)
+        scratch = np.empty(BLOCK_VALUES)
         for piece in self._pieces[name]:
             words, scale = (narrow, self._narrow_scale) if piece.is_narrow else (wide, self._wide_scale)
             words, mean = words[piece.words], out[piece.values]

@@ -43,7 +43,7 @@ class SecureLeader(Leader):
         super().__init__(*parts)
         self._sites = sites
         self._encoding = encoding
-        self._least = sites.keyring.least
+        self._min_sites = sites.keyring.least
         self._cards: dict[int, Card] = {}
         # How long to wait for a live site that the round cannot do without.
         self._grace_s = self._mode.deadline.ceiling_s + 2 * self._link.settings.bus.lease_s
@@ -61,7 +61,7 @@ class SecureLeader(Leader):
         return [worker for worker in live if worker in self._cards]
 
     def _are_too_few(self, live: list[int]) -> bool:
-        return len(live) < self._least or super()._are_too_few(live)
+        return len(live) < self._min_sites or super()._are_too_few(live)
 
     def _open_round(self, step: int) -> None:
         # A late site declines, which tells the adaptive deadline how long it has taken.
@@ -72,22 +72,22 @@ class SecureLeader(Leader):
         step, cohort = round.step, round.cohort
         attempt = self._call(step, cohort)
         losses = self._member.train(asked) if self._me in cohort else {}
-        awaited = self._awaited(round)
-        aggregator, first = self._collect(round, attempt, cohort, awaited)
+        awaited = self._awaited_answers(round)
+        aggregator, first_answers = self._collect(round, attempt, cohort, awaited)
 
-        while self._least <= len(aggregator.summed) < len(cohort) and not self._is_deposed():
+        while self._min_sites <= len(aggregator.summed) < len(cohort) and not self._is_deposed():
             missing = ", ".join(str(worker) for worker in cohort if worker not in aggregator.summed)
             self._log(f"round {step}: a new attempt without worker {missing}")
-            self._rounds.reuse(aggregator.release())
+            self._rounds.recycle(aggregator.release())
             cohort = sorted(aggregator.summed)
             attempt = self._call(step, cohort)
             aggregator, _ = self._collect(round, attempt, cohort, awaited._replace(timeout_s=round.deadline_s))
 
         if len(aggregator.summed) == len(cohort) and not self._is_deposed():
             self._open(step, attempt, cohort, aggregator)
-        self._rounds.close_round(MASKED, step, first.values())
+        self._rounds.close_round(MASKED, step, first_answers.values())
         self._rounds.close_round(DECLINE, step, ())
-        return Gathered(aggregator, {}, losses, is_unheard=not first)
+        return Gathered(aggregator, {}, losses, is_unheard=not first_answers)
 
     def _call(self, step: int, cohort: list[int]) -> Attempt:
         """Announce a new attempt."""
@@ -96,8 +96,10 @@ class SecureLeader(Leader):
         return attempt
 
     def _publish(self, step: int, attempt: Attempt, is_open: bool) -> None:
-        plain = msgspec.to_builtins(attempt, builtin_types=(bytes,))
-        self._rounds.session.publish(ATTEMPT, step, {"term": self._state.own_term, ATTEMPT: plain, "is_open": is_open})
+        encoded = msgspec.to_builtins(attempt, builtin_types=(bytes,))
+        self._rounds.session.publish(
+            ATTEMPT, step, {"term": self._state.own_term, ATTEMPT: encoded, "is_open": is_open}
+        )
 
     def _collect(
         self, round: Round, attempt: Attempt, cohort: list[int], awaited: AwaitedAnswers
@@ -109,8 +111,8 @@ class SecureLeader(Leader):
             words = self._member.masked(attempt, round.step, round.cohort)
             aggregator.add(PeerMessage(MASKED, self._me, "", round.step, values=words))
 
-        awaited = self._of(attempt, MASKED, round.step, cohort, awaited.timeout_s)
-        awaited = awaited._replace(least=self._least - len(aggregator.summed), grace_s=self._grace_s)
+        awaited = self._awaited_for(attempt, MASKED, round.step, cohort, awaited.timeout_s)
+        awaited = awaited._replace(least=self._min_sites - len(aggregator.summed), grace_s=self._grace_s)
         answered = self._rounds.gather(awaited, aggregator.add)
         self._link.predicted.add(received_bytes=len(answered) * self._link.layout.payload_bytes(MASKED))
         return aggregator, answered
@@ -120,13 +122,15 @@ class SecureLeader(Leader):
         self._publish(step, attempt, is_open=True)
         if self._me in cohort:
             aggregator.add(PeerMessage(SEED, self._me, "", step, fields={"seed": self._member.masker.open(attempt)}))
-        awaited = self._of(attempt, SEED, step, cohort, self._grace_s)
+        awaited = self._awaited_for(attempt, SEED, step, cohort, self._grace_s)
         seeds = self._rounds.gather(awaited, aggregator.add)
         self._rounds.messages.take(SEED, step)
         if missing := [str(worker) for worker in awaited.senders if worker not in seeds]:
             self._log(f"round {step}: the seed of worker {', '.join(missing)} is missing, so the sum stays closed")
 
-    def _of(self, attempt: Attempt, kind: str, step: int, cohort: list[int], timeout_s: float) -> AwaitedAnswers:
+    def _awaited_for(
+        self, attempt: Attempt, kind: str, step: int, cohort: list[int], timeout_s: float
+    ) -> AwaitedAnswers:
         others = [worker for worker in cohort if worker != self._me]
         return AwaitedAnswers(
             kind, step, others, timeout_s, self._incarnations, tag={ATTEMPT: attempt.tag}, refusal=DECLINE

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.hashes import SHA256, Hash
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from degan.runtime.secure_sum.fixed_point import BLOCK, FixedPoint, Update, blocks
+from degan.runtime.secure_sum.fixed_point import BLOCK_VALUES, FixedPoint, Update, blocks
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.identities import Identities, summary
 from degan.storage.runs.provenance import training_seats
@@ -91,7 +91,7 @@ def apply(masks: Sequence[Mask], parts: Iterable[np.ndarray]) -> None:
     """Add or subtract the masks in place; each is one stream over all parts, which are 1-D integer arrays."""
     # A seed has one stream, so the counter may begin at zero.
     streams = [Cipher(algorithms.AES(mask.seed), modes.CTR(bytes(16))).encryptor() for mask in masks]
-    zeros, noise = memoryview(bytes(8 * BLOCK)), bytearray(8 * BLOCK + 16)
+    zeros, noise = memoryview(bytes(8 * BLOCK_VALUES)), bytearray(8 * BLOCK_VALUES + 16)
     for part in parts:
         for block in blocks(part.size):
             words = part[block]
@@ -119,7 +119,7 @@ class Keyring:
     ):
         self._settings, self._identities, self._log = settings, identities, log
         self._study = settings.security.study or settings.name
-        self.seats, self.least = training_seats(settings), settings.privacy.least_sites(settings.workers)
+        self.seats, self.least = training_seats(settings), settings.privacy.min_sites(settings.workers)
         self._key = X25519PrivateKey.generate()
         identity, key = identities.key.public_key().public_bytes_raw(), self._key.public_key().public_bytes_raw()
         card = Card(self.seats[worker], weight, identity, key)

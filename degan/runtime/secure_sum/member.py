@@ -56,7 +56,7 @@ class SecureMember(Member):
         rehearsal = self._link.rehearsal
         # A leader that announces different rounds to different sites must not get updates with different learning rates
         # into one sum.
-        digest = self._shared.digest_of_request(self._driver.algorithm.lr_share)
+        digest = self._shared.request_digest(self._driver.algorithm.lr_share)
         # The answer of a custom algorithm may depend on more than that.
         if digest == self.masker.asked and not self._link.mode.is_own:
             self._log(f"round {step}: the model is unchanged, so this site reuses its update, which is in no sum yet")
@@ -76,13 +76,13 @@ class SecureMember(Member):
             if self._declined >= min(MAX_DECLINED, self._link.settings.run.steps):
                 raise UsageError(f"this site's update cannot enter the secure sum: {error}") from None
             self._log(f"warning: this site declines round {step}: {error}")
-        self._rounds.reuse([answer])
+        self._rounds.recycle([answer])
         return self._losses
 
     def masked(self, attempt: Attempt, step: int, cohort: list[int]) -> np.ndarray:
         """This worker's answer to an attempt of a round that has begun with this cohort. Raises as `Masker.mask`."""
-        told = [step, cohort, self._link.layout.fingerprint.hex()]
-        return self.masker.mask(attempt, told, self._rounds.buffers.take(self._encoding.size))
+        round_values = [step, cohort, self._link.layout.fingerprint.hex()]
+        return self.masker.mask(attempt, round_values, self._rounds.buffers.take(self._encoding.size))
 
     def _take_part(self, sender: int, received: PeerMessage, cohort: list[int], asked: Vectors) -> dict[str, float]:
         """Raises UntrustedError: the cohort has an identity that the operator has not accepted."""
@@ -93,13 +93,13 @@ class SecureMember(Member):
             self._log(f"warning: this site refuses round {received.round} of worker {sender}: {error}")
             losses, has_opened = self._losses, False
         except UsageError:
-            self._stay_out(sender, received)
+            self._skip_round(sender, received)
             raise
         if not has_opened:
-            self._stay_out(sender, received)
+            self._skip_round(sender, received)
         return losses
 
-    def _stay_out(self, sender: int, received: PeerMessage) -> None:
+    def _skip_round(self, sender: int, received: PeerMessage) -> None:
         self._rounds.session.send(sender, DECLINE, received.round, {"term": term_of(received)})
 
     def _answer_attempts(self, start: PeerMessage, cohort: list[int]) -> bool:
@@ -126,7 +126,7 @@ class SecureMember(Member):
             words = self.masked(attempt, step, cohort)
             self._link.predicted.add(sent_bytes=self._link.layout.payload_bytes(MASKED))
             session.send(start.sender, MASKED, step, words, fields)
-            self._rounds.reuse([words])
+            self._rounds.recycle([words])
         return False
 
     def _next_call(self, start: PeerMessage, handled: PeerMessage | None) -> PeerMessage | None:
@@ -139,7 +139,7 @@ class SecureMember(Member):
 
         def is_over() -> bool:
             announced = self._rounds.newest()
-            return announced is None or announced[0] != start.sender or self._rounds.has_gone_on(start)
+            return announced is None or announced[0] != start.sender or self._rounds.is_superseded(start)
 
         self._rounds.roster.until(
             lambda: is_over() or newest(), lambda: f"worker {start.sender} to complete the sum of round {start.round}"

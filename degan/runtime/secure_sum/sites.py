@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
-from degan.runtime.on_rounds.recovery import MISSED
+from degan.runtime.on_rounds.recovery import FETCH_ERRORS
 from degan.runtime.secure_sum.masks import Card, Keyring, RefusedError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import in_rounds
+from degan.settings.schema.modes import as_round_settings
 from degan.storage.runs.identities import Identities, UntrustedError
 from peers.session.rendezvous import Rendezvous
 from peers.session.roster import Roster
@@ -19,13 +19,13 @@ from peers.session.roster import Roster
 CARD = "card"
 
 
-def keyring_of(
+def create_keyring(
     settings: Experiment, worker: int, samples: int, run: Path | None, log: Callable[[str], None]
 ) -> Keyring:
     """Create new keys for a worker with this many samples; `run` as for `Identities`. Raises UsageError."""
     identities = Identities(settings, worker, run)
     log(f"secure sum: this site's identity is {identities.own_fingerprint}")
-    weight = max(1, samples) if in_rounds(settings.mode).weighting == "size" else 1
+    weight = max(1, samples) if as_round_settings(settings.mode).weighting == "size" else 1
     return Keyring(settings, worker, weight, identities, log)
 
 
@@ -45,7 +45,7 @@ class Sites:
         self, settings: Experiment, keyring: Keyring, rendezvous: Rendezvous, roster: Roster, log: Callable[[str], None]
     ):
         self.keyring, self._rendezvous, self._roster, self._log = keyring, rendezvous, roster, log
-        self._needed = keyring.least + (not in_rounds(settings.mode).leader_trains)
+        self._needed = keyring.least + (not as_round_settings(settings.mode).leader_trains)
         # By worker and incarnation; None for a card that is refused.
         self._cards: dict[tuple[int, str], Card | None] = {}
 
@@ -60,7 +60,7 @@ class Sites:
     def _read(self, worker: int, incarnation: str) -> None:
         try:
             packed = self._rendezvous.peer_info(worker, incarnation).get(CARD)
-        except MISSED:
+        except FETCH_ERRORS:
             return
         if packed is None:
             return

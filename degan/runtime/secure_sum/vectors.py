@@ -15,7 +15,7 @@ from degan.runtime.driver import Driver
 from degan.runtime.on_rounds.aggregator import Aggregator
 from degan.runtime.on_rounds.layout import buffer_counters
 from degan.runtime.on_rounds.link import Link
-from degan.runtime.on_rounds.peer_fields import counters
+from degan.runtime.on_rounds.peer_fields import read_counters
 from degan.runtime.on_rounds.recovery import Version, version_of
 from degan.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.runtime.secure_sum.aggregator import SecureAggregator
@@ -51,7 +51,7 @@ class SecureVectors(SharedVectors):
         super().release()
         self._learner.load({}, self._counts)
 
-    def digest_of_request(self, lr_share: float) -> bytes:
+    def request_digest(self, lr_share: float) -> bytes:
         """A digest of everything that a leader controls in this worker's training."""
         return sha256(json.dumps([lr_share, self._counts]).encode(), as_bytes(self.question))
 
@@ -61,7 +61,7 @@ class SecureVectors(SharedVectors):
 
     def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
         assert isinstance(aggregator, SecureAggregator), "the run has a secure sum"
-        changes = zip(self._counts.items(), aggregator.counted_mean().tolist(), strict=True)
+        changes = zip(self._counts.items(), aggregator.mean_counter_changes().tolist(), strict=True)
         self._counts = {name: count + round(change) for (name, count), change in changes}
         return super().merge(driver, aggregator)
 
@@ -72,13 +72,13 @@ class SecureVectors(SharedVectors):
 
     def _holds(self, received: PeerMessage) -> bool:
         # Initial weights that two hosts have computed may differ in their last bits, and then no masks would cancel.
-        is_exact = self.is_apart or self._source == (received.incarnation, self.version)
+        is_exact = self.is_separate or self._source == (received.incarnation, self.version)
         return is_exact and super()._holds(received)
 
-    def _look_up(
+    def _fetch(
         self, received: PeerMessage, board: str, round: int, wanted: Collection[str]
     ) -> tuple[Vectors, dict[str, float]]:
-        vectors, extras = super()._look_up(received, board, round, wanted)
-        self._counts = counters(extras, self._counts, f"the model of worker {received.sender}")
+        vectors, extras = super()._fetch(received, board, round, wanted)
+        self._counts = read_counters(extras, self._counts, f"the model of worker {received.sender}")
         self._source = received.incarnation, version_of(received)
         return vectors, extras

@@ -49,7 +49,7 @@ class Bus(Settings, frozen=True):
     """Threads that decode and apply the peers' vectors; results do not depend on it. Without a value: half of the
     worker's cores, from 1 to 4."""
 
-    def never_alone(self, workers: int) -> bool:
+    def waits_when_alone(self, workers: int) -> bool:
         """Whether a worker of a run with this number of workers waits when no peer is left."""
         return self.on_isolation == "wait" and (self.begin_with or workers) > 1
 

@@ -14,11 +14,11 @@ from degan.errors import DataError, SettingsError
 from degan.settings.schema.base import Added, Natural, Positive, Private, Rate, Settings
 
 # The datasets of points in the plane.
-POINTS = ("gaussian-ring", "gaussian-grid")
+POINT_DATASETS = ("gaussian-ring", "gaussian-grid")
 # The datasets that come from a site's own files; only these can be declared.
-OF_SITES = ("folder", "own")
+SITE_DATASETS = ("folder", "own")
 # The settings that say how one site's files are read.
-OF_FILES = (
+FILE_SETTINGS = (
     *("exclude", "masks", "part_folders"),
     *("label_file", "file_column", "label_column", "part_column", "group_by"),
 )
@@ -225,12 +225,14 @@ class Data(Settings, frozen=True):
         return bool(self.classes or self.channels or self.window)
 
     def _check_declaration(self) -> None:
-        readers: dict[str, tuple[str, ...]]
-        readers = dict.fromkeys((*OF_FILES, "plane", "extra_images"), OF_SITES[:1])
-        readers |= dict.fromkeys(("classes", "channels", "size", "window", "label_map", "group_by"), OF_SITES)
-        readers["label_column"] = OF_SITES
+        datasets_by_key: dict[str, tuple[str, ...]]
+        datasets_by_key = dict.fromkeys((*FILE_SETTINGS, "plane", "extra_images"), SITE_DATASETS[:1])
+        datasets_by_key |= dict.fromkeys(
+            ("classes", "channels", "size", "window", "label_map", "group_by"), SITE_DATASETS
+        )
+        datasets_by_key["label_column"] = SITE_DATASETS
         values = msgspec.structs.asdict(self)
-        for key, names in readers.items():
+        for key, names in datasets_by_key.items():
             if values[key] and self.name not in names:
                 raise SettingsError(
                     f"data.{key}: applies only to data.name {' or '.join(names)}, not {self.name}; remove it"

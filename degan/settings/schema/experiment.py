@@ -16,7 +16,7 @@ from degan.errors import SettingsError
 from degan.settings.redis_urls import parse
 from degan.settings.schema.base import Added, Name, Natural, Positive, Private, Seconds, Settings
 from degan.settings.schema.bus import Bus, Security
-from degan.settings.schema.data import OF_SITES, POINTS, Data, RunData, Text
+from degan.settings.schema.data import POINT_DATASETS, SITE_DATASETS, Data, RunData, Text
 from degan.settings.schema.models import (
     AnyClassifier,
     AnyModel,
@@ -102,7 +102,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if not self.keep_local and self.mode.keep_local:
             msgspec.structs.force_setattr(self, "keep_local", self.mode.keep_local)
-        if self.has_epsilon and self.data.name in OF_SITES:
+        if self.has_epsilon and self.data.name in SITE_DATASETS:
             values = msgspec.structs.asdict(self.data)
             values.update(private=True)
             msgspec.structs.force_setattr(self, "data", RunData(**values))
@@ -116,8 +116,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def seats(self) -> list[str]:
         """The names of the workers' seats, in worker order; empty unless all seats have names."""
         urls = self.peers if isinstance(self.peers, list) else []
-        found = [parse(url, "peers").seat for url in urls]
-        return found if all(found) else []
+        names = [parse(url, "peers").seat for url in urls]
+        return names if all(names) else []
 
     def name_of(self, worker: int) -> str:
         """A worker's display name: the name of its seat, or `worker 2` if seats have no names."""
@@ -135,7 +135,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         return isinstance(self.classifier, OwnScript)
 
     @property
-    def deals_samples(self) -> bool:
+    def splits_one_dataset(self) -> bool:
         """Whether one dataset is split among the workers, so that the shards depend on their number."""
         return self.data.split.__struct_config__.tag != "own"
 
@@ -170,7 +170,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         return self.model
 
     @property
-    def classifying(self) -> AnyClassifier:
+    def required_classifier(self) -> AnyClassifier:
         """`classifier`, for code that only runs with a classifier."""
         assert self.classifier is not None, "the experiment trains a GAN"
         return self.classifier
@@ -180,7 +180,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
         assert isinstance(self.mode, kind), f"{self.mode.algorithm} has no settings of {kind.__name__}"
         return self.mode
 
-    def place_on_host(self, worker: int) -> int:
+    def local_rank(self, worker: int) -> int:
         """The worker's index among the workers on its host, judged by the hosts of their Redis URLs."""
         if isinstance(self.peers, int):
             return worker
@@ -196,11 +196,11 @@ class Experiment(Settings, frozen=True, kw_only=True):
     @property
     def has_own_batch_size(self) -> bool:
         """Whether each worker may choose its batch size; not if workers' discriminators score each other's batches."""
-        return not self.deals_samples and not self.mode.traits.uses_peer_discriminators
+        return not self.splits_one_dataset and not self.mode.traits.uses_peer_discriminators
 
     def of_run(self, folder: Path) -> Experiment:
         """Return a copy whose data settings refer to the history in this run folder or worker folder."""
-        if self.data.name not in OF_SITES:
+        if self.data.name not in SITE_DATASETS:
             return self
         values = msgspec.structs.asdict(self.data)
         values.update(history=str(folder), ancestor=self.init_from or "")
@@ -225,9 +225,9 @@ class Experiment(Settings, frozen=True, kw_only=True):
 
     @property
     def _network(self) -> AnyModel | AnyClassifier:
-        found = self.classifier if self.model is None else self.model
-        assert found is not None, "check has seen that there is one"
-        return found
+        network = self.classifier if self.model is None else self.model
+        assert network is not None, "check has seen that there is one"
+        return network
 
     @property
     def workers(self) -> int:
@@ -287,9 +287,9 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def _check_size(self) -> None:
         """Refuse conflicting image sizes."""
         defaults = {field.name: field.default for field in msgspec.structs.fields(self._network)}
-        given = self._network.image_size
-        if self.data.size and given not in (self.data.size, defaults.get("image_size", given)):
-            raise SettingsError(f"data.size: {self.data.size}, but image_size is {given}; give one of them")
+        image_size = self._network.image_size
+        if self.data.size and image_size not in (self.data.size, defaults.get("image_size", image_size)):
+            raise SettingsError(f"data.size: {self.data.size}, but image_size is {image_size}; give one of them")
 
     def _check_loss(self) -> None:
         """Refuse weight clipping with a loss that does not use it."""
@@ -299,7 +299,7 @@ class Experiment(Settings, frozen=True, kw_only=True):
                 "set loss: wasserstein_gp, or weight_clip: 0"
             )
 
-    def _check_recipe(self) -> None:
+    def _check_class_imbalance(self) -> None:
         """Refuse the settings for class imbalance between sites if they would have no effect."""
         mode = self.mode
         needs_classes = {
@@ -367,10 +367,12 @@ class Experiment(Settings, frozen=True, kw_only=True):
             return
 
         mode = self.mode
-        is_plain = type(mode) is Federated and mode.codec == "raw" and mode.leader_trains and not mode.local_time_s
+        is_basic_federated = (
+            type(mode) is Federated and mode.codec == "raw" and mode.leader_trains and not mode.local_time_s
+        )
         has_all = isinstance(mode, Federated) and (mode.cohort or mode.fraction * self.workers) == self.workers
         fixes = {
-            "mode: {name: federated, fraction: 1}": not (is_plain and has_all or type(mode) is Local),
+            "mode: {name: federated, fraction: 1}": not (is_basic_federated and has_all or type(mode) is Local),
             "run.steps: 1": self.run.steps != 1,
             "init_from: null": self.init_from is not None,
             "optimiser.mixed_precision: false": self.optimiser.mixed_precision,
@@ -384,23 +386,23 @@ class Experiment(Settings, frozen=True, kw_only=True):
     def _check_samples(self) -> None:
         """Refuse networks whose inputs do not match the samples."""
         block = "model" if self.classifier is None else "classifier"
-        is_of_ratings = isinstance(self._network, MatrixFactorisation)
-        if self.data.name == "movielens" and not is_of_ratings:
+        is_rating_model = isinstance(self._network, MatrixFactorisation)
+        if self.data.name == "movielens" and not is_rating_model:
             raise SettingsError(f"{block}.name: movielens has ratings; use classifier: {{name: matrix_factorisation}}")
-        if is_of_ratings and self.data.name != "movielens":
+        if is_rating_model and self.data.name != "movielens":
             raise SettingsError("classifier.name: matrix_factorisation learns ratings; use data.name: movielens")
-        if self.data.name in POINTS and "fd_dinov2" in self.run.metrics:
+        if self.data.name in POINT_DATASETS and "fd_dinov2" in self.run.metrics:
             raise SettingsError(f"run.metrics: fd_dinov2 needs images, but {self.data.name} has points; leave it out")
-        if self.data.name in POINTS and self.regularisation.augment:
+        if self.data.name in POINT_DATASETS and self.regularisation.augment:
             raise SettingsError(f"regularisation.augment: needs images, but {self.data.name} has points")
-        if self.data.name in POINTS and not isinstance(self._network, Mlp | MlpClassifier | Logistic | AnyOwn):
+        if self.data.name in POINT_DATASETS and not isinstance(self._network, Mlp | MlpClassifier | Logistic | AnyOwn):
             raise SettingsError(f"{block}.name: {self.data.name} has points, not images; use mlp")
 
     def _check_learner(self) -> None:
         """Refuse settings that the learner has no use for."""
         if self.classifier is None:
             self._check_loss()
-            self._check_recipe()
+            self._check_class_imbalance()
             if self.run.personal:
                 raise SettingsError(
                     "run.personal: applies to classifiers and custom models, not to a GAN; leave it out"

@@ -50,11 +50,11 @@ class Privacy(Settings, frozen=True):
     def has_secure_sum(self) -> bool:
         return self.secure_sum is not None
 
-    def least_sites(self, workers: int) -> int:
+    def min_sites(self, workers: int) -> int:
         """The minimum number of terms in a secure sum, in a run with this many workers."""
         assert self.secure_sum is not None, "the run has a secure sum"
         return max(MIN_SITES, workers) if self.secure_sum == "all" else self.secure_sum
 
     def noise_sites(self, workers: int) -> int:
         """How many sites together add the full noise of `epsilon`: the honest ones in the smallest sum."""
-        return 1 if self.colluders is None else self.least_sites(workers) - self.colluders
+        return 1 if self.colluders is None else self.min_sites(workers) - self.colluders

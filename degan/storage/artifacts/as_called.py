@@ -17,11 +17,11 @@ from degan.storage.artifacts.saved import Saved
 from degan.training import task
 from degan.training.random_generators import CPU
 
-SAMPLES = 5
+TRACE_BATCH_SIZE = 5
 OUTPUTS = "outputs"
 
 
-class AsCalled(nn.Module):
+class TracedCall(nn.Module):
     """Wraps a model so that it takes only the tensor arguments of a traced call; the other arguments are fixed.
 
     `forward` returns the model's `main_output`.
@@ -30,19 +30,19 @@ class AsCalled(nn.Module):
         inputs: the tensors of that call by name.
     """
 
-    def __init__(self, network: nn.Module, arguments: tuple[Any, ...], named: dict[str, Any]):
+    def __init__(self, network: nn.Module, arguments: tuple[Any, ...], kwargs: dict[str, Any]):
         super().__init__()
         self.network = network
         # Drop `labels`, which a Hugging Face model uses only to compute its loss.
-        named = {name: value for name, value in named.items() if name != "labels" or not hasattr(network, "config")}
-        self._leaves, self._structure = tree_flatten((arguments, named))
-        self._places = [place for place, leaf in enumerate(self._leaves) if isinstance(leaf, torch.Tensor)]
+        kwargs = {name: value for name, value in kwargs.items() if name != "labels" or not hasattr(network, "config")}
+        self._leaves, self._structure = tree_flatten((arguments, kwargs))
+        self._places = [index for index, leaf in enumerate(self._leaves) if isinstance(leaf, torch.Tensor)]
 
         parameters = list(inspect.signature(network.forward).parameters)
-        names = [*parameters[: len(arguments)], *named]
+        names = [*parameters[: len(arguments)], *kwargs]
         if len(names) != len(self._leaves):
-            names = [f"input_{place}" for place in range(len(self._leaves))]
-        self.inputs = {names[place]: self._leaves[place].detach() for place in self._places}
+            names = [f"input_{index}" for index in range(len(self._leaves))]
+        self.inputs = {names[index]: self._leaves[index].detach() for index in self._places}
 
     def forward(self, *tensors: torch.Tensor) -> torch.Tensor:
         return main_output(self.whole(*tensors))
@@ -50,9 +50,9 @@ class AsCalled(nn.Module):
     def whole(self, *tensors: torch.Tensor) -> Any:
         """Call the model and return all of its outputs."""
         replacements = dict(zip(self._places, tensors, strict=True))
-        leaves = [replacements.get(place, leaf) for place, leaf in enumerate(self._leaves)]
-        arguments, named = tree_unflatten(leaves, self._structure)
-        return self.network(*arguments, **named)
+        leaves = [replacements.get(index, leaf) for index, leaf in enumerate(self._leaves)]
+        args, kwargs = tree_unflatten(leaves, self._structure)
+        return self.network(*args, **kwargs)
 
 
 def main_output(outputs: Any) -> torch.Tensor:
@@ -73,11 +73,11 @@ def named_outputs(outputs: Any) -> dict[str, torch.Tensor]:
     return named
 
 
-class _CalledError(UsageError):
+class _CallCapturedError(UsageError):
     """Aborts a loss at its first call of the model. It is a UsageError because `user_code.call` does not wrap those."""
 
 
-def observed(step: Callable[[nn.Module, Any], Any], network: nn.Module, batch: Any) -> AsCalled:
+def capture_call(step: Callable[[nn.Module, Any], Any], network: nn.Module, batch: Any) -> TracedCall:
     """Capture a loss's first call of the model, and abort the loss there, because the targets may be missing.
 
     Raises:
@@ -85,15 +85,15 @@ def observed(step: Callable[[nn.Module, Any], Any], network: nn.Module, batch: A
     """
     calls = []
 
-    def stop(_: nn.Module, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
-        calls.append((arguments, named))
-        raise _CalledError
+    def stop(_: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        calls.append((args, kwargs))
+        raise _CallCapturedError
 
     with network.register_forward_pre_hook(stop, with_kwargs=True, prepend=True):
         try:
             step(network, batch)
-        except _CalledError:
-            return AsCalled(network, *calls[0]).eval()
+        except _CallCapturedError:
+            return TracedCall(network, *calls[0]).eval()
     raise UsageError(
         "your loss does not call model(...), so its inputs are unknown; call it there, or export the tensors alone, "
         "to a file that ends with .safetensors"
@@ -102,28 +102,28 @@ def observed(step: Callable[[nn.Module, Any], Any], network: nn.Module, batch: A
 
 def tensors_of(batch: Any) -> list[torch.Tensor]:
     """The tensors of a batch, in the order that `Input.of_batch` indexes."""
-    plain = dict(batch) if hasattr(batch, "keys") else batch
-    return [leaf for leaf in tree_leaves(plain) if isinstance(leaf, torch.Tensor)]
+    tree = dict(batch) if hasattr(batch, "keys") else batch
+    return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, torch.Tensor)]
 
 
-def as_called(saved: Saved) -> tuple[AsCalled, tuple[Input, ...]]:
+def trace_call(saved: Saved) -> tuple[TracedCall, tuple[Input, ...]]:
     """Trace how the loss calls the saved network, and describe its inputs. Raises UsageError without data or a call."""
     settings, network = saved.settings, saved.network
     step = task.task_of(settings, network, saved.sample_shape).step
     test = load(settings.data, settings.image_size, "test") or load(settings.data, settings.image_size, "train")
-    batch = task.on_device(test.batch(range(min(SAMPLES, len(test)))), not saved.sample_shape, CPU)
+    batch = task.on_device(test.batch(range(min(TRACE_BATCH_SIZE, len(test)))), not saved.sample_shape, CPU)
 
     versions = [(one, one._version) for one in tensors_of(batch)]
-    called = observed(step, network, batch)
+    traced = capture_call(step, network, batch)
 
     def place_of(tensor: torch.Tensor) -> int | None:
         """Match by storage, not by value: a loss's preprocessing may happen to leave this batch's values equal."""
         same = (tensor.is_set_to(one) and one._version == version for one, version in versions)
-        return next((place for place, is_same in enumerate(same) if is_same), None)
+        return next((index for index, is_same in enumerate(same) if is_same), None)
 
-    return called, tuple(input_of(name, one, place_of(one)) for name, one in called.inputs.items())
+    return traced, tuple(describe_input(name, one, place_of(one)) for name, one in traced.inputs.items())
 
 
-def input_of(name: str, tensor: torch.Tensor, of_batch: int | None = 0) -> Input:
+def describe_input(name: str, tensor: torch.Tensor, of_batch: int | None = 0) -> Input:
     """Describe a model input from an example batch."""
     return Input(name, str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape[1:]), of_batch)

@@ -30,23 +30,23 @@ from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
 from degan.settings.loading import ONLY_WHEN_SET
-from degan.settings.security import STORED_STUDY
+from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.artifacts.upgrade import OUTDATED, upgrade
 from degan.storage.runs import choice
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
-from degan.training.frozen import digest_of, frozen_in
+from degan.training.frozen import digest_of, frozen_parameters
 from degan.training.names import CLASSIFIER
-from degan.utils.atomic import atomic_folder, restore_earlier, write_atomically
+from degan.utils.atomic import atomic_folder, restore_backups, write_atomically
 from degan.utils.cache import save_tensors, sha256_of_file
-from degan.utils.console import as_line
+from degan.utils.console import format_os_error
 
 FORMAT = 2
 MODEL, OPTIMISER, MANIFEST = "model.safetensors", "optimiser.safetensors", "manifest.json"
-FROZEN, FROZEN_FILE = "frozen_digest", "frozen-{}.safetensors"
+FROZEN_DIGEST_KEY, FROZEN_FILE = "frozen_digest", "frozen-{}.safetensors"
 # Marks a checkpoint that is kept only as the best one.
-ONLY_BEST = "only-best"
+ONLY_BEST_MARKER = "only-best"
 # The key of the number of workers in the agreed settings.
-SEATS = "peers (how many)"
+WORKER_COUNT_KEY = "peers (how many)"
 STUDY = "security.study"
 
 
@@ -71,16 +71,18 @@ class Checkpoint:
     frozen: dict[str, torch.Tensor] = field(default_factory=dict)
     home: Path | None = None
 
-    def completed(self, network: torch.nn.Module) -> dict[str, torch.Tensor]:
+    def with_frozen(self, network: torch.nn.Module) -> dict[str, torch.Tensor]:
         """Return `model` plus the frozen parameters that it omits, taken from `network` or else from disk.
 
         Raises:
             ValueError: neither source matches the frozen parameters used in training.
         """
-        digest = self.values.get(FROZEN)
+        digest = self.values.get(FROZEN_DIGEST_KEY)
         if not digest:
             return self.model
-        tensors = {name: one for name, one in frozen_in(network).items() if f"{CLASSIFIER}.{name}" not in self.model}
+        tensors = {
+            name: one for name, one in frozen_parameters(network).items() if f"{CLASSIFIER}.{name}" not in self.model
+        }
         actual_digest = digest_of(tensors)
         if actual_digest != digest and self.home is not None:
             with contextlib.suppress(OSError, SafetensorError):
@@ -103,7 +105,7 @@ class Checkpoints:
         log: called with a message for the user.
         keeps_best: whether to keep the best checkpoint as well.
         written: called with each file's path after it is written; may raise OSError, as a full disk does.
-        hides_best: whether `whole_steps` omits a checkpoint that is kept only because it is the best. The other
+        hides_best: whether `intact_steps` omits a checkpoint that is kept only because it is the best. The other
             workers see these steps, and which one is the best depends on this worker's data.
         unit: `Experiment.unit`, for messages.
     """
@@ -122,7 +124,7 @@ class Checkpoints:
         self._keep = keep
         self._log = log
         self._keeps_best = keeps_best
-        self._written = written
+        self._on_written = written
         self._hides_best = hides_best
         self._unit = unit
 
@@ -142,8 +144,8 @@ class Checkpoints:
         path = self.path(checkpoint.step)
         try:
             # A process that was killed during a save leaves a temporary folder behind.
-            for torn in self.folder.glob(".[0-9]*.[0-9]*"):
-                shutil.rmtree(torn, ignore_errors=True)
+            for leftover in self.folder.glob(".[0-9]*.[0-9]*"):
+                shutil.rmtree(leftover, ignore_errors=True)
             self._save_frozen(checkpoint)
             with atomic_folder(path, may_replace=True, is_durable=True) as temporary:
                 self._write(checkpoint, temporary)
@@ -160,11 +162,11 @@ class Checkpoints:
             self._remove([step for step in older if step != best])
             if self._hides_best and best is not None and best in older:
                 with contextlib.suppress(OSError):
-                    (self.path(best) / ONLY_BEST).touch()
+                    (self.path(best) / ONLY_BEST_MARKER).touch()
         return path
 
     def _save_frozen(self, checkpoint: Checkpoint) -> None:
-        path = self.folder.parent / FROZEN_FILE.format(checkpoint.values.get(FROZEN))
+        path = self.folder.parent / FROZEN_FILE.format(checkpoint.values.get(FROZEN_DIGEST_KEY))
         if checkpoint.frozen and not path.exists():
             # Copies, because layers may share a tensor.
             tensors = {
@@ -175,10 +177,13 @@ class Checkpoints:
 
     def _write(self, checkpoint: Checkpoint, folder: Path) -> None:
         # Store the class names in the weights file too, since it may be shared without the manifest.
-        named = as_metadata(checkpoint.values.get(CLASS_NAMES, ())) or None
-        for name, tensors, metadata in ((MODEL, checkpoint.model, named), (OPTIMISER, checkpoint.optimiser, None)):
+        class_metadata = as_metadata(checkpoint.values.get(CLASS_NAMES, ())) or None
+        for name, tensors, metadata in (
+            (MODEL, checkpoint.model, class_metadata),
+            (OPTIMISER, checkpoint.optimiser, None),
+        ):
             save_tensors(folder / name, tensors, metadata)
-            self._written(folder / name)
+            self._on_written(folder / name)
         manifest = {
             "format": FORMAT,
             "step": checkpoint.step,
@@ -186,9 +191,9 @@ class Checkpoints:
             "agreed": checkpoint.agreed,
             "values": checkpoint.values,
         }
-        manifest["sum"] = _manifest_sum(manifest)
+        manifest["sum"] = _manifest_checksum(manifest)
         (folder / MANIFEST).write_text(json.dumps(manifest, indent=1), encoding="utf-8")
-        self._written(folder / MANIFEST)
+        self._on_written(folder / MANIFEST)
 
     def _remove(self, steps: list[int]) -> None:
         for step in steps:
@@ -209,17 +214,17 @@ class Checkpoints:
         except (FileNotFoundError, NotADirectoryError):
             return []
         except OSError as error:
-            raise _unreadable(error) from None
+            raise _unreadable_error(error) from None
         return sorted(int(name) for name in names if re.fullmatch(r"\d{6,}", name))
 
-    def whole_steps(self) -> list[int]:
+    def intact_steps(self) -> list[int]:
         """Steps of the intact checkpoints, whose checksums match their manifest. Raises as `steps`.
 
         Only the worker that writes them may call this.
         """
-        restore_earlier(self.folder)
-        whole = [step for step in self.steps() if self._is_intact(step)]
-        return [step for step in whole if not (self.path(step) / ONLY_BEST).exists()] or whole
+        restore_backups(self.folder)
+        intact = [step for step in self.steps() if self._is_intact(step)]
+        return [step for step in intact if not (self.path(step) / ONLY_BEST_MARKER).exists()] or intact
 
     def _is_intact(self, step: int) -> bool:
         try:
@@ -242,11 +247,11 @@ class Checkpoints:
         for step in reversed(steps):
             try:
                 values = json.loads((self.path(step) / MANIFEST).read_text(encoding="utf-8"))["values"]
-                if (chosen := choice.of_checkpoint(values).best) is not None:
+                if (chosen := choice.from_checkpoint(values).best) is not None:
                     return chosen if chosen in steps else None
                 scores[step] = float(values["score"])
             except PermissionError as error:
-                raise _unreadable(error) from None
+                raise _unreadable_error(error) from None
             except (OSError, ValueError, KeyError, TypeError, AttributeError):
                 continue
         return min(scores, key=lambda step: (scores[step], -step), default=None)
@@ -271,14 +276,14 @@ def read_manifest(folder: Path) -> dict[str, Any]:
         manifest = json.loads((folder / MANIFEST).read_text(encoding="utf-8"))
         if manifest["format"] not in (1, FORMAT):
             raise DamagedError(f"{folder}: checkpoint format {manifest['format']}, this degan reads 1 and {FORMAT}")
-        if manifest["sum"] != _manifest_sum(manifest):
+        if manifest["sum"] != _manifest_checksum(manifest):
             raise DamagedError(f"{folder / MANIFEST} is damaged: its checksum does not match")
         for name in (MODEL, OPTIMISER):
             if sha256_of_file(folder / name) != manifest["files"][name]:
                 raise DamagedError(f"{folder / name} is damaged: its sha256 does not match the manifest")
         return manifest if manifest["format"] == FORMAT else upgrade(manifest)
     except PermissionError as error:
-        raise _unreadable(error) from None
+        raise _unreadable_error(error) from None
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise DamagedError(f"{folder} is not a complete checkpoint ({type(error).__name__}: {error})") from None
 
@@ -305,14 +310,14 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
         UsageError: names the key that differs.
     """
     study = agreed.get(STUDY)
-    is_older = STUDY not in checkpoint.agreed and str(study).startswith(STORED_STUDY)
+    is_older = STUDY not in checkpoint.agreed and str(study).startswith(LEGACY_STUDY_PREFIX)
     if checkpoint.agreed.get(STUDY) != study and not is_older:
         raise UsageError(
             f"{where} belongs to another experiment: {STUDY} is {checkpoint.agreed.get(STUDY)!r} there and "
             f"{study!r} here; it belongs to another study, so choose another --out"
         )
 
-    ignored = ("run.", "bus.", "mode.standby", SEATS, STUDY)
+    ignored = ("run.", "bus.", "mode.standby", WORKER_COUNT_KEY, STUDY)
     current = {key: value for key, value in json.loads(json.dumps(agreed)).items() if not key.startswith(ignored)}
     stored = {key: value for key, value in checkpoint.agreed.items() if not key.startswith(ignored)}
     for key in sorted(current.keys() | stored.keys()):
@@ -323,7 +328,7 @@ def check_same_experiment(checkpoint: Checkpoint, agreed: dict[str, Any], where:
             )
 
 
-def named_data(found: DatasetSummary) -> dict[str, Any]:
+def data_identity(found: DatasetSummary) -> dict[str, Any]:
     """The checkpoint values that identify the training data."""
     return {"data_digest": found.digest, "data_summary": found.summary()}
 
@@ -363,10 +368,10 @@ def check_same_data(
         )
 
 
-def _unreadable(error: OSError) -> UsageError:
-    return UsageError(f"cannot read the checkpoint: {as_line(error)}; let this user read its files")
+def _unreadable_error(error: OSError) -> UsageError:
+    return UsageError(f"cannot read the checkpoint: {format_os_error(error)}; let this user read its files")
 
 
-def _manifest_sum(manifest: dict[str, Any]) -> str:
+def _manifest_checksum(manifest: dict[str, Any]) -> str:
     text = json.dumps({key: value for key, value in manifest.items() if key != "sum"})
     return hashlib.sha256(text.encode()).hexdigest()

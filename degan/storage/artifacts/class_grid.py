@@ -34,44 +34,44 @@ def class_grid(
         take: maps `(label, count)` to at most `count` images of that class in [-1, 1], or to None if there are none.
         absent: the text in a row without images.
     """
-    shown = names[:MAX_CLASSES]
-    count = LONG_ROW if len(shown) <= FEW_CLASSES else SHORT_ROW
-    blocks = 1 if len(shown) <= FEW_CLASSES else round(math.sqrt(len(shown) / SHORT_ROW))
-    rows = math.ceil(len(shown) / blocks)
+    drawn_names = names[:MAX_CLASSES]
+    count = LONG_ROW if len(drawn_names) <= FEW_CLASSES else SHORT_ROW
+    blocks = 1 if len(drawn_names) <= FEW_CLASSES else round(math.sqrt(len(drawn_names) / SHORT_ROW))
+    rows = math.ceil(len(drawn_names) / blocks)
     height, width = grid(torch.zeros(count, *shape), count).shape[:2]
     height += _NAME_HEIGHT
 
-    footer = _NAME_HEIGHT if len(shown) < len(names) else 0
-    sheet = Image.new("RGB", (blocks * (width + _BLOCK_GAP) - _BLOCK_GAP, rows * height + footer), _BACKGROUND)
-    for label, name in enumerate(shown):
+    footer = _NAME_HEIGHT if len(drawn_names) < len(names) else 0
+    canvas = Image.new("RGB", (blocks * (width + _BLOCK_GAP) - _BLOCK_GAP, rows * height + footer), _BACKGROUND)
+    for label, name in enumerate(drawn_names):
         left = label // rows * (width + _BLOCK_GAP)
         top = label % rows * height
-        _write(sheet, legible(name) or f"class {label}", left, top, width)
+        _draw_text(canvas, drawable_name(name) or f"class {label}", left, top, width)
         images = take(label, count)
         if images is None:
-            _write(sheet, f"({absent})", left, top + _NAME_HEIGHT, width)
+            _draw_text(canvas, f"({absent})", left, top + _NAME_HEIGHT, width)
         else:
-            sheet.paste(Image.fromarray(grid(images, count)), (left, top + _NAME_HEIGHT))
+            canvas.paste(Image.fromarray(grid(images, count)), (left, top + _NAME_HEIGHT))
     if footer:
-        _write(sheet, f"and {len(names) - len(shown):,} more classes", 0, rows * height, sheet.width)
-    return np.asarray(sheet)
+        _draw_text(canvas, f"and {len(names) - len(drawn_names):,} more classes", 0, rows * height, canvas.width)
+    return np.asarray(canvas)
 
 
-def legible(name: str) -> str:
+def drawable_name(name: str) -> str:
     """The name on one line, without accents if the font lacks them; "" if the font cannot show it."""
     name = " ".join(name.split())
-    plain = "".join(each for each in unicodedata.normalize("NFKD", name) if not unicodedata.combining(each))
-    return next((text for text in (name, plain) if all(map(_has_glyph, text))), "")
+    unaccented = "".join(each for each in unicodedata.normalize("NFKD", name) if not unicodedata.combining(each))
+    return next((text for text in (name, unaccented) if all(map(_has_glyph, text))), "")
 
 
-def _write(sheet: Image.Image, text: str, left: int, top: int, width: int) -> None:
+def _draw_text(canvas: Image.Image, text: str, left: int, top: int, width: int) -> None:
     """Draw a line of text. Long text is shortened in the middle, because similar names often differ at their end."""
-    fitting = text
-    kept = min(len(text), width)
-    while kept > 2 and _font().getlength(fitting) > width - 2 * _MARGIN:
-        kept -= 1
-        fitting = f"{text[: kept - kept // 2]}...{text[-(kept // 2) :]}"
-    ImageDraw.Draw(sheet).text((left + _MARGIN, top), fitting, _TEXT_COLOUR, _font())
+    shortened = text
+    length = min(len(text), width)
+    while length > 2 and _font().getlength(shortened) > width - 2 * _MARGIN:
+        length -= 1
+        shortened = f"{text[: length - length // 2]}...{text[-(length // 2) :]}"
+    ImageDraw.Draw(canvas).text((left + _MARGIN, top), shortened, _TEXT_COLOUR, _font())
 
 
 @functools.cache

@@ -35,24 +35,24 @@ _LIKE_TRAIN = re.compile(r"tr|.*train(ing)?")
 _LIKE_TEST = re.compile(r"ts|.*(test(ing)?|valid(ation)?)")
 
 
-def portable(names: Sequence[str]) -> list[str]:
+def safe_folder_names(names: Sequence[str]) -> list[str]:
     """Return a folder name for each class; the names are unique even if case is ignored."""
-    cleaned = [_cleaned(name, index) for index, name in enumerate(names)]
+    cleaned = [_sanitise(name, index) for index, name in enumerate(names)]
     words = [word.casefold() for name in cleaned for word in _WORD.findall(name)]
     has_test = any(_LIKE_TEST.fullmatch(word) for word in words)
-    wanted = [_without_split_names(name, has_test) for name in cleaned]
+    folders = [_without_split_names(name, has_test) for name in cleaned]
 
     # A name that needs no change has priority for its folder.
     taken: set[str] = set()
-    for index in sorted(range(len(names)), key=lambda index: wanted[index] != names[index]):
-        while wanted[index].casefold() in taken:
-            is_number = _INTEGER.fullmatch(wanted[index])
-            wanted[index] = f"{'class_' if is_number else ''}{wanted[index]}_{index}"
-        taken.add(wanted[index].casefold())
-    return wanted
+    for index in sorted(range(len(names)), key=lambda index: folders[index] != names[index]):
+        while folders[index].casefold() in taken:
+            is_number = _INTEGER.fullmatch(folders[index])
+            folders[index] = f"{'class_' if is_number else ''}{folders[index]}_{index}"
+        taken.add(folders[index].casefold())
+    return folders
 
 
-def _cleaned(name: str, index: int) -> str:
+def _sanitise(name: str, index: int) -> str:
     """Replace unsafe characters, and make sure that a CSV reader reads the name as text or as the same integer."""
     characters = [
         character if character in _PUNCTUATION or unicodedata.category(character)[0] in "LMN" else "_"

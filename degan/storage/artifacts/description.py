@@ -21,16 +21,16 @@ import degan.settings
 from degan import user_code
 from degan.data import history, preprocessing
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.pixels import WIDE
+from degan.data.pixels import WIDE_KINDS
 from degan.data.preprocessing import Preprocessing
 from degan.errors import DataError, SettingsError, UsageError
 from degan.models.custom import trial_samples
 from degan.models.endings import without_corrections
-from degan.models.evaluating import unchanged, where_built
+from degan.models.evaluating import on_original_device, preserve_state
 from degan.settings import Experiment
 from degan.settings.schema.data import Own
 from degan.settings.schema.models import AnyOwn, MatrixFactorisation
-from degan.settings.security import STORED_STUDY
+from degan.settings.security import LEGACY_STUDY_PREFIX
 from degan.storage.runs import model_names, named_classes, sites
 from degan.storage.runs.folder import DATA, SHARDS
 from degan.storage.runs.lines import read_object
@@ -49,8 +49,8 @@ _TRIAL_SAMPLES = 5
 
 Kind = Literal["classifier", "generator", "recommender", "model"]
 # A classifier's output type. `sigmoids` is the sigmoid of each logit; `values` means that the type is unknown.
-Outputs = Literal["logits", "probabilities", "sigmoids", "values"]
-Side = Annotated[int, msgspec.Meta(ge=0, le=2**31)]
+OutputType = Literal["logits", "probabilities", "sigmoids", "values"]
+Dimension = Annotated[int, msgspec.Meta(ge=0, le=2**31)]
 
 
 class Input(msgspec.Struct, frozen=True):
@@ -63,7 +63,7 @@ class Input(msgspec.Struct, frozen=True):
 
     name: str
     dtype: str
-    shape: tuple[Side, ...]
+    shape: tuple[Dimension, ...]
     of_batch: Annotated[int, msgspec.Meta(ge=0)] | None = 0
 
 
@@ -107,9 +107,9 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     kind: Kind
     classes: Annotated[int, msgspec.Meta(ge=0, le=10**7)]
     class_names: tuple[str, ...]
-    sample_shape: tuple[Side, ...]
+    sample_shape: tuple[Dimension, ...]
     inputs: tuple[Input, ...] = ()
-    outputs: Outputs = "values"
+    outputs: OutputType = "values"
     preprocessing: Preprocessing
     scaling: str = ""
     training: TrainingOrigin
@@ -136,7 +136,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
         return degan.settings.build({"name": "model", **self.settings}, is_start=False)
 
 
-def of_checkpoint(
+def from_checkpoint(
     settings: Experiment,
     home: Path,
     training: TrainingOrigin,
@@ -146,13 +146,13 @@ def of_checkpoint(
 ) -> Description:
     """Describe a model in the worker's folder `home`. A damaged record is ignored."""
     try:
-        record = history.of_home(home)
+        record = history.load_for_worker(home)
     except DataError:
         record = None
     summary = _summary(home)
     study = settings.security.study
     is_organiser = sites.read(home.parent) is not None
-    is_current = is_organiser and study is not None and not study.startswith(STORED_STUDY)
+    is_current = is_organiser and study is not None and not study.startswith(LEGACY_STUDY_PREFIX)
 
     kind: Kind = "classifier" if has_classes(settings, sample_shape) else "model"
     if settings.classifier is None or isinstance(settings.classifier, MatrixFactorisation):
@@ -171,12 +171,12 @@ def of_checkpoint(
         unseen=_unseen(settings, home.parent, trainers, class_names) if may_lack_classes else (),
         untrained=settings.keep_local if is_organiser else (),
     )
-    steps = preprocessing.of_run(settings.data, sample_shape, record, summary, is_current)
+    steps = preprocessing.derive_for_run(settings.data, sample_shape, record, summary, is_current)
     if settings.has_epsilon:
         # The site's pixel formats are not public. Without `data.window` it can only have trained on 8-bit images.
         steps = msgspec.structs.replace(steps, ranges={preprocessing.EIGHT_BITS: (0.0, 255.0)})
         steps = steps.with_window(settings.data.window) if settings.data.window else steps
-    elif summary and not (settings.deals_samples or settings.data.window):
+    elif summary and not (settings.splits_one_dataset or settings.data.window):
         others = [home.parent / f"w{worker}" for worker in trainers if worker != training.worker]
         steps = msgspec.structs.replace(steps, by_site=_scaled_by_site(settings, summary, others))
     return Description(
@@ -192,22 +192,22 @@ def of_checkpoint(
     )
 
 
-def _summary(home: Path) -> DatasetSummary | None:
+def _summary(worker_dir: Path) -> DatasetSummary | None:
     try:
-        return msgspec.convert(read_object(home / DATA), DatasetSummary)
+        return msgspec.convert(read_object(worker_dir / DATA), DatasetSummary)
     except msgspec.ValidationError:
         return None
 
 
 def _scaled_by_site(settings: Experiment, own: DatasetSummary, others: Sequence[Path]) -> tuple[str, ...]:
     """The kinds of values for which another site, given by its folder, has or may have another range."""
-    summaries = [_summary(home) for home in others] if own.scales else []
+    summaries = [_summary(worker_dir) for worker_dir in others] if own.scales else []
     # Without declared data, workers compare their ranges when they meet, unless noise protects them.
     may_differ = not all(summaries) and (settings.data.is_declared or settings.mode.traits.has_noise)
     return tuple(
         kind
         for kind, scale in own.scales.items()
-        if (may_differ and kind in WIDE) or any(one.scales.get(kind, scale) != scale for one in summaries if one)
+        if (may_differ and kind in WIDE_KINDS) or any(one.scales.get(kind, scale) != scale for one in summaries if one)
     )
 
 
@@ -216,7 +216,7 @@ def _unseen(settings: Experiment, run: Path, workers: Sequence[int], names: Sequ
     shards = read_object(run / SHARDS).get("counts")
     labels = set(range(len(names)))
     for worker in workers:
-        if settings.deals_samples:
+        if settings.splits_one_dataset:
             counts = shards[worker] if isinstance(shards, list) and worker < len(shards) else None
         else:
             counts = summary.train if (summary := _summary(run / f"w{worker}")) else None
@@ -227,7 +227,7 @@ def _unseen(settings: Experiment, run: Path, workers: Sequence[int], names: Sequ
     for worker in workers if labels else ():
         # The weights have learnt from samples that were deleted before a resume.
         with contextlib.suppress(DataError):
-            if record := history.of_home(run / f"w{worker}"):
+            if record := history.load_for_worker(run / f"w{worker}"):
                 labels -= {entry.label for entry in record.removed if not entry.is_test}
     return tuple(str(names[label]) for label in sorted(labels))
 
@@ -248,22 +248,22 @@ def _network_settings(settings: Experiment) -> dict[str, Any]:
     return blocks
 
 
-def of_metadata(metadata: Mapping[str, str], file: Path) -> Description:
+def from_metadata(metadata: Mapping[str, str], file: Path) -> Description:
     """The inverse of `Description.as_metadata`. Raises UsageError if the description is missing or damaged."""
     if KEY not in metadata:
-        raise foreign(file)
+        raise no_description_error(file)
     try:
-        plain = msgspec.json.decode(metadata[KEY], type=dict[str, Any])
-        if plain.get("format") != FORMAT:
+        fields = msgspec.json.decode(metadata[KEY], type=dict[str, Any])
+        if fields.get("format") != FORMAT:
             raise UsageError(f"{file} has a description of another version of degan; upgrade, or export it again")
-        described = msgspec.convert(plain, Description)
-        described.experiment()
-        return described
+        description = msgspec.convert(fields, Description)
+        description.experiment()
+        return description
     except (msgspec.MsgspecError, RecursionError, SettingsError) as error:
         raise UsageError(f"{file} has a damaged description ({error}); export it again") from None
 
 
-def foreign(file: Path) -> UsageError:
+def no_description_error(file: Path) -> UsageError:
     """The error for a file without a description."""
     return UsageError(
         f"{file} does not describe its model: it comes from a checkpoint, an earlier degan or another program; "
@@ -274,53 +274,55 @@ def foreign(file: Path) -> UsageError:
 # --- a classifier's outputs -------------------------------------------------------------------------
 
 
-def probabilities_of(outputs: torch.Tensor, meaning: Outputs) -> torch.Tensor:
+def to_probabilities(outputs: torch.Tensor, output_type: OutputType) -> torch.Tensor:
     """Convert outputs to probabilities, float64 (batch, classes); each row sums to 1."""
     outputs = outputs.double()
-    if meaning == "probabilities":
+    if output_type == "probabilities":
         return outputs
-    return (outputs.logit(torch.finfo(torch.float32).eps ** 2) if meaning == "sigmoids" else outputs).softmax(dim=1)
+    return (outputs.logit(torch.finfo(torch.float32).eps ** 2) if output_type == "sigmoids" else outputs).softmax(dim=1)
 
 
-def with_outputs(described: Description, network: nn.Module, is_corrected: bool) -> Description:
+def with_output_type(description: Description, network: nn.Module, is_corrected: bool) -> Description:
     """Infer a custom classifier's output type from a forward pass, and return the updated description.
 
     Args:
         network: the network as trained, with the corrections of `degan.models.endings`.
         is_corrected: whether to describe the outputs with or without these corrections.
     """
-    if described.kind != "classifier" or not isinstance(described.experiment().classifier, AnyOwn):
-        return described
+    if description.kind != "classifier" or not isinstance(description.experiment().classifier, AnyOwn):
+        return description
 
     def outputs_of(samples: torch.Tensor) -> torch.Tensor:
-        with where_built(network) as device, torch.no_grad(), seeded(0, device), unchanged(network):
+        with on_original_device(network) as device, torch.no_grad(), seeded(0, device), preserve_state(network):
             return torch.as_tensor(user_code.call("classifier", network, samples.to(device))).cpu()
 
-    samples = trial_samples(network, _TRIAL_SAMPLES, described.sample_shape, torch.Generator().manual_seed(0))
+    samples = trial_samples(network, _TRIAL_SAMPLES, description.sample_shape, torch.Generator().manual_seed(0))
     with contextlib.suppress(UsageError):
         if outputs_of(samples).isfinite().all():
-            return msgspec.structs.replace(described, outputs=_meaning(outputs_of, samples, network, is_corrected))
+            return msgspec.structs.replace(
+                description, outputs=_infer_output_type(outputs_of, samples, network, is_corrected)
+            )
     # The network may reject random inputs, so fall back to zeros, which it accepted when it was built.
     zeros = torch.zeros_like(samples[:2])
-    return msgspec.structs.replace(described, outputs=_meaning(outputs_of, zeros, network, is_corrected))
+    return msgspec.structs.replace(description, outputs=_infer_output_type(outputs_of, zeros, network, is_corrected))
 
 
-def _meaning(
+def _infer_output_type(
     outputs_of: Callable[[torch.Tensor], torch.Tensor], samples: torch.Tensor, network: nn.Module, is_corrected: bool
-) -> Outputs:
+) -> OutputType:
     outputs = outputs_of(samples)
     is_normalised = bool((outputs >= 0).all() and ((outputs.sum(dim=1) - 1).abs() < 1e-4).all())
-    meaning: Outputs = "probabilities" if is_normalised else "logits"
+    output_type: OutputType = "probabilities" if is_normalised else "logits"
     if is_corrected:
-        return meaning
+        return output_type
     with without_corrections(network):
         uncorrected = outputs_of(samples)
     if uncorrected.equal(outputs):
-        return meaning
+        return output_type
 
-    expected = probabilities_of(outputs, meaning)
-    candidates: list[Outputs] = ["probabilities", "sigmoids", "logits"]
-    errors = {one: float((probabilities_of(uncorrected, one) - expected).abs().max()) for one in candidates}
+    expected = to_probabilities(outputs, output_type)
+    candidates: list[OutputType] = ["probabilities", "sigmoids", "logits"]
+    errors = {one: float((to_probabilities(uncorrected, one) - expected).abs().max()) for one in candidates}
     best = min(errors, key=errors.__getitem__)
     # Sigmoids that have been rounded to 1 no longer determine their logits.
     return best if errors[best] < 1e-3 else "values"

@@ -25,20 +25,22 @@ from torch import nn
 
 from degan.errors import UsageError
 from degan.storage.artifacts import model_file
-from degan.storage.artifacts.as_called import AsCalled
+from degan.storage.artifacts.as_called import TracedCall
 from degan.utils.atomic import write_atomically
 
 # The tolerance for rounding errors when outputs are compared.
-LARGEST = 1e-5
+TOLERANCE = 1e-5
 
 # The arguments of a network, by the names that they have in the file.
 Inputs = dict[str, torch.Tensor]
 Metadata = Mapping[str, str]
-NONE: Metadata = MappingProxyType({})
+NO_METADATA: Metadata = MappingProxyType({})
 
 
 @torch.no_grad()
-def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = False, metadata: Metadata = NONE) -> float:
+def write(
+    network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = False, metadata: Metadata = NO_METADATA
+) -> float:
     """Write a network in the format of `out`'s suffix; returns the largest difference of the outputs on `inputs`.
 
     Args:
@@ -50,12 +52,12 @@ def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = Fal
     """
     expected = network(*inputs.values())
     difference = 0.0
-    largest = LARGEST * (max(1.0, float(expected.abs().max())) if is_relative else 1.0)
+    tolerance = TOLERANCE * (max(1.0, float(expected.abs().max())) if is_relative else 1.0)
 
     def write_and_compare(file: Path) -> None:
         nonlocal difference
-        difference = float((_written(network, inputs, file, out, metadata) - expected).abs().max())
-        if not difference <= largest:
+        difference = float((_write_and_run(network, inputs, file, out, metadata) - expected).abs().max())
+        if not difference <= tolerance:
             raise UsageError(
                 f"{out} would differ from the network's outputs, by up to {difference:.2g}; try another format"
             )
@@ -65,7 +67,7 @@ def write(network: nn.Module, inputs: Inputs, out: Path, is_relative: bool = Fal
     return difference
 
 
-def write_tensors(network: nn.Module, out: Path, metadata: Metadata = NONE) -> None:
+def write_tensors(network: nn.Module, out: Path, metadata: Metadata = NO_METADATA) -> None:
     """Write the tensors of a network whose inputs are unknown, as safetensors. Raises OSError."""
     out.parent.mkdir(parents=True, exist_ok=True)
     write_atomically(out, _as_bytes(network, metadata))
@@ -78,9 +80,9 @@ def _as_bytes(network: nn.Module, metadata: Metadata) -> bytes:
     return save(tensors, {"format": "pt", **metadata} if metadata else None)
 
 
-def _written(network: nn.Module, inputs: Inputs, file: Path, out: Path, metadata: Metadata) -> torch.Tensor:
+def _write_and_run(network: nn.Module, inputs: Inputs, file: Path, out: Path, metadata: Metadata) -> torch.Tensor:
     """Write the network to `file` in the format of `out`, and return the file's outputs. Raises UsageError, OSError."""
-    writer = {".onnx": _onnx, ".pt": _torchscript, ".safetensors": _tensors}[out.suffix]
+    writer = {".onnx": _write_onnx, ".pt": _write_torchscript, ".safetensors": _write_safetensors}[out.suffix]
     try:
         # The tracers emit deprecation warnings, on which the user cannot act.
         with warnings.catch_warnings():
@@ -93,11 +95,11 @@ def _written(network: nn.Module, inputs: Inputs, file: Path, out: Path, metadata
         reason = f"{type(error).__name__}: {first_line}"
         if out.suffix == ".pt" and sys.version_info >= (3, 14):
             reason = "PyTorch does not support TorchScript on Python 3.14 and later"
-        instead = out.with_suffix(".safetensors" if out.suffix == ".onnx" else ".onnx")
-        raise UsageError(f"cannot write this network as {out.suffix} ({reason}); use --out {instead}") from None
+        alternative = out.with_suffix(".safetensors" if out.suffix == ".onnx" else ".onnx")
+        raise UsageError(f"cannot write this network as {out.suffix} ({reason}); use --out {alternative}") from None
 
 
-def _onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
+def _write_onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
     try:
         import onnxruntime
         import onnxscript  # noqa: F401
@@ -113,14 +115,14 @@ def _onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) ->
         )
 
     shapes = tuple({0: torch.export.Dim.DYNAMIC} if tensor.dim() else {} for tensor in inputs.values())
-    takes_any = any(one.kind is one.VAR_POSITIONAL for one in inspect.signature(network.forward).parameters.values())
+    has_varargs = any(one.kind is one.VAR_POSITIONAL for one in inspect.signature(network.forward).parameters.values())
     program = torch.onnx.export(
         network,
         tuple(inputs.values()),
         input_names=list(inputs),
         output_names=["outputs"],
         dynamo=True,
-        dynamic_shapes=(shapes,) if takes_any else shapes,
+        dynamic_shapes=(shapes,) if has_varargs else shapes,
         verbose=False,
     )
     assert program is not None, "the exporter of dynamo returns its program"
@@ -130,11 +132,11 @@ def _onnx(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) ->
     return torch.as_tensor(session.run(None, {name: tensor.numpy() for name, tensor in inputs.items()})[0])
 
 
-def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
+def _write_torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
     traced = torch.jit.trace(network, tuple(inputs.values()))
     # Use the custom model's tensor names, without the wrapper's prefix.
-    tensors = (network.network if isinstance(network, AsCalled) else network).state_dict()
-    index = model_file.index_of(tensors)
+    tensors = (network.network if isinstance(network, TracedCall) else network).state_dict()
+    index = model_file.tensor_index(tensors)
     extras: dict[str, str | bytes] = {**metadata, model_file.TENSORS: json.dumps(index)}
 
     def saved() -> io.BytesIO:
@@ -145,7 +147,7 @@ def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metad
 
     content = saved()
     with zipfile.ZipFile(content) as archive:
-        present = model_file.entries_of(archive)
+        present = model_file.entries_by_digest(archive)
     # A view, or a tensor that the trace does not use, has no separate entry in the archive.
     missing = {digest: name for name, (digest, _, _) in index.items() if digest not in present}
     extras |= {f"tensor-{digest}": model_file.bytes_of(tensors[name]) for digest, name in missing.items()}
@@ -153,7 +155,7 @@ def _torchscript(network: nn.Module, inputs: Inputs, file: Path, metadata: Metad
     return torch.as_tensor(traced(*inputs.values()))
 
 
-def _tensors(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
+def _write_safetensors(network: nn.Module, inputs: Inputs, file: Path, metadata: Metadata) -> torch.Tensor:
     file.write_bytes(_as_bytes(network, metadata))
     reloaded = copy.deepcopy(network)
     reloaded.load_state_dict(load(file.read_bytes()))

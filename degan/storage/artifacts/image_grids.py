@@ -12,9 +12,9 @@ from torch.nn import functional as F
 
 from degan.utils.atomic import write_atomically
 
-TILE_PIXELS = 56  # small images are magnified to at least this; a 28 x 28 digit becomes 56 x 56
-LARGEST_TILE = 128  # larger images are shrunk so that the grid fits in a report
-GAP = 96  # the grey level between tiles
+MIN_TILE_PIXELS = 56  # small images are magnified to at least this; a 28 x 28 digit becomes 56 x 56
+MAX_TILE_PIXELS = 128  # larger images are shrunk so that the grid fits in a report
+GAP_GREY = 96  # the grey level between tiles
 PLOT_PIXELS = 512
 PLOT_LIMIT = 1.25  # half the side of a scatter plot, in the units of the points
 _POINT_COLOUR = np.array([24, 90, 188], dtype=np.float32)
@@ -33,7 +33,7 @@ def to_uint8(samples: torch.Tensor | np.ndarray) -> np.ndarray:
     Raises:
         ValueError: `samples` does not have four axes.
     """
-    values = _numpy(samples)
+    values = _to_numpy(samples)
     if values.ndim != 4:
         raise ValueError(f"to_uint8: expected images (n, channels, height, width), got shape {values.shape}")
     scaled = np.nan_to_num((values + 1) * 127.5, nan=0.0, posinf=255.0, neginf=0.0)
@@ -62,12 +62,12 @@ def grid(samples: torch.Tensor | np.ndarray, columns: int) -> np.ndarray:
     Raises:
         ValueError: another shape, no samples, or `columns` below 1.
     """
-    values = _numpy(samples)
+    values = _to_numpy(samples)
     if not is_drawable(values.shape[1:]) or len(values) == 0:
         raise ValueError(f"grid: expected images (n, 1 or 3, height, width) or points (n, 2), got {values.shape}")
     if columns < 1:
         raise ValueError(f"grid: columns must be at least 1, got {columns}")
-    return tiles(to_uint8(_shrunk(values)), columns) if values.ndim == 4 else _scatter(values)
+    return tile_images(to_uint8(_downsample(values)), columns) if values.ndim == 4 else _scatter(values)
 
 
 def save_png(path: str | Path, array: np.ndarray) -> None:
@@ -83,16 +83,16 @@ def save_png(path: str | Path, array: np.ndarray) -> None:
     write_atomically(Path(path), lambda temporary: Image.fromarray(array).save(temporary, format="PNG"))
 
 
-def _numpy(samples: torch.Tensor | np.ndarray) -> np.ndarray:
+def _to_numpy(samples: torch.Tensor | np.ndarray) -> np.ndarray:
     if isinstance(samples, torch.Tensor):
         samples = samples.detach().to("cpu", torch.float32).numpy()
     return np.asarray(samples, dtype=np.float32)
 
 
-def _shrunk(images: np.ndarray) -> np.ndarray:
-    """Downsample images (n, channels, height, width) by area averaging until no side exceeds `LARGEST_TILE`."""
+def _downsample(images: np.ndarray) -> np.ndarray:
+    """Downsample images (n, channels, height, width) by area averaging until no side exceeds `MAX_TILE_PIXELS`."""
     height, width = images.shape[2:]
-    factor = max(height, width) / LARGEST_TILE
+    factor = max(height, width) / MAX_TILE_PIXELS
     if factor <= 1:
         return images
     size = [max(1, round(side / factor)) for side in (height, width)]
@@ -101,10 +101,10 @@ def _shrunk(images: np.ndarray) -> np.ndarray:
 
 def magnification(height: int, width: int) -> int:
     """The integer factor by which an image of this size is magnified in a grid."""
-    return max(1, -(-TILE_PIXELS // max(height, width)))
+    return max(1, -(-MIN_TILE_PIXELS // max(height, width)))
 
 
-def tiles(images: np.ndarray, columns: int) -> np.ndarray:
+def tile_images(images: np.ndarray, columns: int) -> np.ndarray:
     """Arrange uint8 images (n, height, width, channels) in a grid; see `grid`."""
     factor = magnification(*images.shape[1:3])
     count = len(images)
@@ -112,36 +112,36 @@ def tiles(images: np.ndarray, columns: int) -> np.ndarray:
     width = images.shape[2] * factor
     columns = min(columns, count)
     rows = -(-count // columns)
-    sheet = np.full((rows * (height + 1) - 1, columns * (width + 1) - 1, 3), GAP, dtype=np.uint8)
+    canvas = np.full((rows * (height + 1) - 1, columns * (width + 1) - 1, 3), GAP_GREY, dtype=np.uint8)
     for index, image in enumerate(images):
         top = index // columns * (height + 1)
         left = index % columns * (width + 1)
         # A single channel is broadcast to three.
-        sheet[top : top + height, left : left + width] = image.repeat(factor, axis=0).repeat(factor, axis=1)
-    return sheet
+        canvas[top : top + height, left : left + width] = image.repeat(factor, axis=0).repeat(factor, axis=1)
+    return canvas
 
 
 def _scatter(points: np.ndarray) -> np.ndarray:
     points = points[np.isfinite(points).all(axis=1)]
-    stray = (np.abs(points) > PLOT_LIMIT).any(axis=1)
-    sheet = np.full((PLOT_PIXELS, PLOT_PIXELS, 3), 255.0, dtype=np.float32)
+    is_outlier = (np.abs(points) > PLOT_LIMIT).any(axis=1)
+    canvas = np.full((PLOT_PIXELS, PLOT_PIXELS, 3), 255.0, dtype=np.float32)
     for value in (-1.0, 0.0, 1.0):  # the unit square and the axes
-        line = _pixel(np.array(value, np.float32))
-        sheet[line, :] = sheet[:, PLOT_PIXELS - 1 - line] = 215.0 if value else 235.0
-    for chosen, colour in ((~stray, _POINT_COLOUR), (stray, _OUTLIER_COLOUR)):
+        line = _to_pixel(np.array(value, np.float32))
+        canvas[line, :] = canvas[:, PLOT_PIXELS - 1 - line] = 215.0 if value else 235.0
+    for chosen, colour in ((~is_outlier, _POINT_COLOUR), (is_outlier, _OUTLIER_COLOUR)):
         # Each point is a small disc with 50% opacity, so that dense regions are darker.
-        clear = np.ones((PLOT_PIXELS, PLOT_PIXELS), dtype=np.float32)
-        x = _pixel(points[chosen, 0])
-        y = PLOT_PIXELS - 1 - _pixel(points[chosen, 1])
-        for across in range(-2, 3):
-            for down in range(-2, 3):
-                if across * across + down * down <= 5:
-                    at = (y + down).clip(0, PLOT_PIXELS - 1), (x + across).clip(0, PLOT_PIXELS - 1)
-                    np.multiply.at(clear, at, 0.5)
-        sheet = sheet * clear[..., None] + colour * (1 - clear[..., None])
-    return np.rint(sheet).astype(np.uint8)
+        transparency = np.ones((PLOT_PIXELS, PLOT_PIXELS), dtype=np.float32)
+        x = _to_pixel(points[chosen, 0])
+        y = PLOT_PIXELS - 1 - _to_pixel(points[chosen, 1])
+        for dx in range(-2, 3):
+            for dy in range(-2, 3):
+                if dx * dx + dy * dy <= 5:
+                    at = (y + dy).clip(0, PLOT_PIXELS - 1), (x + dx).clip(0, PLOT_PIXELS - 1)
+                    np.multiply.at(transparency, at, 0.5)
+        canvas = canvas * transparency[..., None] + colour * (1 - transparency[..., None])
+    return np.rint(canvas).astype(np.uint8)
 
 
-def _pixel(values: np.ndarray) -> np.ndarray:
+def _to_pixel(values: np.ndarray) -> np.ndarray:
     clipped = np.clip(values, -PLOT_LIMIT, PLOT_LIMIT)
     return np.asarray(np.rint((clipped / PLOT_LIMIT + 1) / 2 * (PLOT_PIXELS - 1)), dtype=np.int64)

@@ -17,7 +17,7 @@ from degan import user_code
 from degan.training.names import CLASSIFIER, CUSTOM_STATE, is_moment
 from degan.training.protocol import Counters, Learner, State
 
-RANDOM, CUSTOM = "random.", "custom."
+RANDOM_PREFIX, CUSTOM_PREFIX = "random.", "custom."
 
 
 def frozen_tensors(learner: Learner) -> State:
@@ -32,16 +32,16 @@ def model_tensors(learner: Learner, frozen: State | None = None) -> State:
 
 def optimiser_tensors(learner: Learner) -> State:
     """Adam's moments as vectors, and the states of the random generators."""
-    moments, _ = learner.state(_moments(learner))
+    moments, _ = learner.state(_moment_names(learner))
     custom = learner.custom_optimiser
-    state = {f"{CUSTOM}{name}": tensor for name, tensor in (custom.saved() if custom else {}).items()}
-    random = {f"{RANDOM}{name}": tensor for name, tensor in learner.random_state().items()}
+    state = {f"{CUSTOM_PREFIX}{name}": tensor for name, tensor in (custom.saved() if custom else {}).items()}
+    random = {f"{RANDOM_PREFIX}{name}": tensor for name, tensor in learner.random_state().items()}
     return (
         {name: torch.from_numpy(vector) for name, vector in moments.items()} | learner.local_state()[0] | random | state
     )
 
 
-def _moments(learner: Learner) -> list[str]:
+def _moment_names(learner: Learner) -> list[str]:
     return [name for name in learner.sizes if is_moment(name) and not name.endswith(CUSTOM_STATE)]
 
 
@@ -58,29 +58,29 @@ def load(learner: Learner, model: State, optimiser: State, counted: Counters) ->
         KeyError: a counter or a random generator is missing.
     """
     for network, module in learner.modules.items():
-        load_tensors(module, below(f"{network}.", model))
+        load_tensors(module, strip_prefix(f"{network}.", model))
     custom = learner.custom_optimiser
-    state = below(CUSTOM, optimiser)
+    state = strip_prefix(CUSTOM_PREFIX, optimiser)
     if state and not custom:
         raise ValueError("it was trained with your function optimiser, which the code now lacks; restore it")
     if custom and state:
         custom.restore(state)
     elif custom:
         # Earlier versions ignored the user's optimiser.
-        name = "configure_optimizers" if user_code.optional("optimiser") is None else "function optimiser"
+        name = "configure_optimizers" if user_code.optional_part("optimiser") is None else "function optimiser"
         user_code.warn(f"the checkpoint was trained without your {name}; its optimiser begins again")
         custom.taken = int(counted[CLASSIFIER])
     moments = {}
-    for name in _moments(learner):
+    for name in _moment_names(learner):
         if name not in optimiser or optimiser[name].numel() != learner.sizes[name]:
             raise ValueError(f"the state has no {name} of {learner.sizes[name]} values")
         moments[name] = optimiser[name].numpy()
     learner.load(moments, {name: int(counted[name]) for name in learner.state()[1]})
     learner.load_local_state(optimiser, counted)
-    learner.load_random_state(below(RANDOM, optimiser))
+    learner.load_random_state(strip_prefix(RANDOM_PREFIX, optimiser))
 
 
-def below(prefix: str, tensors: State) -> State:
+def strip_prefix(prefix: str, tensors: State) -> State:
     """Select the tensors whose names begin with `prefix`, and strip the prefix."""
     return {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
 

@@ -32,13 +32,13 @@ from degan.models.input_forms import latent_of
 from degan.research.cellular.coevolution.mixture import counts
 from degan.settings import Experiment
 from degan.settings.yaml_text import dump
-from degan.storage.artifacts.rebuilding import generated, rebuilt, settings_of
+from degan.storage.artifacts.rebuilding import load_settings, rebuild, run_generator
 from degan.utils import text_files
 from degan.utils.atomic import write_atomically
 
 FILE, FOLDER, BEST = "mixture.yaml", "mixture", "best.yaml"
-WHEN = "a run with mode.name: cellular writes it at its sync points, and other modes need no --mixture"
-_BATCH = 256
+NO_MIXTURE_HINT = "a run with mode.name: cellular writes it at its sync points, and other modes need no --mixture"
+_BATCH_SIZE = 256
 
 
 class MixtureMember(NamedTuple):
@@ -94,16 +94,16 @@ def write(folder: Path, members: Sequence[MixtureMember], sample_shape: Sequence
         OSError: a full disk; the earlier mixture stays.
     """
     (folder / FOLDER).mkdir(parents=True, exist_ok=True)
-    listed = []
+    entries = []
     for member in members:
         name = f"{FOLDER}/{member.cell}-{member.place}-{member.generation}.safetensors"
         # Overwrite an existing file too: a resumed run may have trained another network by then.
         write_atomically(folder / name, save({key: tensor.contiguous() for key, tensor in member.tensors.items()}))
-        listed.append(_MemberEntry(name, member.weight, member.cell, member.place, member.generation))
-    content = {**more, "sample_shape": list(sample_shape), "members": list(map(msgspec.structs.asdict, listed))}
+        entries.append(_MemberEntry(name, member.weight, member.cell, member.place, member.generation))
+    content = {**more, "sample_shape": list(sample_shape), "members": list(map(msgspec.structs.asdict, entries))}
     write_atomically(folder / FILE, dump(content))
 
-    referenced = {folder / entry.file for entry in listed}
+    referenced = {folder / entry.file for entry in entries}
     for path in set((folder / FOLDER).glob("[0-9]*.safetensors")) - referenced:
         path.unlink(missing_ok=True)
 
@@ -137,18 +137,18 @@ class Mixture:
         Raises:
             UsageError: there is no mixture, or it cannot be read.
         """
-        settings = settings_of(run)
+        settings = load_settings(run)
         is_ensemble = cell is None and (run / FILE).is_file()
         folder = run if is_ensemble else run / f"w{best_cell(run) if cell is None else cell}"
         if settings.model is None or not (folder / FILE).is_file():
-            raise UsageError(f"{folder} has no mixture yet; {WHEN}")
+            raise UsageError(f"{folder} has no mixture yet; {NO_MIXTURE_HINT}")
 
         listing = _read(folder / FILE, _MixtureFile)
         files = [folder / member.file for member in listing.members]
         if not files or not all(file.resolve().is_relative_to(folder.resolve()) for file in files):
-            raise _no_mixture(folder / FILE)
+            raise _invalid_mixture_error(folder / FILE)
         try:
-            networks = [_network(settings, listing.sample_shape, file) for file in files]
+            networks = [_load_generator(settings, listing.sample_shape, file) for file in files]
         except UsageError:
             if _read(folder / FILE, _MixtureFile).members == listing.members:
                 raise
@@ -169,24 +169,24 @@ class Mixture:
         assert self.settings.model is not None, "`load` has seen that the run has a generator"
         latent = latent_of(self.networks[0], self.settings.model.latent)
         for network, count in zip(self.networks, counts(self.weights, total), strict=True):
-            for start in range(0, count, _BATCH):
-                yield network, torch.randn(min(_BATCH, count - start), latent, generator=random)
+            for start in range(0, count, _BATCH_SIZE):
+                yield network, torch.randn(min(_BATCH_SIZE, count - start), latent, generator=random)
 
     @torch.no_grad()
     def batches(self, total: int, random: torch.Generator) -> Iterator[torch.Tensor]:
         """Yield `total` samples in batches, float32 (batch, *sample_shape) in [-1, 1], cycling through the classes."""
         for network, latents in self.passes(total, random):
-            yield generated(network, latents)
+            yield run_generator(network, latents)
 
     def measure(self, evaluator: Any, random: torch.Generator) -> Any:
         """Evaluate the mixture on as many samples as the evaluator requests."""
-        coming = self.batches(evaluator.count, random)
+        batches = self.batches(evaluator.count, random)
         waiting = torch.empty(0, *self.sample_shape)
 
         def sample(count: int) -> torch.Tensor:
             nonlocal waiting
             while len(waiting) < count:
-                waiting = torch.cat([waiting, next(coming)])
+                waiting = torch.cat([waiting, next(batches)])
             samples, waiting = waiting[:count], waiting[count:]
             return samples
 
@@ -200,7 +200,7 @@ def write_best(run: Path) -> None:
     write_atomically(run / BEST, dump({"cell": cell, "score": _read(run / path, _MixtureScore).score, "mixture": path}))
 
 
-def of_cells(run: Path) -> list[Mixture]:
+def load_cell_mixtures(run: Path) -> list[Mixture]:
     """Load the cells' mixtures, in order. Raises UsageError if there is none or one is unreadable."""
     return [Mixture.load(run, cell) for cell in sorted(_scores(run))]
 
@@ -223,29 +223,29 @@ def _scores(run: Path) -> dict[int, float]:
             score = _read(path, _MixtureScore).score
             scores[int(path.parent.name[1:])] = score if score is not None and math.isfinite(score) else math.inf
     if not scores:
-        raise UsageError(f"{run} has no mixture yet; {WHEN}")
+        raise UsageError(f"{run} has no mixture yet; {NO_MIXTURE_HINT}")
     return scores
 
 
-def _read(path: Path, wanted: type[_Content]) -> _Content:
-    """Parse the fields of `wanted` from a mixture file. Raises UsageError."""
+def _read(path: Path, schema: type[_Content]) -> _Content:
+    """Parse the fields of `schema` from a mixture file. Raises UsageError."""
     values = degan.settings.parse(text_files.read(path, str(path)), str(path))
     try:
-        return msgspec.convert(values, wanted, strict=False)
+        return msgspec.convert(values, schema, strict=False)
     except msgspec.ValidationError:
-        raise _no_mixture(path) from None
+        raise _invalid_mixture_error(path) from None
 
 
-def _no_mixture(path: Path) -> UsageError:
+def _invalid_mixture_error(path: Path) -> UsageError:
     return UsageError(f"{path} is not a mixture; the run rewrites it at its next sync point")
 
 
-def _network(settings: Experiment, shape: tuple[int, ...], path: Path) -> torch.nn.Module:
+def _load_generator(settings: Experiment, shape: tuple[int, ...], path: Path) -> torch.nn.Module:
     try:
         tensors = load_file(path)
         # `places.weight` has one row per class.
         classes = len(tensors["places.weight"]) if settings.conditional else 1
-        return rebuilt(settings, shape, classes, tensors)
+        return rebuild(settings, shape, classes, tensors)
     except (OSError, SafetensorError, RuntimeError, KeyError, ValueError) as error:
         reason = " ".join(str(error).split())
         raise UsageError(f"{path} is not a generator of this run: {reason}; restore it, or resume the run") from None

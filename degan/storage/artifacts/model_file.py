@@ -17,7 +17,7 @@ import torch
 from safetensors import safe_open
 from torch import nn
 
-from degan.data.names import reason_of
+from degan.data.names import error_line
 from degan.errors import UsageError
 from degan.storage.artifacts import description
 from degan.storage.artifacts.description import Description
@@ -30,29 +30,29 @@ _DTYPES = {str(one).removeprefix("torch."): one for one in vars(torch).values() 
 State = dict[str, torch.Tensor]
 
 
-def is_file(path: Path) -> bool:
+def is_model_file(path: Path) -> bool:
     """Whether a path is meant as a model file, and not as a run folder."""
     return path.is_file() or (path.suffix.lower() in KINDS and not path.is_dir())
 
 
 def is_onnx(path: Path) -> bool:
-    return is_file(path) and path.suffix.lower() == ONNX
+    return is_model_file(path) and path.suffix.lower() == ONNX
 
 
 def read(file: Path) -> tuple[Description, State]:
     """Read an export's description and tensors. Raises UsageError if it is not degan's, damaged, or ONNX."""
-    kind = _kind(file)
-    if kind == ONNX:
+    suffix = _checked_suffix(file)
+    if suffix == ONNX:
         raise UsageError(f"{file}: an ONNX file can only predict; name the run, or export it as .safetensors")
     try:
-        return _read_safetensors(file) if kind == SAFETENSORS else _read_torchscript(file)
+        return _read_safetensors(file) if suffix == SAFETENSORS else _read_torchscript(file)
     except UsageError:
         raise
     except Exception as error:  # The readers raise many exception types.
-        raise _unreadable(file, error) from None
+        raise _unreadable_error(file, error) from None
 
 
-def _kind(file: Path) -> str:
+def _checked_suffix(file: Path) -> str:
     if not file.is_file():
         raise UsageError(f"there is no file {file}; name a run folder, or a file of `python -m launch export`")
     if file.suffix.lower() not in KINDS:
@@ -60,15 +60,15 @@ def _kind(file: Path) -> str:
     return file.suffix.lower()
 
 
-def _unreadable(file: Path, error: Exception) -> UsageError:
+def _unreadable_error(file: Path, error: Exception) -> UsageError:
     if isinstance(error, OSError) and error.strerror:
         return UsageError(f"cannot read {file}: {error.strerror}")
-    return UsageError(f"{file} is damaged, or not a degan model ({reason_of(error)[:120]}); export the run again")
+    return UsageError(f"{file} is damaged, or not a degan model ({error_line(error)[:120]}); export the run again")
 
 
 def _read_safetensors(file: Path) -> tuple[Description, State]:
     with safe_open(file, "pt") as stored:
-        described = description.of_metadata(stored.metadata() or {}, file)
+        described = description.from_metadata(stored.metadata() or {}, file)
         # Clone, so that the tensors stay valid if the file changes.
         return described, {name: stored.get_tensor(name).clone() for name in stored.keys()}  # noqa: SIM118
 
@@ -81,7 +81,7 @@ def bytes_of(tensor: torch.Tensor) -> bytes:
     return tensor.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes()
 
 
-def index_of(tensors: Mapping[str, torch.Tensor]) -> dict[str, tuple[str, str, list[int]]]:
+def tensor_index(tensors: Mapping[str, torch.Tensor]) -> dict[str, tuple[str, str, list[int]]]:
     """The content of `TENSORS`."""
     return {
         name: (hashlib.sha256(bytes_of(one)).hexdigest(), str(one.dtype).removeprefix("torch."), list(one.shape))
@@ -89,7 +89,7 @@ def index_of(tensors: Mapping[str, torch.Tensor]) -> dict[str, tuple[str, str, l
     }
 
 
-def entries_of(archive: zipfile.ZipFile) -> dict[str, str]:
+def entries_by_digest(archive: zipfile.ZipFile) -> dict[str, str]:
     """The names of an archive's entries, by the digest of their content."""
     entries = {}
     for name in archive.namelist():
@@ -105,12 +105,12 @@ def _read_torchscript(file: Path) -> tuple[Description, State]:
     if not zipfile.is_zipfile(file):
         # Raises PermissionError for an unreadable file.
         file.open("rb").close()
-        raise description.foreign(file)
+        raise description.no_description_error(file)
     with zipfile.ZipFile(file) as archive:
         extras = {name.partition("/extra/")[2]: name for name in archive.namelist()}
         texts = {key: archive.read(extras[key]).decode() for key in (description.KEY, TENSORS) if key in extras}
-        described = description.of_metadata(texts, file)
-        entries = entries_of(archive)
+        described = description.from_metadata(texts, file)
+        entries = entries_by_digest(archive)
         tensors = {}
         for name, (digest, dtype, shape) in json.loads(texts[TENSORS]).items():
             if digest not in entries:
@@ -124,7 +124,7 @@ def _read_torchscript(file: Path) -> tuple[Description, State]:
 # --- ONNX -------------------------------------------------------------------------------------------
 
 
-def runtime() -> Any:
+def import_runtime() -> Any:
     """Import ONNX Runtime. Raises UsageError if it is not installed."""
     try:
         import onnxruntime
@@ -145,8 +145,8 @@ class OnnxNetwork(nn.Module):
 
     def __init__(self, file: Path, device: torch.device | None = None) -> None:
         super().__init__()
-        _kind(file)
-        onnxruntime = runtime()
+        _checked_suffix(file)
+        onnxruntime = import_runtime()
         providers: list[Any] = ["CPUExecutionProvider"]
         if device is not None and device.type != "cpu":
             if not self.can_use(device):
@@ -162,34 +162,34 @@ class OnnxNetwork(nn.Module):
             # Loading from bytes stops the graph from referring to other files as external weights.
             self._session = onnxruntime.InferenceSession(file.read_bytes(), options, providers=providers)
         except Exception as error:  # ONNX Runtime has no common exception base class.
-            raise _unreadable(file, error) from None
-        self.described = description.of_metadata(self._session.get_modelmeta().custom_metadata_map, file)
+            raise _unreadable_error(file, error) from None
+        self.described = description.from_metadata(self._session.get_modelmeta().custom_metadata_map, file)
         self._file = file
         self.eval()
 
     @staticmethod
     def can_use(device: torch.device) -> bool:
         """Whether the installed ONNX Runtime supports this accelerator."""
-        return device.type == "cuda" and "CUDAExecutionProvider" in runtime().get_available_providers()
+        return device.type == "cuda" and "CUDAExecutionProvider" in import_runtime().get_available_providers()
 
     def forward(self, *tensors: torch.Tensor) -> torch.Tensor:
         inputs = self.described.inputs
         if len(tensors) != len(inputs):
-            raise UsageError(f"{self._file} takes {', '.join(one.name for one in inputs)}; give each of them")
+            raise UsageError(f"{self._file} takes {', '.join(spec.name for spec in inputs)}; give each of them")
         arrays = {}
-        for one, tensor in zip(inputs, tensors, strict=True):
-            cast = tensor.detach().cpu().to(_DTYPES.get(one.dtype, tensor.dtype))
+        for spec, tensor in zip(inputs, tensors, strict=True):
+            cast = tensor.detach().cpu().to(_DTYPES.get(spec.dtype, tensor.dtype))
             if not cast.is_floating_point() and (cast != tensor.cpu()).any():
                 raise UsageError(
-                    f"{self._file} takes {one.dtype} as {one.name}, which cannot hold these values; convert them"
+                    f"{self._file} takes {spec.dtype} as {spec.name}, which cannot hold these values; convert them"
                 )
-            arrays[one.name] = cast.numpy()
-        used = {one.name for one in self._session.get_inputs()}
+            arrays[spec.name] = cast.numpy()
+        used = {spec.name for spec in self._session.get_inputs()}
         try:
             outputs = self._session.run(None, {name: array for name, array in arrays.items() if name in used})
         except Exception as error:
-            wanted = ", ".join(f"{one.name} of {' x '.join(map(str, ('n', *one.shape)))}" for one in inputs)
+            expected = ", ".join(f"{spec.name} of {' x '.join(map(str, ('n', *spec.shape)))}" for spec in inputs)
             raise UsageError(
-                f"{self._file} takes {wanted}, but failed on the given inputs: {reason_of(error)[:200]}"
+                f"{self._file} takes {expected}, but failed on the given inputs: {error_line(error)[:200]}"
             ) from None
         return torch.as_tensor(outputs[0])

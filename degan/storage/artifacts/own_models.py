@@ -16,12 +16,12 @@ from safetensors import safe_open
 from degan.storage.artifacts.checkpoints import MODEL, Checkpoint, Checkpoints, read_manifest
 from degan.training.protocol import State
 
-Own = Literal["alone", "personal"]
+LocalModelName = Literal["alone", "personal"]
 # Keys in a checkpoint's values: the checksum of the final weights, and the candidate chosen as the personal model.
-OF_JOINT, CHOSEN = "of_joint", "chosen"
+JOINT_DIGEST_KEY, CHOSEN_KEY = "of_joint", "chosen"
 
 
-def save(home: Path, name: Own, step: int, tensors: State, **values: Any) -> None:
+def save(home: Path, name: LocalModelName, step: int, tensors: State, **values: Any) -> None:
     """Save a model and replace any earlier one.
 
     Args:
@@ -36,13 +36,13 @@ def save(home: Path, name: Own, step: int, tensors: State, **values: Any) -> Non
     with safe_open(path / MODEL, "pt") as file:
         names = file.keys()
     tensors = {name: tensors[name].detach().cpu().clone(memory_format=torch.contiguous_format) for name in names}
-    values = {**final["values"], OF_JOINT: final["files"][MODEL], **values}
+    values = {**final["values"], JOINT_DIGEST_KEY: final["files"][MODEL], **values}
     models = Checkpoints(home / name, keep=1, keeps_best=False)
     models.forget_after(step)
     models.save(Checkpoint(step, tensors, {}, values, final["agreed"]))
 
 
-def remove(home: Path, name: Own) -> None:
+def remove(home: Path, name: LocalModelName) -> None:
     shutil.rmtree(home / name, ignore_errors=True)
 
 
@@ -51,4 +51,4 @@ def is_current(home: Path, model: Checkpoint) -> bool:
     checkpoints = Checkpoints(home / "checkpoints", keep=1)
     if checkpoints.steps()[-1:] != [model.step]:
         return False
-    return bool(read_manifest(checkpoints.path(model.step))["files"][MODEL] == model.values.get(OF_JOINT))
+    return bool(read_manifest(checkpoints.path(model.step))["files"][MODEL] == model.values.get(JOINT_DIGEST_KEY))

@@ -13,16 +13,16 @@ import degan.settings
 from degan import models
 from degan.errors import UsageError
 from degan.models import classifiers
-from degan.models.class_mixture import ClassMixture, for_drawing
-from degan.models.class_statistics import CALIBRATED
-from degan.models.conditional import called
+from degan.models.class_mixture import ClassMixture, prepare_for_sampling
+from degan.models.class_statistics import CALIBRATION_BUFFERS
+from degan.models.conditional import call_with_labels
 from degan.models.evaluating import device_of, to_cpu
 from degan.settings import Experiment
 from degan.settings.loading import FILE
 from degan.storage.artifacts import model_file
 from degan.storage.artifacts.checkpoints import Checkpoint
 from degan.storage.artifacts.description import Description
-from degan.storage.artifacts.learner_state import below, load_tensors
+from degan.storage.artifacts.learner_state import load_tensors, strip_prefix
 from degan.training import device_memory
 from degan.training.names import CLASSIFIER
 from degan.training.protocol import State
@@ -33,14 +33,14 @@ from degan.utils.seeds import spawn_seed
 STUDENT = Path("student", "best.safetensors")
 
 
-def settings_of(run: Path) -> Experiment:
+def load_settings(run: Path) -> Experiment:
     """The settings of a run folder. Raises UsageError if it is not a run folder."""
     if not (run / FILE).is_file():
         raise UsageError(f"{run} is not a run folder (it has no {FILE}); name one, such as runs/NAME")
     return degan.settings.load(run / FILE, is_start=False)
 
 
-def rebuilt(
+def rebuild(
     settings: Experiment,
     sample_shape: tuple[int, ...],
     classes: int,
@@ -65,7 +65,7 @@ def rebuilt(
         else:
             network = classifiers.build(settings.classifier, sample_shape, classes, is_empty=True)
     if isinstance(tensors, Checkpoint):
-        tensors = below(f"{CLASSIFIER}.", tensors.completed(network))
+        tensors = strip_prefix(f"{CLASSIFIER}.", tensors.with_frozen(network))
     if settings.model is None:
         load_tensors(network, tensors)
         return to_cpu(network).eval()
@@ -76,39 +76,41 @@ def rebuilt(
         network.to(device_of(members[0]))
     load_tensors(network, tensors)
     with seeded(spawn_seed(settings.seed, "weights")):
-        return for_drawing(network, latent).cpu().eval()
+        return prepare_for_sampling(network, latent).cpu().eval()
 
 
-@device_memory.explained("generating", "add --device cpu")
+@device_memory.explain_oom("generating", "add --device cpu")
 @torch.no_grad()
-def generated(network: torch.nn.Module, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
+def run_generator(network: torch.nn.Module, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
     """Run a generator on its device in one forward pass; inputs and outputs are on the CPU."""
     device = device_of(network)
-    return called(network, latents.to(device), None if labels is None else labels.to(device)).cpu()
+    return call_with_labels(network, latents.to(device), None if labels is None else labels.to(device)).cpu()
 
 
-def of_export(file: Path) -> tuple[Description, torch.nn.Module]:
-    """Rebuild the network of a .safetensors or .pt export, like `rebuilt`. Raises UsageError if it cannot be built."""
+def load_export(file: Path) -> tuple[Description, torch.nn.Module]:
+    """Rebuild the network of a .safetensors or .pt export, like `rebuild`. Raises UsageError if it cannot be built."""
     described, tensors = model_file.read(file)
     settings = described.experiment()
     stream = "student" if described.training.model == "student" else "weights"
-    is_mixture = settings.model is not None and "shares" in tensors and bool(below("members.0.", tensors))
+    is_mixture = settings.model is not None and "shares" in tensors and bool(strip_prefix("members.0.", tensors))
     # An exported generator has been calibrated. Calibrating again allocates the buffers, which the file then fills.
-    plain = {name: one for name, one in tensors.items() if settings.model is None or not name.endswith(CALIBRATED)}
+    uncalibrated = {
+        name: one for name, one in tensors.items() if settings.model is None or not name.endswith(CALIBRATION_BUFFERS)
+    }
     try:
-        network = rebuilt(settings, described.sample_shape, described.classes, plain, is_mixture, stream)
+        network = rebuild(settings, described.sample_shape, described.classes, uncalibrated, is_mixture, stream)
         load_tensors(network, tensors)
     except ValueError as error:
         raise UsageError(f"{file} does not fit its network: {str(error)[:300]}; use the --code of its run") from None
     return described, network
 
 
-def student_of(settings: Experiment, home: Path, shape: tuple[int, ...], classes: int) -> torch.nn.Module | None:
+def load_student(settings: Experiment, home: Path, shape: tuple[int, ...], classes: int) -> torch.nn.Module | None:
     """Rebuild the student in a worker's folder; None if there is none. Raises UsageError if it is damaged."""
     path = home / STUDENT
     if not path.is_file():
         return None
     try:
-        return rebuilt(settings, shape, classes, below("network.", load_file(path)), stream="student")
+        return rebuild(settings, shape, classes, strip_prefix("network.", load_file(path)), stream="student")
     except (OSError, SafetensorError, ValueError):
         raise UsageError(f"{path} is not a student of this run; delete its folder, and run degan distill") from None

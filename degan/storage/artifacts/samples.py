@@ -27,13 +27,13 @@ from numpy.lib import format as npy
 from PIL import Image
 
 from degan.data.base import Batch
-from degan.data.folder.label_lists import ALL
+from degan.data.folder.label_lists import SINGLE_CLASS
 from degan.errors import UsageError
-from degan.storage.artifacts.class_names import portable
-from degan.storage.artifacts.image_grids import grid, magnification, save_png, tiles, to_uint8
+from degan.storage.artifacts.class_names import safe_folder_names
+from degan.storage.artifacts.image_grids import grid, magnification, save_png, tile_images, to_uint8
 from degan.utils.atomic import atomic_folder, write_atomically
 
-LABELS, CARD = "metadata.csv", "README.md"
+LABELS_FILE, CARD_FILE = "metadata.csv", "README.md"
 _COLUMNS = "file_name", "label", "class_index"
 MAX_GRID_PIXELS = Image.MAX_IMAGE_PIXELS or 89_478_485  # Larger images are refused by Pillow and others.
 MAX_PLOT_POINTS = 1_000_000
@@ -76,7 +76,7 @@ class SampleStream:
     @property
     def folders(self) -> list[str]:
         """The name of each class's folder, which is also its label in `metadata.csv`."""
-        return portable(self.classes) or [ALL]
+        return safe_folder_names(self.classes) or [SINGLE_CLASS]
 
     def file_name(self, number: int) -> str:
         """The name of a sample's image file; the names sort as the numbers do."""
@@ -90,16 +90,18 @@ def write_grid(path: Path, samples: SampleStream) -> None:
         UsageError: the image would be too large.
         OSError: the file cannot be written.
     """
-    most = MAX_PLOT_POINTS
+    max_count = MAX_PLOT_POINTS
     if samples.are_images:
         _, height, width = samples.shape
         factor = magnification(height, width)
-        most = _max_grid_samples(MAX_GRID_PIXELS // ((height * factor + 1) * (width * factor + 1)))
-    if samples.count > most:
-        raise UsageError(f"--count {samples.count}: one grid shows at most {most}; use FILE.npz or a folder for more")
+        max_count = _max_grid_samples(MAX_GRID_PIXELS // ((height * factor + 1) * (width * factor + 1)))
+    if samples.count > max_count:
+        raise UsageError(
+            f"--count {samples.count}: one grid shows at most {max_count}; use FILE.npz or a folder for more"
+        )
     path.parent.mkdir(parents=True, exist_ok=True)
-    together = np.concatenate([array for array, _ in samples.arrays])
-    save_png(path, tiles(together, _columns(samples.count)) if samples.are_images else grid(together, 1))
+    stacked = np.concatenate([array for array, _ in samples.arrays])
+    save_png(path, tile_images(stacked, _grid_columns(samples.count)) if samples.are_images else grid(stacked, 1))
 
 
 def write_array(path: Path, samples: SampleStream) -> None:
@@ -144,7 +146,7 @@ def _write_header(file: IO[bytes], first: np.ndarray, count: int) -> None:
 def write_folder(path: Path, samples: SampleStream) -> None:
     """Write one PNG per sample into a folder that has no samples yet; with classes also `metadata.csv`.
 
-    Other files in the folder are left alone, including a user's `metadata.csv`; see `has_other_labels`.
+    Other files in the folder are left alone, including a user's `metadata.csv`; see `has_user_labels`.
 
     Raises:
         UsageError: the samples are points, the folder already has samples, or the disk is too small.
@@ -156,22 +158,27 @@ def write_folder(path: Path, samples: SampleStream) -> None:
             f"{path} has {len(old)} samples already, such as {min(old)}; choose another --out or remove them"
         )
 
-    is_ours = not has_other_labels(path)
-    lists = [LABELS] if samples.classes and is_ours else []
-    with _filling(path, lambda: itertools.chain(map(samples.file_name, range(written)), lists)) as temporary:
+    may_replace_labels = not has_user_labels(path)
+    label_files = [LABELS_FILE] if samples.classes and may_replace_labels else []
+    with _staging_folder(
+        path, lambda: itertools.chain(map(samples.file_name, range(written)), label_files)
+    ) as temporary:
         written = _write_images(temporary, samples, path, in_folders=False)
-        if not lists:
-            (temporary / LABELS).unlink()
-        if is_ours:
+        if not label_files:
+            (temporary / LABELS_FILE).unlink()
+        if may_replace_labels:
             # Stale labels of deleted samples would be mistaken for the labels of the new samples.
-            (path / LABELS).unlink(missing_ok=True)
+            (path / LABELS_FILE).unlink(missing_ok=True)
 
 
-def has_other_labels(path: Path) -> bool:
+def has_user_labels(path: Path) -> bool:
     """Whether a folder has a `metadata.csv` that `write_folder` has not written."""
-    if not os.path.lexists(path / LABELS):
+    if not os.path.lexists(path / LABELS_FILE):
         return False
-    with contextlib.suppress(OSError, ValueError, csv.Error), open(path / LABELS, encoding="utf-8", newline="") as file:
+    with (
+        contextlib.suppress(OSError, ValueError, csv.Error),
+        open(path / LABELS_FILE, encoding="utf-8", newline="") as file,
+    ):
         rows = csv.reader(file)
         return tuple(next(rows, ())) != _COLUMNS or not all(row and _IMAGE_NAME.fullmatch(row[0]) for row in rows)
     return True
@@ -189,9 +196,9 @@ def write_dataset(path: Path, samples: SampleStream, card: Callable[[Path], str]
     """
     check_images(samples)
     check_empty(path)
-    with _filling(path, lambda: names) as temporary:
+    with _staging_folder(path, lambda: names) as temporary:
         _write_images(temporary, samples, path, in_folders=True)
-        (temporary / CARD).write_text(card(temporary), encoding="utf-8")
+        (temporary / CARD_FILE).write_text(card(temporary), encoding="utf-8")
         names = os.listdir(temporary)
 
 
@@ -208,7 +215,7 @@ def check_empty(path: Path) -> None:
 
 
 @contextlib.contextmanager
-def _filling(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
+def _staging_folder(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
     """Yield an empty folder, whose entries are moved to `path` on exit: all of them, or none.
 
     Args:
@@ -220,14 +227,14 @@ def _filling(path: Path, names: Callable[[], Iterable[str]]) -> Iterator[Path]:
         return
 
     # Inside the target folder, so that the renames stay on one file system.
-    with tempfile.TemporaryDirectory(prefix=".samples.", dir=path) as hidden:
-        yield Path(hidden)
+    with tempfile.TemporaryDirectory(prefix=".samples.", dir=path) as staging:
+        yield Path(staging)
 
         try:
             for name in names():
-                Path(hidden, name).rename(path / name)
+                Path(staging, name).rename(path / name)
         except BaseException:
-            _undo_moves(Path(hidden), path, names())
+            _undo_moves(Path(staging), path, names())
             raise
 
 
@@ -235,7 +242,7 @@ def _write_images(temporary: Path, samples: SampleStream, path: Path, in_folders
     """Write the images and labels for `path` into `temporary`, on the same disk; returns the number of images."""
     folders = samples.folders
     written = 0
-    with open(temporary / LABELS, "w", encoding="utf-8", newline="") as file:
+    with open(temporary / LABELS_FILE, "w", encoding="utf-8", newline="") as file:
         table = csv.writer(file, lineterminator="\n")
         table.writerow(_COLUMNS)
         for array, labels in samples.arrays:
@@ -252,13 +259,13 @@ def _write_images(temporary: Path, samples: SampleStream, path: Path, in_folders
     return written
 
 
-def _columns(count: int) -> int:
+def _grid_columns(count: int) -> int:
     """The columns of the grid of `count` samples, which has as many rows or one fewer."""
     return math.isqrt(count - 1) + 1
 
 
 def _max_grid_samples(tiles: int) -> int:
-    """The largest number of samples whose grid has at most `tiles` cells; the last row is padded."""
+    """The largest number of samples whose grid has at most `tile_images` cells; the last row is padded."""
     side = math.isqrt(tiles)
     return side * (side + 1) if side * (side + 1) <= tiles else side**2
 

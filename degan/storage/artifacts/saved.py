@@ -15,16 +15,16 @@ import torch
 from degan import models
 from degan.data.base import batch_size_for
 from degan.errors import DamagedError, UsageError
-from degan.models.class_mixture import ClassMixture, drawn_classes
-from degan.models.conditional import in_passes, in_turns_of
+from degan.models.class_mixture import ClassMixture, trained_classes
+from degan.models.conditional import cyclic_labels_per_batch, run_in_batches
 from degan.settings import Experiment
 from degan.storage.artifacts import description, model_file, own_models
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, read
 from degan.storage.artifacts.description import Description, TrainingOrigin
-from degan.storage.artifacts.learner_state import below
+from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.artifacts.mixture import Mixture
-from degan.storage.artifacts.rebuilding import generated, of_export, rebuilt, settings_of, student_of
-from degan.storage.artifacts.script_model import ONLY_TENSORS, is_of_script
+from degan.storage.artifacts.rebuilding import load_export, load_settings, load_student, rebuild, run_generator
+from degan.storage.artifacts.script_model import WEIGHTS_ONLY_HINT, is_from_script
 from degan.storage.runs import choice, model_names, named_classes, sites, verdict
 from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
@@ -34,8 +34,8 @@ from degan.training.names import MIXTURE
 from degan.training.task import has_classes
 
 Metrics = TypeVar("Metrics")
-_BATCH = 256
-_RESTORE = "use the run's own experiment.yaml and code"
+_BATCH_SIZE = 256
+_RESTORE_HINT = "use the run's own experiment.yaml and code"
 
 
 @dataclass
@@ -75,12 +75,14 @@ class Saved:
         if isinstance(self.origin, Description):
             return self.origin
         settings = self.settings
-        home = self.origin / f"w{self.worker}"
+        worker_dir = self.origin / f"w{self.worker}"
         is_alone = "alone" in (self.name, self.chosen)
         training = TrainingOrigin(
             self.name, self.worker, self.step, settings.mode.algorithm, settings.workers, is_alone
         )
-        return description.of_checkpoint(settings, home, training, self.sample_shape, self.classes, self.class_names)
+        return description.from_checkpoint(
+            settings, worker_dir, training, self.sample_shape, self.classes, self.class_names
+        )
 
     @property
     def label(self) -> str:
@@ -106,38 +108,40 @@ class Saved:
         Raises:
             UsageError: no run folder, or the model is not in it; the message says how to get it.
         """
-        if is_of_script(run):
-            raise UsageError(f"{run} was trained by a script: {ONLY_TENSORS}")
-        if model_file.is_file(run):
-            check_no_choice(run, worker, model)
-            return cls._of_export(run)
-        settings = settings_of(run)
-        stored = cls.stored_as(run, model)
+        if is_from_script(run):
+            raise UsageError(f"{run} was trained by a script: {WEIGHTS_ONLY_HINT}")
+        if model_file.is_model_file(run):
+            check_no_model_options(run, worker, model)
+            return cls._from_export(run)
+        settings = load_settings(run)
+        stored = cls.stored_name(run, model)
         if stored == "mixture":
-            return replace(cls._of_mixture(run, Mixture.load(run, worker)), name=model, origin=run)
+            return replace(cls._from_mixture(run, Mixture.load(run, worker)), name=model, origin=run)
 
         workers = range(settings.places) if worker is None else (worker,)
-        homes = {number: run / f"w{number}" for number in workers}
-        if stored in model_names.OWN and worker is None:
-            _check_one_owner(run, stored, [number for number, home in homes.items() if (home / stored).is_dir()])
-        for number, home in homes.items():
-            if (saved := cls._stored(settings.at_site(number), number, home, stored)) is not None:
+        worker_dirs = {number: run / f"w{number}" for number in workers}
+        if stored in model_names.PER_WORKER and worker is None:
+            _check_one_owner(
+                run, stored, [number for number, worker_dir in worker_dirs.items() if (worker_dir / stored).is_dir()]
+            )
+        for number, worker_dir in worker_dirs.items():
+            if (saved := cls._load_stored(settings.at_site(number), number, worker_dir, stored)) is not None:
                 return replace(saved, name=model, origin=run)
-        raise _missing(run, settings, worker, stored)
+        raise _missing_model_error(run, settings, worker, stored)
 
     @staticmethod
-    def stored_as(run: Path, model: Name | None) -> Name | None:
-        """Like `model_names.resolved`, for a run folder. The organiser's checkpoint is the joint model of any mode."""
+    def stored_name(run: Path, model: Name | None) -> Name | None:
+        """Like `model_names.resolve`, for a run folder. The organiser's checkpoint is the joint model of any mode."""
         if model is None:
             return None
-        settings = settings_of(run)
-        stored = model_names.resolved(settings, model)
+        settings = load_settings(run)
+        stored = model_names.resolve(settings, model)
         is_checkpoint = sites.read(run) is not None or settings.mode.mixes_generators
         return None if stored in ("mixture", "student") and is_checkpoint else stored
 
     @classmethod
-    def _of_export(cls, file: Path) -> Saved:
-        described, network = of_export(file)
+    def _from_export(cls, file: Path) -> Saved:
+        described, network = load_export(file)
         training = described.training
         return cls(
             described.experiment(),
@@ -152,25 +156,27 @@ class Saved:
         )
 
     @classmethod
-    def _stored(cls, settings: Experiment, worker: int, home: Path, name: Name | None) -> Saved | None:
-        if name is not None and name in model_names.OWN:
-            checkpoints = Checkpoints(home / name, keep=1)
-            own = checkpoints.load(checkpoints.steps()[-1]) if checkpoints.steps() else None
-            if own is None or not own_models.is_current(home, own):
+    def _load_stored(cls, settings: Experiment, worker: int, worker_dir: Path, name: Name | None) -> Saved | None:
+        if name is not None and name in model_names.PER_WORKER:
+            checkpoints = Checkpoints(worker_dir / name, keep=1)
+            checkpoint = checkpoints.load(checkpoints.steps()[-1]) if checkpoints.steps() else None
+            if checkpoint is None or not own_models.is_current(worker_dir, checkpoint):
                 return None
-            return replace(cls._build(settings, worker, own), chosen=str(own.values.get(own_models.CHOSEN, "")))
+            return replace(
+                cls._build(settings, worker, checkpoint), chosen=str(checkpoint.values.get(own_models.CHOSEN_KEY, ""))
+            )
 
-        saved = cls._newest(settings, worker, Checkpoints(home / "checkpoints", keep=1), name == "best")
+        saved = cls._load_checkpoint(settings, worker, Checkpoints(worker_dir / "checkpoints", keep=1), name == "best")
         if saved is None or name != "student":
             return saved
-        student = student_of(settings, home, saved.sample_shape, saved.classes)
+        student = load_student(settings, worker_dir, saved.sample_shape, saved.classes)
         return None if student is None else replace(saved, network=student)
 
     @classmethod
-    def _of_mixture(cls, run: Path, mixture: Mixture) -> Saved:
+    def _from_mixture(cls, run: Path, mixture: Mixture) -> Saved:
         settings = mixture.settings
         first = mixture.networks[0]
-        home = run if mixture.cell is None else run / f"w{mixture.cell}"
+        worker_dir = run if mixture.cell is None else run / f"w{mixture.cell}"
         classes = getattr(first, "classes", 0) if settings.conditional else 0
         latent = models.latent_of(first, settings.gan.latent)
         return cls(
@@ -180,31 +186,31 @@ class Saved:
             network=ClassMixture(mixture.networks, mixture.weights, latent, classes).eval(),
             sample_shape=mixture.sample_shape,
             classes=classes or 1,
-            data_digest=read_object(home / DATA).get("digest"),
-            class_names=tuple(named_classes.of_records(run, home, classes)),
+            data_digest=read_object(worker_dir / DATA).get("digest"),
+            class_names=tuple(named_classes.from_records(run, worker_dir, classes)),
             mixture=mixture,
         )
 
     @classmethod
-    def _newest(cls, settings: Experiment, worker: int, checkpoints: Checkpoints, best: bool) -> Saved | None:
+    def _load_checkpoint(cls, settings: Experiment, worker: int, checkpoints: Checkpoints, best: bool) -> Saved | None:
         """The newest intact checkpoint of a worker, or the best one; None if there is none.
 
         Raises:
             DamagedError: all are damaged.
         """
         steps = checkpoints.steps()
-        damage = None
+        last_error = None
         for step in filter(None, [checkpoints.best_step()]) if best else reversed(steps):
             try:
                 return cls._build(settings, worker, read(checkpoints.path(step)))
             except DamagedError as error:
-                damage = error
-        if damage is None:
+                last_error = error
+        if last_error is None:
             return None
         if checkpoints.steps() != steps:
             # The worker has written a new checkpoint in the meantime, and removed this one.
-            return cls._newest(settings, worker, checkpoints, best)
-        raise damage
+            return cls._load_checkpoint(settings, worker, checkpoints, best)
+        raise last_error
 
     @classmethod
     def _build(cls, settings: Experiment, worker: int, checkpoint: Checkpoint) -> Saved:
@@ -213,14 +219,16 @@ class Saved:
             shape = tuple(int(n) for n in values["sample_shape"])
             classes = int(values["classes"]) if settings.classifier or settings.conditional else 1
         except (KeyError, TypeError, ValueError) as error:
-            raise UsageError(f"the checkpoint does not fit the settings: {error!r} in its values; {_RESTORE}") from None
+            raise UsageError(
+                f"the checkpoint does not fit the settings: {error!r} in its values; {_RESTORE_HINT}"
+            ) from None
 
-        mixture_tensors = below(f"{MIXTURE}.", checkpoint.model)
-        tensors = checkpoint if settings.classifier else mixture_tensors or below("ema.", checkpoint.model)
+        mixture_tensors = strip_prefix(f"{MIXTURE}.", checkpoint.model)
+        tensors = checkpoint if settings.classifier else mixture_tensors or strip_prefix("ema.", checkpoint.model)
         try:
-            network = rebuilt(settings, shape, classes, tensors, bool(mixture_tensors))
+            network = rebuild(settings, shape, classes, tensors, bool(mixture_tensors))
         except ValueError as error:
-            raise UsageError(f"the checkpoint does not fit the settings: {error}; {_RESTORE}") from None
+            raise UsageError(f"the checkpoint does not fit the settings: {error}; {_RESTORE_HINT}") from None
         return cls(
             settings,
             worker,
@@ -230,7 +238,7 @@ class Saved:
             classes,
             data_digest=values.get("data_digest"),
             data_summary=values.get("data_summary"),
-            class_names=named_classes.of_checkpoint(values, checkpoint.home),
+            class_names=named_classes.from_checkpoint(values, checkpoint.home),
         )
 
     @classmethod
@@ -263,7 +271,7 @@ class Saved:
         network.load_state_dict(mean)
         return replace(workers[0], network=network), math.sqrt(squares / len(states))
 
-    @device_memory.explained("loading the model", "add --device cpu")
+    @device_memory.explain_oom("loading the model", "add --device cpu")
     def move_to(self, device: torch.device) -> None:
         """Move the networks to this device; samples are still returned on the CPU."""
         for network in (self.network, *(self.mixture.networks if self.mixture else ())):
@@ -288,8 +296,8 @@ class Saved:
         fix = "give the data that the run was trained on (--set data.root=...)"
         data = f"data.name={settings.data.name} has"
         if self.sample_shape != sample_shape:
-            mine, theirs = _described(self.sample_shape), _described(sample_shape)
-            raise UsageError(f"{network} is for {mine}, and {data} {theirs}; {fix}")
+            model_shape, data_shape = _describe_shape(self.sample_shape), _describe_shape(sample_shape)
+            raise UsageError(f"{network} is for {model_shape}, and {data} {data_shape}; {fix}")
         if has_classes(settings, sample_shape) and not is_generator and self.classes != classes:
             raise UsageError(f"{network} has {self.classes} classes, and {data} {classes}; {fix}")
 
@@ -316,22 +324,25 @@ class Saved:
                 f"worker {self.worker} has trained a classifier, which generates nothing; use degan predict"
             )
         while count:
-            drawn = count if count < _BATCH + 16 else _BATCH
-            yield from torch.randn(drawn, self.latent, generator=random).split(_BATCH)
+            drawn = count if count < _BATCH_SIZE + 16 else _BATCH_SIZE
+            yield from torch.randn(drawn, self.latent, generator=random).split(_BATCH_SIZE)
             count -= drawn
 
     @property
     def drawn_classes(self) -> list[int]:
         """The classes that the generator has learnt."""
-        return drawn_classes(self.network, self.classes)
+        return trained_classes(self.network, self.classes)
 
     @torch.no_grad()
     def generate(self, latents: torch.Tensor, labels: torch.Tensor | None = None) -> torch.Tensor:
         """Generate samples from latents (n, latent) and, if conditional, labels (n,); None cycles the classes."""
         if labels is None and self.settings.conditional:
-            labels = in_turns_of(_BATCH, len(latents), self.drawn_classes)
-        return in_passes(
-            functools.partial(generated, self.network), latents, labels, batch_size_for(_BATCH, self.sample_shape)
+            labels = cyclic_labels_per_batch(_BATCH_SIZE, len(latents), self.drawn_classes)
+        return run_in_batches(
+            functools.partial(run_generator, self.network),
+            latents,
+            labels,
+            batch_size_for(_BATCH_SIZE, self.sample_shape),
         )
 
     @torch.no_grad()
@@ -346,7 +357,7 @@ class Saved:
         return evaluate(lambda count: self.sample(count, random))
 
 
-def check_no_choice(file: Path, worker: int | None, model: Name | None) -> None:
+def check_no_model_options(file: Path, worker: int | None, model: Name | None) -> None:
     """Refuse `--worker` and `--model` for an export, which holds one model. Raises UsageError."""
     if worker is not None or model is not None:
         raise UsageError(f"{file} holds one model; leave out --worker and --model, or name the run folder")
@@ -359,18 +370,18 @@ def _check_one_owner(run: Path, name: str, owners: Sequence[int]) -> None:
         )
 
 
-def _missing(run: Path, settings: Experiment, worker: int | None, name: Name | None) -> UsageError:
-    whose = "any worker" if worker is None else settings.name_of(worker)
+def _missing_model_error(run: Path, settings: Experiment, worker: int | None, name: Name | None) -> UsageError:
+    owner = "any worker" if worker is None else settings.name_of(worker)
     if name == "best":
-        return UsageError(f"{run} has no best checkpoint of {whose}: {_why_no_best(run, settings, worker)}")
+        return UsageError(f"{run} has no best checkpoint of {owner}: {_why_no_best(run, settings, worker)}")
     if name == "student":
-        return UsageError(f"{run} has no student of {whose}; see mode.students, or run degan distill {run}")
+        return UsageError(f"{run} has no student of {owner}; see mode.students, or run degan distill {run}")
     if name is None:
-        return UsageError(f"{run} has no checkpoint of {whose} yet; is the run still starting?")
-    return UsageError(f"{run} has no model {name} of {whose}: {_why_no_own(run, settings, worker, name)}")
+        return UsageError(f"{run} has no checkpoint of {owner} yet; is the run still starting?")
+    return UsageError(f"{run} has no model {name} of {owner}: {_why_no_local_model(run, settings, worker, name)}")
 
 
-def _why_no_own(run: Path, settings: Experiment, worker: int | None, name: Name) -> str:
+def _why_no_local_model(run: Path, settings: Experiment, worker: int | None, name: Name) -> str:
     if sites.read(run) is not None:
         return "only its site has it; use --model joint"
     if settings.model is not None:
@@ -395,8 +406,8 @@ def _why_no_best(run: Path, settings: Experiment, worker: int | None) -> str:
         return "nothing was evaluated; see run.evaluate_every"
     if not settings.run.keep_best:
         return "run.keep_best is off"
-    homes = run.glob("w[0-9]*") if worker is None else [run / f"w{worker}"]
-    if record := next((one for one in map(choice.read, homes) if one and one.choice.best), None):
+    worker_dirs = run.glob("w[0-9]*") if worker is None else [run / f"w{worker}"]
+    if record := next((one for one in map(choice.read, worker_dirs) if one and one.choice.best), None):
         best = f"the best {settings.unit}, {record.choice.best}"
         return f"the worker was absent at {best}; repeat its command to get that model from the others"
     if sites.read(run) is not None:
@@ -404,7 +415,7 @@ def _why_no_best(run: Path, settings: Experiment, worker: int | None) -> str:
     return "no checkpoint has a metric; evaluate where checkpoints are saved, or set data.validation: 0.1"
 
 
-def _described(shape: tuple[int, ...]) -> str:
+def _describe_shape(shape: tuple[int, ...]) -> str:
     """(3, 32, 32) as "images of 3 channels and 32 x 32 pixels"."""
     if not shape:
         return "the batches of a custom dataset"

@@ -16,8 +16,8 @@ from torch import nn
 from degan.errors import DamagedError, UsageError
 from degan.settings.loading import FILE
 from degan.storage.artifacts import own_models
-from degan.storage.artifacts.checkpoints import FROZEN, FROZEN_FILE, Checkpoint, Checkpoints
-from degan.storage.artifacts.rebuilding import settings_of
+from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, FROZEN_FILE, Checkpoint, Checkpoints
+from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.runs import model_names, sites
 from degan.storage.runs.model_names import Name
 from degan.training.frozen import digest_of
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 # The key of `ScriptOrigin` in an export's metadata.
 KEY = "degan_script"
-ONLY_TENSORS = (
+WEIGHTS_ONLY_HINT = (
     "its networks and its data are in your script, so degan has only the weights; use degan export RUN --out "
     "model.safetensors, or degan.load(RUN, model)"
 )
@@ -56,10 +56,10 @@ class ScriptOrigin(msgspec.Struct, frozen=True):
     keep_local: tuple[str, ...] = ()
 
 
-def is_of_script(path: Path) -> bool:
+def is_from_script(path: Path) -> bool:
     """Whether a run folder or an exported file comes from a script's run."""
     if (path / FILE).is_file():
-        return settings_of(path).is_script
+        return load_settings(path).is_script
     with contextlib.suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
         return KEY in (file.metadata() or {})
     return False
@@ -77,49 +77,55 @@ class ScriptModel(NamedTuple):
         if not path.is_dir():
             if worker is not None or model is not None:
                 raise UsageError(f"{path} has one model; choose a worker or a model when you export it")
-            return cls._of_file(path)
+            return cls._from_file(path)
 
-        settings = settings_of(path)
-        if model not in (None, "joint", *model_names.OWN):
+        settings = load_settings(path)
+        if model not in (None, "joint", *model_names.PER_WORKER):
             raise UsageError(
                 f"{path}: a script's run has no model {model}; it has joint, and may have personal and alone"
             )
-        own = model if model in model_names.OWN else None
+        local_model = model if model in model_names.PER_WORKER else None
         numbers = range(settings.workers) if worker is None else [worker]
         candidates = [
-            number for number in numbers if Checkpoints(path / f"w{number}" / (own or "checkpoints"), 1).steps()
+            number for number in numbers if Checkpoints(path / f"w{number}" / (local_model or "checkpoints"), 1).steps()
         ]
         if not candidates:
-            whose = "any worker" if worker is None else settings.name_of(worker)
-            fix = f"train with run.{'personal' if own == 'personal' else 'baseline'}: true" if own else "train it first"
-            raise UsageError(f"{path} has no {f'model {own}' if own else 'checkpoint'} of {whose}; {fix}")
-        if own and len(candidates) > 1:
+            owner = "any worker" if worker is None else settings.name_of(worker)
+            fix = (
+                f"train with run.{'personal' if local_model == 'personal' else 'baseline'}: true"
+                if local_model
+                else "train it first"
+            )
             raise UsageError(
-                f"{path} has a model {own} for each worker; choose one by --worker {candidates[0]} and so on"
+                f"{path} has no {f'model {local_model}' if local_model else 'checkpoint'} of {owner}; {fix}"
+            )
+        if local_model and len(candidates) > 1:
+            raise UsageError(
+                f"{path} has a model {local_model} for each worker; choose one by --worker {candidates[0]} and so on"
             )
 
         # A worker that has left early has an older model than the others.
         number = max(candidates, key=lambda one: (Checkpoints(path / f"w{one}" / "checkpoints", 1).steps()[-1:], -one))
-        home = path / f"w{number}"
-        checkpoint = _newest(Checkpoints(home / (own or "checkpoints"), 1))
-        if own and not own_models.is_current(home, checkpoint):
-            raise UsageError(f"{path} has trained on since its model {own} was made; resume it to the end")
+        worker_dir = path / f"w{number}"
+        checkpoint = _load_newest(Checkpoints(worker_dir / (local_model or "checkpoints"), 1))
+        if local_model and not own_models.is_current(worker_dir, checkpoint):
+            raise UsageError(f"{path} has trained on since its model {local_model} was made; resume it to the end")
 
-        digest = checkpoint.values.get(FROZEN) or ""
-        frozen = _frozen(home / FROZEN_FILE.format(digest), digest)
+        digest = checkpoint.values.get(FROZEN_DIGEST_KEY) or ""
+        frozen = _load_frozen(worker_dir / FROZEN_FILE.format(digest), digest)
         origin = ScriptOrigin(
             worker=number,
             step=checkpoint.step,
             model=model,
             is_single=all(name.startswith(f"{CLASSIFIER}.") for name in (*checkpoint.model, *frozen)),
             frozen="" if frozen else digest,
-            is_shared_only=sites.WEIGHTS in checkpoint.values,
+            is_shared_only=sites.WEIGHTS_KEY in checkpoint.values,
             keep_local=settings.keep_local,
         )
         return cls(checkpoint.model | frozen, origin)
 
     @classmethod
-    def _of_file(cls, path: Path) -> ScriptModel:
+    def _from_file(cls, path: Path) -> ScriptModel:
         try:
             with safe_open(path, "pt") as file:
                 origin = msgspec.json.decode(file.metadata()[KEY], type=ScriptOrigin)
@@ -147,7 +153,7 @@ class ScriptModel(NamedTuple):
             OSError: the file cannot be written.
         """
         if out.suffix != ".safetensors":
-            raise UsageError(f"--out {out}: a {out.suffix} file needs the networks of the run; {ONLY_TENSORS}")
+            raise UsageError(f"--out {out}: a {out.suffix} file needs the networks of the run; {WEIGHTS_ONLY_HINT}")
         prefix = f"{CLASSIFIER}." if self.origin.is_single else ""
         tensors = {name.removeprefix(prefix): one for name, one in self.tensors.items()}
         out.parent.mkdir(parents=True, exist_ok=True)
@@ -161,9 +167,12 @@ class ScriptModel(NamedTuple):
         """
         networks = networks_of(model)
         origin = self.origin
-        known = list(dict.fromkeys(name.partition(".")[0] for name in self.tensors))
-        if not origin.is_single and CLASSIFIER in networks and CLASSIFIER not in known:
-            raise UsageError(f"the run has the networks {', '.join(known)}; give a dict, as {{{known[0]!r}: network}}")
+        network_names = list(dict.fromkeys(name.partition(".")[0] for name in self.tensors))
+        if not origin.is_single and CLASSIFIER in networks and CLASSIFIER not in network_names:
+            raise UsageError(
+                f"the run has the networks {', '.join(network_names)}; give a dict, "
+                f"as {{{network_names[0]!r}: network}}"
+            )
 
         tensors = tensors_of(networks)
         saved = {name: one for name, one in self.tensors.items() if name.partition(".")[0] in networks}
@@ -183,7 +192,7 @@ class ScriptModel(NamedTuple):
             log.warning("%s stayed at the sites (keep_local), and is not loaded", ", ".join(origin.keep_local))
 
 
-def _newest(checkpoints: Checkpoints) -> Checkpoint:
+def _load_newest(checkpoints: Checkpoints) -> Checkpoint:
     """The newest intact checkpoint. Raises DamagedError if there is none."""
     oldest, *others = checkpoints.steps()
     for step in reversed(others):
@@ -192,7 +201,7 @@ def _newest(checkpoints: Checkpoints) -> Checkpoint:
     return checkpoints.load(oldest)
 
 
-def _frozen(path: Path, digest: str) -> Tensors:
+def _load_frozen(path: Path, digest: str) -> Tensors:
     """The frozen parameters in a worker's folder; empty if they are missing or damaged."""
     with contextlib.suppress(OSError, SafetensorError):
         if digest and digest_of(tensors := load_file(path)) == digest:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from degan.settings.renamed import renamed
+from degan.settings.renamed import migrate_settings
 
 # The key of an upgraded manifest that names the tensors which no longer apply.
 OUTDATED = "outdated"
@@ -23,7 +23,7 @@ def upgrade(manifest: dict[str, Any]) -> dict[str, Any]:
     Raises:
         KeyError, TypeError, ValueError: not a manifest of format 1.
     """
-    agreed = renamed(manifest["agreed"], is_start=False)
+    agreed = migrate_settings(manifest["agreed"], is_start=False)
     values = dict(manifest["values"])
     outdated = []
     mode = dict(values.get("mode", {}))

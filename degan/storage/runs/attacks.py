@@ -15,11 +15,11 @@ from degan.utils.atomic import write_atomically
 
 FILE = "attacks.jsonl"
 # The attack that is shown when a page has room for only one.
-PRINCIPAL = "threshold"
+PRIMARY_ATTACK = "threshold"
 CONTROL = "control"
 
 
-class Counts(NamedTuple):
+class TprCounts(NamedTuple):
     """The counts behind a true positive rate; each sample counts once.
 
     Attributes:
@@ -63,7 +63,7 @@ class AttackFinding(msgspec.Struct, frozen=True, omit_defaults=True):
     sender: int | None = None
     label: str | None = None
     points: tuple[tuple[float, float], ...] = ()
-    counts: Counts | None = None
+    counts: TprCounts | None = None
 
     def __post_init__(self) -> None:
         numbers = [self.value, self.chance, self.low, self.high, *(x for point in self.points for x in point)]
@@ -101,7 +101,7 @@ def write_findings(run: Path, kind: str, findings: Iterable[AttackFinding]) -> N
     for finding in read_findings(run)[0]:
         by_kind.setdefault(finding.attack, []).append(finding)
     by_kind[kind] = list(findings)
-    write_atomically(run / FILE, "".join(f"{as_line(finding)}\n" for some in by_kind.values() for finding in some))
+    write_atomically(run / FILE, "".join(f"{as_line(finding)}\n" for group in by_kind.values() for finding in group))
 
 
 def read_findings(run: Path) -> tuple[list[AttackFinding], int]:
@@ -116,7 +116,9 @@ def read_findings(run: Path) -> tuple[list[AttackFinding], int]:
     return findings, tail.unreadable
 
 
-def success(findings: Iterable[AttackFinding], attack: str = PRINCIPAL, measure: str = "auc") -> AttackFinding | None:
+def strongest_finding(
+    findings: Iterable[AttackFinding], attack: str = PRIMARY_ATTACK, measure: str = "auc"
+) -> AttackFinding | None:
     """The highest value among an attack's cases, which summarises the run; None if the attack was not run."""
     cases = [
         finding

@@ -38,13 +38,13 @@ class Attendance(msgspec.Struct):
 
     def note(self, step: int, is_alone: bool) -> None:
         """Add a step, which must be later than all recorded steps."""
-        _add(self.took_part, step, step)
+        _add_span(self.took_part, step, step)
         if is_alone:
-            _add(self.alone, step, step)
+            _add_span(self.alone, step, step)
 
     def forget_after(self, step: int) -> None:
         """Drop the steps after `step`, because the run repeats them."""
-        self.took_part, self.alone = _until(self.took_part, step), _until(self.alone, step)
+        self.took_part, self.alone = _truncate(self.took_part, step), _truncate(self.alone, step)
         self.giver, self.giver_alone_steps = None, 0
 
     def write(self, home: Path) -> None:
@@ -52,7 +52,7 @@ class Attendance(msgspec.Struct):
         write_atomically(home / FILE, msgspec.json.encode(self))
 
 
-def is_kept(settings: Experiment) -> bool:
+def has_dynamic_membership(settings: Experiment) -> bool:
     """Whether the workers of this experiment are expected to join and leave."""
     bus = settings.bus
     return settings.security.study is not None or bus.begin_with is not None or bus.on_isolation == "wait"
@@ -67,16 +67,16 @@ def read(home: Path, log_every: int) -> Attendance:
     with contextlib.suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((home / FILE).read_bytes(), type=Attendance)
 
-    found = Attendance()
+    attendance = Attendance()
     last_step = 0
     drawn = 0
     for line in read_lines(home / STATS) if (home / STATS).is_file() else ():
         step = as_count(line.get("step")) or 0
         images = as_count(line.get("images")) or 0
         if step > last_step and images != drawn:
-            _add(found.took_part, max(last_step + 1, step - (step - 1) % max(1, log_every)), step)
+            _add_span(attendance.took_part, max(last_step + 1, step - (step - 1) % max(1, log_every)), step)
         last_step, drawn = max(last_step, step), images
-    return found
+    return attendance
 
 
 def size(spans: Spans) -> int:
@@ -84,12 +84,12 @@ def size(spans: Spans) -> int:
     return sum(last - first + 1 for first, last in spans)
 
 
-def _add(spans: Spans, first: int, last: int) -> None:
+def _add_span(spans: Spans, first: int, last: int) -> None:
     if spans and spans[-1][1] + 1 >= first:
         spans[-1] = spans[-1][0], last
     else:
         spans.append((first, last))
 
 
-def _until(spans: Spans, step: int) -> Spans:
+def _truncate(spans: Spans, step: int) -> Spans:
     return [(first, min(last, step)) for first, last in spans if first <= step]

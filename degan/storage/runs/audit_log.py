@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 # The mutable end of a line. JSON allows the padding before the numbers.
-SUMS = b', "messages": %12d, "bytes": %18d, "sha256": "%b"}\n'
+TOTALS_FORMAT = b', "messages": %12d, "bytes": %18d, "sha256": "%b"}\n'
 
 
 class AuditLine:
@@ -38,7 +38,7 @@ class AuditLine:
         self.digest = hashlib.sha256()
 
     def sums(self) -> bytes:
-        return SUMS % (self.messages, self.bytes, self.digest.hexdigest().encode())
+        return TOTALS_FORMAT % (self.messages, self.bytes, self.digest.hexdigest().encode())
 
 
 class AuditLog:
@@ -81,14 +81,14 @@ class AuditLog:
             if line is None:
                 fields = {"day": day.isoformat(), "kind": kind, "to": receiver, "incarnation": self._incarnation}
                 line = AuditLine(fields | {"what": what})
-            handle = self._open()
+            fd = self._open()
 
             before = line.messages, line.bytes, line.digest.copy()
             line.messages += 1
             line.bytes += header_bytes + memoryview(payload).nbytes
             line.digest.update(payload)
             try:
-                self._write(handle, line)
+                self._write(fd, line)
             except OSError:
                 line.messages, line.bytes, line.digest = before
                 raise
@@ -105,36 +105,36 @@ class AuditLog:
             return self._handle
 
         self._close()
-        handle = self._handle = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o666)
+        fd = self._handle = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o666)
         if not is_same:
             self._inode = -1
             self._size = 0
             for line in self._lines.values():
                 line.offset = None
-                self._write(handle, line)
-            self._inode = os.fstat(handle).st_ino
-        return handle
+                self._write(fd, line)
+            self._inode = os.fstat(fd).st_ino
+        return fd
 
-    def _write(self, handle: int, line: AuditLine) -> None:
-        sums = line.sums()
+    def _write(self, fd: int, line: AuditLine) -> None:
+        totals = line.sums()
         if line.offset is not None:
-            _check_written(os.pwrite(handle, sums, line.offset), sums)
+            _check_written(os.pwrite(fd, totals, line.offset), totals)
             return
 
         # A full disk or a crash may have left half a line.
-        size = os.fstat(handle).st_size
-        text = (b"\n" if size and os.pread(handle, 1, size - 1) != b"\n" else b"") + line.head + sums
+        size = os.fstat(fd).st_size
+        text = (b"\n" if size and os.pread(fd, 1, size - 1) != b"\n" else b"") + line.head + totals
         # Use a separate descriptor: with O_APPEND, Linux ignores the offset of `pwrite`.
         with open(self.path, "ab", buffering=0) as file:
             _check_written(file.write(text), text)
             os.fsync(file.fileno())
             self._size = file.tell()
-        line.offset = self._size - len(sums)
+        line.offset = self._size - len(totals)
 
     def _close(self) -> None:
-        handle, self._handle = self._handle, None
-        if handle is not None:
-            os.close(handle)
+        fd, self._handle = self._handle, None
+        if fd is not None:
+            os.close(fd)
 
     def close(self) -> None:
         """Release the file; a later message opens it again."""

@@ -20,7 +20,7 @@ from degan.utils.atomic import write_atomically
 
 FILE = "validation.json"
 # The key of the `BestRoundChoice` in a checkpoint's values.
-IN_CHECKPOINT = "choice"
+CHECKPOINT_KEY = "choice"
 
 
 class ValidationScore(msgspec.Struct, frozen=True, array_like=True):
@@ -54,7 +54,7 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def value(self) -> float:
         """The mean score of the best round."""
-        return mean_of(self.figures)
+        return weighted_mean(self.figures)
 
     def is_outdated(self, figures: list[ValidationScore]) -> bool:
         """Whether a worker's validation case count has changed since the best round, which restarts the selection."""
@@ -64,7 +64,7 @@ class BestRoundChoice(msgspec.Struct, frozen=True, kw_only=True):
     def after(self, step: int, figures: list[ValidationScore], patience: int | None) -> BestRoundChoice:
         """Return the state after one more round. A tie, or a round without metrics, does not count as progress."""
         common = {one.worker for one in figures} & {one.worker for one in self.figures}
-        new, old = (mean_of([one for one in some if one.worker in common]) for some in (figures, self.figures))
+        new, old = (weighted_mean([one for one in group if one.worker in common]) for group in (figures, self.figures))
         if figures and (
             not common or self.is_outdated(figures) or (new < old if self.better == "lower" else new > old)
         ):
@@ -82,16 +82,16 @@ class ValidationRecord(msgspec.Struct, frozen=True):
     curve: dict[int, Value] = {}
 
 
-def mean_of(figures: list[ValidationScore]) -> float:
+def weighted_mean(figures: list[ValidationScore]) -> float:
     """The mean score, weighted by cases and independent of the order; NaN without scores."""
     cases = sum(one.cases for one in figures)
     return math.fsum(one.value * one.cases for one in figures) / cases if cases else math.nan
 
 
-def of_checkpoint(values: Mapping[str, object]) -> BestRoundChoice:
+def from_checkpoint(values: Mapping[str, object]) -> BestRoundChoice:
     """Read the choice from a checkpoint's values; an empty choice if there is none."""
     try:
-        return msgspec.convert(values.get(IN_CHECKPOINT, {}), BestRoundChoice)
+        return msgspec.convert(values.get(CHECKPOINT_KEY, {}), BestRoundChoice)
     except msgspec.ValidationError:
         return BestRoundChoice()
 

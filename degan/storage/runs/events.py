@@ -18,10 +18,10 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from degan.storage.runs.folder import last_of_log
+from degan.storage.runs.folder import log_tail
 from degan.storage.runs.lines import Line, Tail, read_lines
 from degan.storage.runs.records import as_count
-from degan.utils.logs import EVENTS, undated
+from degan.utils.logs import EVENTS, strip_timestamp
 
 
 class LifecycleEvent(NamedTuple):
@@ -32,13 +32,13 @@ class LifecycleEvent(NamedTuple):
     why: str = ""
 
 
-def of_launcher(run: Path) -> list[LifecycleEvent]:
+def launcher_events(run: Path) -> list[LifecycleEvent]:
     """The events of the launcher since its last start."""
     events = _read(run)
     return _since_start(_from_launcher_log(run) if events is None else events)
 
 
-def end_of_worker(folder: Path) -> LifecycleEvent | None:
+def worker_end_event(folder: Path) -> LifecycleEvent | None:
     """How the worker of a folder has ended; None if it has recorded no end since its last start."""
     events = _read(folder)
     return next(reversed(_since_start(_from_worker_log(folder) if events is None else events)), None)
@@ -50,7 +50,7 @@ def warnings_of(folder: Path) -> list[str]:
     return list(dict.fromkeys(event.why for event in events if event.name == "warning"))
 
 
-class Activities:
+class ActivityTracker:
     """Tracks a worker's current activity outside the training loop.
 
     Attributes:
@@ -67,9 +67,9 @@ class Activities:
         """Read the new events."""
         for lines in self._tail.batches():
             if lines := [line for line in lines if line.get("event") != "warning"]:
-                self._take(lines[-1])
+                self._apply_record(lines[-1])
 
-    def _take(self, line: Line) -> None:
+    def _apply_record(self, line: Line) -> None:
         name, done = line.get("activity"), line.get("done")
         self.name = name if isinstance(name, str) else None
         self.done = done if isinstance(done, float) else None
@@ -97,7 +97,7 @@ def _since_start(events: list[LifecycleEvent]) -> list[LifecycleEvent]:
 def _from_worker_log(folder: Path) -> list[LifecycleEvent]:
     events = []
     # Symptoms and progress may be logged after the end.
-    for line in map(undated, last_of_log(folder, lines=10)):
+    for line in map(strip_timestamp, log_tail(folder, lines=10)):
         if line.startswith("degan.worker: "):
             events.append(LifecycleEvent("failed", why=line.removeprefix("degan.worker: ")))
         elif line.startswith("finished after "):
@@ -111,7 +111,7 @@ def _from_worker_log(folder: Path) -> list[LifecycleEvent]:
 
 def _from_launcher_log(run: Path) -> list[LifecycleEvent]:
     events = []
-    for line in map(undated, last_of_log(run)):
+    for line in map(strip_timestamp, log_tail(run)):
         if re.match(r"\d+ workers? (start|go on) ", line):
             events.append(LifecycleEvent("started"))
         elif death := re.match(r"worker (\d+) (failed \(.*?\)|had died: .*|did not end cleanly \(.*?\))", line):

@@ -22,10 +22,10 @@ from typing import NamedTuple, TypeVar
 
 from degan.storage.runs import metrics
 from degan.storage.runs.folder import Run
-from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, as_count, number
+from degan.storage.runs.records import Records, SeriesPoint, Sum, WorkerRecord, as_count, as_finite
 
 # The current rate is computed over this many of a worker's log records.
-RECENT = 10
+RATE_WINDOW = 10
 # If a worker has more events of one kind, its time is divided into this many intervals with one event each.
 MAX_EVENTS = 100
 
@@ -46,65 +46,65 @@ class EvaluationPoint:
 # --- metrics ----------------------------------------------------------------------------------------
 
 
-def measured(records: Records, *kinds: metrics.MetricKind) -> list[str]:
+def metric_names(records: Records, *kinds: metrics.MetricKind) -> list[str]:
     """The names of the metrics to show, in display order, without their real-data baselines (floors).
 
     Args:
         kinds: only the metrics of these kinds; all metrics if none is given.
     """
-    return [name for name in metrics.shown(records.measures) if not kinds or metrics.kind_of(name) in kinds]
+    return [name for name in metrics.displayed_names(records.measures) if not kinds or metrics.kind_of(name) in kinds]
 
 
-def principals(records: Records) -> list[str]:
+def ranking_metrics(records: Records) -> list[str]:
     """The metrics that can rank models, in display order."""
-    return [name for name in measured(records) if metrics.kind_of(name).is_principal]
+    return [name for name in metric_names(records) if metrics.kind_of(name).is_principal]
 
 
-def principal(records: Records, votes: Mapping[str, int] | None = None) -> str | None:
-    """The run's primary metric, as `metrics.deciding` selects it.
+def primary_metric(records: Records, votes: Mapping[str, int] | None = None) -> str | None:
+    """The run's primary metric, as `metrics.primary_metric` selects it.
 
     Args:
         votes: the number of runs that have each metric. The most common metric wins, then the most common kind.
     """
     votes = votes or {}
-    of_kinds = Counter(map(metrics.kind_of, Counter(votes).elements()))
-    names = principals(records)
-    counts = {name: (votes.get(name, 0), of_kinds[metrics.kind_of(name)]) for name in names}
-    return metrics.deciding(name for name, count in counts.items() if count == max(counts.values()))
+    kind_votes = Counter(map(metrics.kind_of, Counter(votes).elements()))
+    names = ranking_metrics(records)
+    counts = {name: (votes.get(name, 0), kind_votes[metrics.kind_of(name)]) for name in names}
+    return metrics.primary_metric(name for name, count in counts.items() if count == max(counts.values()))
 
 
 def floor(records: Records, name: str) -> float | None:
     """A metric's real-data baseline: the newest value from any worker, because it depends only on the data."""
-    return newest(records, name + metrics.FLOOR)
+    return newest_value(records, name + metrics.FLOOR)
 
 
-def newest(records: Records, name: str) -> float | None:
+def newest_value(records: Records, name: str) -> float | None:
     """The newest finite value of a metric, of any worker."""
-    at = [item for steps in records.measures.get(name, {}).values() for item in steps.items()]
-    return max(((step, value) for step, value in at if value is not None), default=(0, None))[1]
+    points = [item for steps in records.measures.get(name, {}).values() for item in steps.items()]
+    return max(((step, value) for step, value in points if value is not None), default=(0, None))[1]
 
 
-def doubt(records: Records, name: str) -> str:
+def small_test_caveat(records: Records, name: str) -> str:
     """A caveat if a distance or its baseline was computed from few test samples; otherwise ""."""
-    counts = {each: newest(records, each) for each in records.measures if each.startswith(metrics.TEST_SAMPLES)}
+    counts = {each: newest_value(records, each) for each in records.measures if each.startswith(metrics.TEST_SAMPLES)}
     return metrics.doubt(counts, name)
 
 
-def searched(records: Records, worker: int | None = None) -> str:
+def copy_search_note(records: Records, worker: int | None = None) -> str:
     """A note if this worker, or any, searched only some of the training images for copies; otherwise ""."""
     workers = records.workers if worker is None else [worker]
-    shares = [measure(records, metrics.SEARCHED, each).last for each in workers]
+    shares = [summarise_metric(records, metrics.SEARCHED, each).last for each in workers]
     share = min((each for each in shares if each is not None), default=1.0)
     return f"only {min(100 * share, 99.9):.3g}% of the training images were searched for copies" if share < 1 else ""
 
 
-def ends(samples: Iterable[SeriesPoint]) -> tuple[float | None, float | None]:
+def first_and_last(samples: Iterable[SeriesPoint]) -> tuple[float | None, float | None]:
     """The first and the last finite value."""
     values = [value for _, _, value in samples if value is not None]
     return (values[0], values[-1]) if values else (None, None)
 
 
-class Measure(NamedTuple):
+class MetricSummary(NamedTuple):
     """A worker's first, last and best finite value of a metric, and the step of the best.
 
     `best` is the value at the round chosen on validation data or, without validation data, the best test value.
@@ -116,26 +116,26 @@ class Measure(NamedTuple):
     best_step: int | None
 
 
-def measure(records: Records, name: str | None, worker: int) -> Measure:
+def summarise_metric(records: Records, name: str | None, worker: int) -> MetricSummary:
     """The values of a metric that one worker measured."""
-    at = records.measures.get(name or "", {}).get(worker, {})
-    known = [(step, value) for step, value in sorted(at.items()) if value is not None]
-    if not known:
-        return Measure(None, None, None, None)
+    by_step = records.measures.get(name or "", {}).get(worker, {})
+    finite = [(step, value) for step, value in sorted(by_step.items()) if value is not None]
+    if not finite:
+        return MetricSummary(None, None, None, None)
     step = records.best_steps.get(worker)
     if step is None:
-        step = (min if metrics.is_lower_better(name or "") else max)(known, key=lambda item: item[1])[0]
-    return Measure(known[0][1], known[-1][1], at.get(step), step)
+        step = (min if metrics.is_lower_better(name or "") else max)(finite, key=lambda item: item[1])[0]
+    return MetricSummary(finite[0][1], finite[-1][1], by_step.get(step), step)
 
 
 def best(run: Run, name: str) -> EvaluationPoint | None:
-    """The point of `curve` at the run's best round, in the sense of `Measure`; None if there is none."""
+    """The point of `curve` at the run's best round, in the sense of `MetricSummary`; None if there is none."""
     points = curve(run, name)
     pick = min if metrics.is_lower_better(name) else max
     if not run.best_steps:
         return pick(points, key=lambda point: point.value, default=None)
     # Workers that train alone each choose their own best round, and the curve shows the worst worker.
-    chosen = [measure(run, name, worker) for worker in run.best_steps]
+    chosen = [summarise_metric(run, name, worker) for worker in run.best_steps]
     values = [(one.best, one.best_step) for one in chosen if one.best is not None]
     value, step = (max if pick is min else min)(values, default=(None, None))
     return next((replace(point, value=value) for point in points if point.step == step and value is not None), None)
@@ -146,24 +146,26 @@ def best_note(records: Records) -> str:
     if records.best_steps:
         unit = "round" if has_rounds(records) else "step"
         return f"the best is the test value of the {unit} that was best on validation data"
-    if any(len(steps) > 2 for steps in records.measures.get(principal(records) or "", {}).values()):
+    if any(len(steps) > 2 for steps in records.measures.get(primary_metric(records) or "", {}).values()):
         return "the best is chosen on the test data, so it is optimistic; set data.validation"
     return ""
 
 
-def basis_notes(records: Records) -> list[str]:
+def metric_caveats(records: Records) -> list[str]:
     """A sentence for each metric that omits test cases or is only a mean of batches, and for the utility."""
     notes = []
     for name, lines in records.details.items():
-        word = metrics.kind_of(name).word
+        display_name = metrics.kind_of(name).word
         left_out = max(as_count(one.get("left_out")) or 0 for one in lines.values())
         if any(one.get("mean_of_batches") is True for one in lines.values()):
-            notes.append(f"{word} is a mean of batches, not its value on the whole test set; the log has the fix")
+            notes.append(
+                f"{display_name} is a mean of batches, not its value on the whole test set; the log has the fix"
+            )
         elif left_out and name != "loss":
-            notes.append(f"{word} leaves out up to {left_out:,} test cases of a worker, for which it is NaN")
+            notes.append(f"{display_name} leaves out up to {left_out:,} test cases of a worker, for which it is NaN")
 
     lines = records.details.get(metrics.UTILITY.key, {})
-    values = {worker: value for worker, line in lines.items() if (value := number(line.get("value"))) is not None}
+    values = {worker: value for worker, line in lines.items() if (value := as_finite(line.get("value"))) is not None}
     if values and (basis := utility_basis(lines[worker := min(values, key=values.__getitem__)])):
         lowest = "the lowest " * (len(set(values.values())) > 1)
         notes.append(f"{lowest}utility, {values[worker]:.1%}: {basis}; other samples give another value")
@@ -173,7 +175,7 @@ def basis_notes(records: Records) -> list[str]:
 def utility_basis(line: Mapping[str, object]) -> str:
     """What a utility was computed from, with its interval; "" if its record does not say."""
     samples, cases = as_count(line.get("trained_on")), as_count(line.get("cases"))
-    low, high = number(line.get("low")), number(line.get("high"))
+    low, high = as_finite(line.get("low")), as_finite(line.get("high"))
     if not samples or not cases:
         return ""
     interval = (
@@ -182,27 +184,27 @@ def utility_basis(line: Mapping[str, object]) -> str:
     return f"trained on {samples:,} samples, tested on {cases:,}, {interval}"
 
 
-def span(records: Records, name: str) -> list[float]:
+def last_value_range(records: Records, name: str) -> list[float]:
     """The minimum and maximum of the workers' last values of a metric; empty if no worker has a value."""
-    values = [last for worker in records.workers if (last := measure(records, name, worker).last) is not None]
+    values = [last for worker in records.workers if (last := summarise_metric(records, name, worker).last) is not None]
     return [min(values), max(values)] if values else []
 
 
 def lowest_coverage(records: Records) -> float | None:
     """The lowest coverage over the workers at the newest step at which it was measured."""
-    name = next(iter(measured(records, metrics.COVERAGE)), "")
-    at = [item for steps in records.measures.get(name, {}).values() for item in steps.items()]
-    last = max((step for step, _ in at), default=None)
-    return min((value for step, value in at if step == last and value is not None), default=None)
+    name = next(iter(metric_names(records, metrics.COVERAGE)), "")
+    points = [item for steps in records.measures.get(name, {}).values() for item in steps.items()]
+    last = max((step for step, _ in points), default=None)
+    return min((value for step, value in points if step == last and value is not None), default=None)
 
 
 def curve(run: Run, name: str) -> list[EvaluationPoint]:
     """The run's worst value of a metric at each step at which any worker measured."""
-    worst, lost = (max, math.inf) if metrics.is_lower_better(name) else (min, -math.inf)
-    at: dict[int, list[float]] = {}
+    worst, diverged = (max, math.inf) if metrics.is_lower_better(name) else (min, -math.inf)
+    by_step: dict[int, list[float]] = {}
     for steps in run.measures.get(name, {}).values():
         for step, value in steps.items():
-            at.setdefault(step, []).append(lost if value is None else value)
+            by_step.setdefault(step, []).append(diverged if value is None else value)
     return [
         EvaluationPoint(
             step=step,
@@ -211,7 +213,7 @@ def curve(run: Run, name: str) -> list[EvaluationPoint]:
             images=_total_at(run, "images", step),
             value=worst(values),
         )
-        for step, values in sorted(at.items())
+        for step, values in sorted(by_step.items())
     ]
 
 
@@ -225,11 +227,11 @@ def _seconds_at(run: Run, name: str, step: int) -> float | None:
     reached = [worker for worker in run.workers.values() if (worker.step or -1) >= step]
     if not reached:
         reached = [run.workers[index] for index, steps in run.measures[name].items() if step in steps]
-    return _largest(worker.seconds_at(step) for worker in reached)
+    return _max_or_none(worker.seconds_at(step) for worker in reached)
 
 
 def _total_at(run: Run, key: str, step: int) -> float | None:
-    return _total(worker.count_at(key, step) for worker in run.workers.values())
+    return _sum_or_none(worker.count_at(key, step) for worker in run.workers.values())
 
 
 # --- progress and cost --------------------------------------------------------------------------------
@@ -247,18 +249,18 @@ def has_reached_end(run: Run) -> bool:
 
 def seconds(run: Run) -> float | None:
     """The training time of the worker that trained longest."""
-    return _largest(worker.last("time_s") for worker in run.workers.values())
+    return _max_or_none(worker.last("time_s") for worker in run.workers.values())
 
 
 def total(run: Records, key: str) -> float | None:
     """The sum of a counter over the workers that have the counter; None if no worker does."""
-    return _total(worker.last(key) for worker in run.workers.values())
+    return _sum_or_none(worker.last(key) for worker in run.workers.values())
 
 
 def complete_total(workers: Iterable[WorkerRecord], key: str) -> float | None:
     """The sum of a counter over all workers; None if one lacks it, because a partial sum is not comparable."""
     values = [worker.last(key) for worker in workers]
-    return None if None in values or not values else _total(values)
+    return None if None in values or not values else _sum_or_none(values)
 
 
 def predicted_bytes(run: Run) -> float | None:
@@ -271,8 +273,8 @@ def predicted_bytes(run: Run) -> float | None:
 def images_per_s(run: Run) -> float | None:
     """Images that all workers trained on, per second of the whole run."""
     images = total(run, "images")
-    took_s = seconds(run)
-    return images / took_s if images is not None and took_s else None
+    elapsed_s = seconds(run)
+    return images / elapsed_s if images is not None and elapsed_s else None
 
 
 def steps_per_s(worker: WorkerRecord) -> float | None:
@@ -291,15 +293,15 @@ def rate(worker: WorkerRecord, recent: int | None = None) -> float | None:
     if not lines:
         return None
     first, last = lines[0], lines[-1]
-    took_s = (last["time_s"] or 0.0) - (first["time_s"] or 0.0)
-    return (last["step"] - first["step"]) / took_s if took_s > 0 else None
+    elapsed_s = (last["time_s"] or 0.0) - (first["time_s"] or 0.0)
+    return (last["step"] - first["step"]) / elapsed_s if elapsed_s > 0 else None
 
 
-def waiting_share(worker: WorkerRecord, key: str = "wait_s") -> float | None:
+def wait_fraction(worker: WorkerRecord, key: str = "wait_s") -> float | None:
     """The fraction of the step time spent waiting for peers or, with `key="data_s"`, for batches."""
     sums = worker.sums()
-    took_s = sums.get("step_s", Sum()).total
-    return sums[key].total / took_s if key in sums and took_s > 0 else None
+    elapsed_s = sums.get("step_s", Sum()).total
+    return sums[key].total / elapsed_s if key in sums and elapsed_s > 0 else None
 
 
 def lags(worker: WorkerRecord) -> dict[int, float]:
@@ -324,7 +326,7 @@ def offences(worker: WorkerRecord) -> dict[str, int]:
     return {peer: count for peer, count in counts.items() if count}
 
 
-def alone(worker: WorkerRecord) -> list[tuple[int, int, int]]:
+def solo_intervals(worker: WorkerRecord) -> list[tuple[int, int, int]]:
     """The intervals in which the worker trained without peers: first step, last step, number of steps alone.
 
     Log records have only a running count, so the bounds are logged steps, and an interval may include other steps.
@@ -345,7 +347,7 @@ def banned(worker: WorkerRecord) -> list[str]:
     return [str(peer) for peer in peers] if isinstance(peers, list) else []
 
 
-def behind(run: Run) -> set[int]:
+def lagging_workers(run: Run) -> set[int]:
     """The workers whose last logged step trails the furthest worker by more than is normal."""
     reached = {index: worker.step for index, worker in run.workers.items() if worker.step is not None}
     furthest = max(reached.values(), default=0)
@@ -373,26 +375,26 @@ class PeerLoss:
 def lost_peers(run: Run, worker: WorkerRecord) -> PeerLoss | None:
     """The first time that a worker saw fewer live peers than expected, unless they had merely finished earlier."""
     seen = [(step, int(value)) for step, _, value in worker.series("live_peers") if value is not None]
-    full = max((value for _, value in seen), default=0)
+    expected = max((value for _, value in seen), default=0)
     if has_rounds(run):
         # Rounds begin without absent workers, so only a peer that has been seen can be lost.
-        most = list(itertools.accumulate((value for _, value in seen), max))
-        at = next((i for i, (_, value) in enumerate(seen) if value < most[i]), len(seen))
-        seen, full = seen[at:], most[at] if at < len(seen) else 0
+        running_max = list(itertools.accumulate((value for _, value in seen), max))
+        first_index = next((i for i, (_, value) in enumerate(seen) if value < running_max[i]), len(seen))
+        seen, expected = seen[first_index:], running_max[first_index] if first_index < len(seen) else 0
     elif run.experiment and any(
         each.last("received_bytes") or each.last("live_peers") for each in run.workers.values()
     ):
-        full = run.experiment.workers - 1
-    fewer = next(((step, value) for step, value in seen if value < full), None)
-    if fewer is None:
+        expected = run.experiment.workers - 1
+    first_drop = next(((step, value) for step, value in seen if value < expected), None)
+    if first_drop is None:
         return None
-    back = next((step for step, value in seen if step > fewer[0] and value >= full), None)
-    if back is None and not behind(run) - {worker.number}:
+    back = next((step for step, value in seen if step > first_drop[0] and value >= expected), None)
+    if back is None and not lagging_workers(run) - {worker.number}:
         # An absent peer's records are on another host. Near the last step it may have finished earlier.
         planned = run.planned_steps
-        if not run.absent or planned is None or fewer[0] + 2 * run.log_every >= planned:
+        if not run.absent or planned is None or first_drop[0] + 2 * run.log_every >= planned:
             return None
-    return PeerLoss(fewer[0], fewer[1], full, back)
+    return PeerLoss(first_drop[0], first_drop[1], expected, back)
 
 
 @dataclass(frozen=True)
@@ -410,17 +412,17 @@ def events(run: Run) -> list[WorkerEvent]:
     """The events in the records of all workers, by time; at most `MAX_EVENTS` of each worker and kind."""
     all_events: list[WorkerEvent] = []
     for worker in run.workers.values():
-        all_events += _merged(_restarts(run, worker))
-        all_events += _merged(_peer_changes(run, worker))
-        all_events += _faults(run, worker, "dropped", "drop", "dropped {:,} messages")
-        all_events += _faults(run, worker, "offences", "offence", "counted {:,} violations")
+        all_events += _merge_events(_restart_events(run, worker))
+        all_events += _merge_events(_peer_changes(run, worker))
+        all_events += _fault_events(run, worker, "dropped", "drop", "dropped {:,} messages")
+        all_events += _fault_events(run, worker, "offences", "offence", "counted {:,} violations")
     return sorted(all_events, key=lambda event: event.seconds)
 
 
-def _restarts(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
-    for left, back in worker.restarts:
-        if (at := worker.seconds_at(back)) is not None:
-            text = f"{run.name_of(worker.number)} went back from {run.unit} {left:,} to {back:,}"
+def _restart_events(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
+    for from_step, to_step in worker.restarts:
+        if (at := worker.seconds_at(to_step)) is not None:
+            text = f"{run.name_of(worker.number)} went back from {run.unit} {from_step:,} to {to_step:,}"
             yield WorkerEvent(worker.number, at, "restart", text)
 
 
@@ -429,27 +431,33 @@ def _peer_changes(run: Run, worker: WorkerRecord) -> Iterator[WorkerEvent]:
     if lost_peers(run, worker) is None:
         return
     for before, line in itertools.pairwise(worker.lines):
-        seen, sees = as_count(before.get("live_peers")), as_count(line.get("live_peers"))
-        if seen is None or sees is None or seen == sees or line["time_s"] is None or line["step"] == run.planned_steps:
+        previous, current = as_count(before.get("live_peers")), as_count(line.get("live_peers"))
+        if (
+            previous is None
+            or current is None
+            or previous == current
+            or line["time_s"] is None
+            or line["step"] == run.planned_steps
+        ):
             continue
         who = run.name_of(worker.number)
-        text = f"{who} saw {sees} live peers instead of {seen} at {run.unit} {line['step']:,}"
-        yield WorkerEvent(worker.number, line["time_s"], "lost a peer" if sees < seen else "peer back", text)
+        text = f"{who} saw {current} live peers instead of {previous} at {run.unit} {line['step']:,}"
+        yield WorkerEvent(worker.number, line["time_s"], "lost a peer" if current < previous else "peer back", text)
 
 
-def _faults(run: Run, worker: WorkerRecord, key: str, kind: str, what: str) -> Iterator[WorkerEvent]:
-    for growths in _group_by_interval(worker.growths[key], attrgetter("step")):
-        last = growths[-1]
-        amount = sum(map(attrgetter("by"), growths))
+def _fault_events(run: Run, worker: WorkerRecord, key: str, kind: str, what: str) -> Iterator[WorkerEvent]:
+    for increases in _group_by_interval(worker.growths[key], attrgetter("step")):
+        last = increases[-1]
+        amount = sum(map(attrgetter("by"), increases))
         if last.seconds is not None:
             text = f"{run.name_of(worker.number)} {what.format(amount)} until {run.unit} {last.step:,}"
-            yield WorkerEvent(worker.number, last.seconds, kind, text, len(growths))
+            yield WorkerEvent(worker.number, last.seconds, kind, text, len(increases))
 
 
-def _merged(single: Iterable[WorkerEvent]) -> Iterator[WorkerEvent]:
+def _merge_events(single: Iterable[WorkerEvent]) -> Iterator[WorkerEvent]:
     by_kind = sorted(single, key=lambda event: (event.kind, event.seconds))
-    for _, of_kind in itertools.groupby(by_kind, key=lambda event: event.kind):
-        for first, *more in _group_by_interval(list(of_kind), attrgetter("seconds")):
+    for _, same_kind in itertools.groupby(by_kind, key=lambda event: event.kind):
+        for first, *more in _group_by_interval(list(same_kind), attrgetter("seconds")):
             text = first.text + (f", and {len(more):,} more like it" if more else "")
             yield WorkerEvent(first.worker, first.seconds, first.kind, text, 1 + len(more))
 
@@ -459,8 +467,8 @@ def _group_by_interval(items: list[_Item], when: Callable[[_Item], float]) -> li
     if len(items) <= MAX_EVENTS:
         return [[each] for each in items]
     first = when(items[0])
-    stretch = (when(items[-1]) - when(items[0])) / MAX_EVENTS
-    borders = [bisect.bisect_left(items, first + place * stretch, key=when) for place in range(MAX_EVENTS)]
+    interval = (when(items[-1]) - when(items[0])) / MAX_EVENTS
+    borders = [bisect.bisect_left(items, first + place * interval, key=when) for place in range(MAX_EVENTS)]
     return [items[start:end] for start, end in itertools.pairwise([*borders, len(items)]) if end > start]
 
 
@@ -474,11 +482,11 @@ def has_rounds(records: Records) -> bool:
 
 def void_rounds(records: Records) -> int | None:
     """The number of void rounds. Each leader announces the run's count, so this is the highest that any worker has."""
-    most = _largest(value for worker in records.workers.values() for _, _, value in worker.series("void_rounds"))
-    return None if most is None else int(most)
+    count = _max_or_none(value for worker in records.workers.values() for _, _, value in worker.series("void_rounds"))
+    return None if count is None else int(count)
 
 
-def of_the_leader(run: Run, key: str, by_others: bool = True) -> list[SeriesPoint]:
+def leader_series(run: Run, key: str, by_others: bool = True) -> list[SeriesPoint]:
     """The series of `key` over rounds: the leader's value or, if that is missing and `by_others`, any worker's."""
     by_step: dict[int, tuple[bool, SeriesPoint]] = {}
     for index, worker in run.workers.items():
@@ -486,20 +494,20 @@ def of_the_leader(run: Run, key: str, by_others: bool = True) -> list[SeriesPoin
             leads = line.get("leader") == index
             known = by_step.get(line["step"])
             if key in line and (leads or by_others) and (known is None or (leads and not known[0])):
-                by_step[line["step"]] = leads, SeriesPoint(line["step"], line["time_s"], number(line[key]))
+                by_step[line["step"]] = leads, SeriesPoint(line["step"], line["time_s"], as_finite(line[key]))
     return [sample for _, (_, sample) in sorted(by_step.items())]
 
 
 def leaders(run: Run) -> list[tuple[int, int]]:
     """(leader, the first step of this leader), in order of the steps."""
-    leaders = [(int(value), step) for step, _, value in of_the_leader(run, "leader") if value is not None]
+    leaders = [(int(value), step) for step, _, value in leader_series(run, "leader") if value is not None]
     return [next(group) for _, group in itertools.groupby(leaders, key=lambda each: each[0])]
 
 
-def _total(values: Iterable[float | None]) -> float | None:
+def _sum_or_none(values: Iterable[float | None]) -> float | None:
     known = [value for value in values if value is not None]
     return sum(known) if known else None
 
 
-def _largest(values: Iterable[float | None]) -> float | None:
+def _max_or_none(values: Iterable[float | None]) -> float | None:
     return max((value for value in values if value is not None), default=None)

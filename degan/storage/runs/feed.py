@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 from degan.storage.runs import thinning
-from degan.storage.runs.lines import Tail, last_bytes, parse, spot_checks
+from degan.storage.runs.lines import Tail, last_bytes, parse, sample_lines
 from degan.storage.runs.records import Records, WorkerRecord
 
-# `skip_to_end` reads this many lines in addition to the newest `thinning.WHOLE` steps.
+# `skip_to_end` reads this many lines in addition to the newest `thinning.KEEP_NEWEST` steps.
 SPARE_LINES = 10
 
 
-class Feed:
+class RecordFeed:
     """Keeps `records` in sync with the log files. If a file is replaced, its records are rebuilt.
 
     Args:
@@ -37,15 +37,15 @@ class Feed:
         at least one sample shows the drop.
         """
         tail = self.stats[worker]
-        start, last = last_bytes(tail.path, thinning.WHOLE // max(1, log_every) + SPARE_LINES)
+        start, last = last_bytes(tail.path, thinning.KEEP_NEWEST // max(1, log_every) + SPARE_LINES)
         if start < len(last):
             # The file is short, so sampling it would take as long as reading every line.
             return
         checked = WorkerRecord(worker)
-        ending = parse(last)[0]
-        for line in (*spot_checks(tail.path, start), *ending[:1], *ending[-1:]):
+        last_lines = parse(last)[0]
+        for line in (*sample_lines(tail.path, start), *last_lines[:1], *last_lines[-1:]):
             checked.add(line)
-        if not checked.has_begun_again:
+        if not checked.has_restarted:
             tail.offset = start
 
     def update(self, is_ended: bool = False) -> None:
@@ -61,10 +61,10 @@ class Feed:
                 tail.rewind()
                 self._read_stats(number, tail, is_ended)
 
-        beginnings = self._metrics.beginnings
+        generation = self._metrics.generation
         for lines in self._metrics.batches(is_ended):
-            if self._metrics.beginnings > beginnings:
-                beginnings = self._metrics.beginnings
+            if self._metrics.generation > generation:
+                generation = self._metrics.generation
                 self.records.measures.clear()
                 self.records.lists.clear()
                 self.records.best_steps.clear()
@@ -77,10 +77,10 @@ class Feed:
         return {tail.path: tail.unreadable for tail in (*self.stats.values(), self._metrics) if tail.unreadable}
 
     def _read_stats(self, number: int, tail: Tail, is_ended: bool) -> None:
-        beginnings = tail.beginnings
+        generation = tail.generation
         for lines in tail.batches(is_ended):
-            if tail.beginnings > beginnings:
-                beginnings = tail.beginnings
+            if tail.generation > generation:
+                generation = tail.generation
                 self.records.workers[number] = WorkerRecord(number)
             worker = self.records.workers[number]
             tail.unreadable += sum(not worker.add(line) for line in lines)

@@ -4,7 +4,7 @@
 | --- | --- |
 | `read_run` | everything, once |
 | `RunReader.read` | everything at the first call, and new lines from then on |
-| `glance` | the settings, the metrics and the last lines of each worker |
+| `read_latest` | the settings, the metrics and the last lines of each worker |
 
 Missing files are empty. Lines that are not JSON objects are skipped and counted.
 """
@@ -26,10 +26,10 @@ from degan.settings.loading import FILE, PRIVATE
 from degan.storage.runs import choice, images, sites, verdict
 from degan.storage.runs.attacks import FILE as ATTACKS
 from degan.storage.runs.attacks import AttackFinding, read_findings
-from degan.storage.runs.feed import Feed
+from degan.storage.runs.feed import RecordFeed
 from degan.storage.runs.images import RunImage
 from degan.storage.runs.lines import Line, Tail, last_bytes, read_object
-from degan.storage.runs.records import Records, WorkerRecord, as_count, number
+from degan.storage.runs.records import Records, WorkerRecord, as_count, as_finite
 from degan.storage.runs.verdict import Verdict
 from degan.utils.logs import LOG
 
@@ -165,10 +165,10 @@ class Run(Records):
         """The flattened settings that define a run, such as `{"mode.slack": 2}`, without host-specific settings."""
         if self.experiment is not None:
             return agreed(self.experiment)
-        flat = dict(_flat(self.plain))
+        flat = dict(_flatten(self.plain))
         peers = flat.get("peers", 1)
-        kept = {key: value for key, value in flat.items() if key not in PRIVATE}
-        return {**kept, "peers (how many)": len(peers) if isinstance(peers, list) else peers} if kept else {}
+        shared = {key: value for key, value in flat.items() if key not in PRIVATE}
+        return {**shared, "peers (how many)": len(peers) if isinstance(peers, list) else peers} if shared else {}
 
     @property
     def digests(self) -> list[str]:
@@ -186,7 +186,7 @@ class RunReader:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._feed = Feed(Tail(folder / METRICS))
+        self._feed = RecordFeed(Tail(folder / METRICS))
 
     def read(self, with_images: bool = True, is_ended: bool = False) -> Run:
         """Read the run's current state. The next call mutates the records of the returned run.
@@ -198,30 +198,32 @@ class RunReader:
         Raises:
             UsageError: the folder is missing, or has no file of a run.
         """
-        run, homes = self._records(is_ended, is_brief=False)
-        _read_small_files(run, homes)
+        run, worker_dirs = self._read_records(is_ended, is_brief=False)
+        _read_small_files(run, worker_dirs)
         if with_images:
             run.sample_grids, run.sample_grids_left_out = images.read_sample_grids(
-                self.folder / REALS, homes, MAX_SHOWN_IMAGES
+                self.folder / REALS, worker_dirs, MAX_SHOWN_IMAGES
             )
-            run.newest = images.of_workers(homes, images.FAKES, MAX_SHOWN_IMAGES)
-            run.nearest = images.of_workers(homes, NEAREST, MAX_SHOWN_IMAGES)
+            run.newest = images.newest_by_worker(worker_dirs, images.FAKES_GLOB, MAX_SHOWN_IMAGES)
+            run.nearest = images.newest_by_worker(worker_dirs, NEAREST, MAX_SHOWN_IMAGES)
         return run
 
-    def glance(self) -> Run:
+    def read_latest(self) -> Run:
         """Like `read`, but reads only the settings, the metrics and each worker's last log records.
 
         Steps, counters, current rates, metrics and symptoms are exact. Curves, events and sums are not.
         """
-        return self._records(is_ended=False, is_brief=True)[0]
+        return self._read_records(is_ended=False, is_brief=True)[0]
 
-    def _records(self, is_ended: bool, is_brief: bool) -> tuple[Run, dict[int, Path]]:
+    def _read_records(self, is_ended: bool, is_brief: bool) -> tuple[Run, dict[int, Path]]:
         """Read the settings and the log records; returns the run and its workers' folders."""
         folder = self.folder
         if not folder.is_dir():
             raise UsageError(f"no run folder {folder}")
-        homes = worker_folders(folder)
-        stats = {index: home / STATS for index, home in homes.items() if (home / STATS).is_file()}
+        worker_dirs = worker_folders(folder)
+        stats = {
+            index: worker_dir / STATS for index, worker_dir in worker_dirs.items() if (worker_dir / STATS).is_file()
+        }
         if not (stats or (folder / SETTINGS).is_file() or (folder / METRICS).is_file()):
             raise UsageError(f"{folder} is not a run folder: it has no {SETTINGS}, {METRICS} or w0/{STATS}")
         run = Run(folder=folder)
@@ -229,7 +231,7 @@ class RunReader:
 
         if self._feed.stats.keys() - stats.keys():
             # Files were removed, so this may be another run.
-            self._feed = Feed(Tail(folder / METRICS))
+            self._feed = RecordFeed(Tail(folder / METRICS))
         feed = self._feed
         for index in sorted(stats.keys() - feed.stats.keys()):
             feed.follow(index, Tail(stats[index]))
@@ -237,17 +239,17 @@ class RunReader:
                 feed.skip_to_end(index, run.log_every)
         feed.update(is_ended)
 
-        named = range(len(run.peers[:MAX_WORKERS]))
-        workers = {index: WorkerRecord(index) for index in named} | feed.records.workers
+        configured = range(len(run.peers[:MAX_WORKERS]))
+        workers = {index: WorkerRecord(index) for index in configured} | feed.records.workers
         run.workers = dict(sorted(workers.items()))
         run.measures, run.lists = feed.records.measures, feed.records.lists
         run.best_steps, run.details = feed.records.best_steps, feed.records.details
         run.unreadable |= {str(path.relative_to(folder)): count for path, count in feed.unreadable.items()}
-        if homes:
-            run.absent = {index: _address(run, index) for index in named if index not in homes}
+        if worker_dirs:
+            run.absent = {index: _address(run, index) for index in configured if index not in worker_dirs}
         files = [folder / SETTINGS, folder / METRICS, *stats.values(), folder / ATTACKS]
         run.files = [str(path.relative_to(folder)) for path in files if path.is_file()]
-        return run, homes
+        return run, worker_dirs
 
 
 def read_run(folder: Path, with_images: bool = True) -> Run:
@@ -255,34 +257,37 @@ def read_run(folder: Path, with_images: bool = True) -> Run:
     return RunReader(folder).read(with_images, is_ended=True)
 
 
-def glance(folder: Path) -> Run:
+def read_latest(folder: Path) -> Run:
     """Read only the newest records of a run folder, once; see `RunReader.glance`."""
-    return RunReader(folder).glance()
+    return RunReader(folder).read_latest()
 
 
-def stamp(folder: Path) -> list[tuple[int, int]]:
+def change_stamp(folder: Path) -> list[tuple[int, int]]:
     """A value that changes with the records, the logs and the images of a run; no file is read."""
-    homes = list(worker_folders(folder).values())
+    worker_dirs = list(worker_folders(folder).values())
     # An image is renamed into its folder, which changes the folder's mtime.
-    return _times_and_sizes([folder, *homes, *_written(folder, homes)])
+    return _times_and_sizes([folder, *worker_dirs, *_record_files(folder, worker_dirs)])
 
 
-def changed_s(folder: Path) -> float:
+def last_write_s(folder: Path) -> float:
     """When a run last wrote a record or a line of a log, in seconds since 1970."""
-    written = _written(folder, list(worker_folders(folder).values()))
+    written = _record_files(folder, list(worker_folders(folder).values()))
     return max((changed_ns for changed_ns, _ in _times_and_sizes(written)), default=0) / 1e9
 
 
-def _written(folder: Path, homes: list[Path]) -> list[Path]:
-    return [*(folder / name for name in (SETTINGS, METRICS, LOG, ATTACKS)), *(home / STATS for home in homes)]
+def _record_files(folder: Path, worker_dirs: list[Path]) -> list[Path]:
+    return [
+        *(folder / name for name in (SETTINGS, METRICS, LOG, ATTACKS)),
+        *(worker_dir / STATS for worker_dir in worker_dirs),
+    ]
 
 
 def _times_and_sizes(paths: list[Path]) -> list[tuple[int, int]]:
-    states = []
+    stat_results = []
     for path in paths:
         with contextlib.suppress(OSError):
-            states.append(path.stat())
-    return [(state.st_mtime_ns, state.st_size) for state in states]
+            stat_results.append(path.stat())
+    return [(status.st_mtime_ns, status.st_size) for status in stat_results]
 
 
 def worker_folders(folder: Path) -> dict[int, Path]:
@@ -294,7 +299,7 @@ def worker_folders(folder: Path) -> dict[int, Path]:
     return dict(sorted((int(name[1:]), folder / name) for name in names if (folder / name).is_dir()))
 
 
-def last_of_log(folder: Path, lines: int = MAX_LOG_LINES) -> list[str]:
+def log_tail(folder: Path, lines: int = MAX_LOG_LINES) -> list[str]:
     """The last lines of the log in a folder, with passwords removed."""
     text = last_bytes(folder / LOG, lines)[1][-MAX_LOG_BYTES:].decode("utf-8", "replace")
     return without_passwords(text).splitlines()[-lines:]
@@ -314,30 +319,30 @@ def check_single_run(folder: Path) -> None:
         raise UsageError(f"{folder} is not a run folder but holds {len(inside)}; name them: {folder}/*")
 
 
-def _read_small_files(run: Run, homes: Mapping[int, Path]) -> None:
+def _read_small_files(run: Run, worker_dirs: Mapping[int, Path]) -> None:
     """Read everything except the settings, statistics, metrics and images into `run`."""
     run.environment = read_object(run.folder / ENVIRONMENT)
-    run.hosts = _read_per_worker(homes, ENVIRONMENT)
-    run.data = _read_per_worker(homes, DATA)
-    run.shards = _shards(read_object(run.folder / SHARDS), run.data)
+    run.hosts = _read_per_worker(worker_dirs, ENVIRONMENT)
+    run.data = _read_per_worker(worker_dirs, DATA)
+    run.shards = _parse_shards(read_object(run.folder / SHARDS), run.data)
     run.attacks, damaged = read_findings(run.folder)
     if damaged:
         run.unreadable[ATTACKS] = damaged
     run.privacy = read_object(run.folder / PRIVACY)
-    run.students = _read_per_worker(homes, STUDENT)
-    run.verdicts = read_verdicts(homes)
+    run.students = _read_per_worker(worker_dirs, STUDENT)
+    run.verdicts = read_verdicts(worker_dirs)
     run.study = sites.read(run.folder)
-    run.confusions = _read_per_worker(homes, CONFUSION)
-    run.log = last_of_log(run.folder)
+    run.confusions = _read_per_worker(worker_dirs, CONFUSION)
+    run.log = log_tail(run.folder)
 
 
-def read_verdicts(homes: Mapping[int, Path]) -> dict[int, Verdict]:
+def read_verdicts(worker_dirs: Mapping[int, Path]) -> dict[int, Verdict]:
     """The verdicts in the folders of workers, by worker."""
-    return {index: record for index, home in homes.items() if (record := verdict.read(home))}
+    return {index: record for index, worker_dir in worker_dirs.items() if (record := verdict.read(worker_dir))}
 
 
-def _read_per_worker(homes: Mapping[int, Path], name: str) -> dict[int, Line]:
-    return {index: record for index, home in homes.items() if (record := read_object(home / name))}
+def _read_per_worker(worker_dirs: Mapping[int, Path], name: str) -> dict[int, Line]:
+    return {index: record for index, worker_dir in worker_dirs.items() if (record := read_object(worker_dir / name))}
 
 
 def _read_settings(run: Run) -> None:
@@ -351,8 +356,8 @@ def _read_settings(run: Run) -> None:
     # Reports are shared, so they must not contain the passwords of Redis URLs.
     run.settings = without_passwords(text)
     try:
-        plain = parse(text)
-        run.plain = plain if isinstance(plain, dict) else {}
+        parsed = parse(text)
+        run.plain = parsed if isinstance(parsed, dict) else {}
         run.experiment = build(run.plain, is_start=False)
     except UsageError:
         run.unreadable[SETTINGS] = 1
@@ -369,24 +374,24 @@ def _address(run: Run, worker: int) -> str:
         return ""
 
 
-def _flat(block: dict[str, Any], path: str = "") -> list[tuple[str, Any]]:
+def _flatten(block: dict[str, Any], path: str = "") -> list[tuple[str, Any]]:
     items = []
     for key, value in block.items():
         inner = f"{path}.{key}" if path else str(key)
-        items += _flat(value, inner) if isinstance(value, dict) else [(inner, value)]
+        items += _flatten(value, inner) if isinstance(value, dict) else [(inner, value)]
     return items
 
 
-def _shards(data: dict[str, Any], records: Mapping[int, dict[str, Any]]) -> Shards | None:
+def _parse_shards(data: dict[str, Any], records: Mapping[int, dict[str, Any]]) -> Shards | None:
     """The class counts of the shards. With the split `own`, each worker's row comes from its own record."""
     classes, counts = data.get("classes"), data.get("counts")
     if not isinstance(classes, list) or not isinstance(counts, list) or not classes or not counts:
         return None
-    rows = [[number(value) or 0.0 for value in row] if isinstance(row, list) else [] for row in counts]
+    rows = [[as_finite(value) or 0.0 for value in row] if isinstance(row, list) else [] for row in counts]
     for index, record in records.items():
         is_missing = index < len(rows) and not rows[index]
         if is_missing and record.get("classes") == classes and isinstance(record.get("train"), list):
-            rows[index] = [number(value) or 0.0 for value in record["train"]]
+            rows[index] = [as_finite(value) or 0.0 for value in record["train"]]
     if not any(rows) or any(len(row) not in (0, len(classes)) for row in rows):
         return None
     return Shards([str(name) for name in classes], rows)

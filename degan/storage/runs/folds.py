@@ -17,13 +17,13 @@ from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.metrics import Better, kind_of
-from degan.storage.runs.records import as_count, number
+from degan.storage.runs.records import as_count, as_finite
 from degan.storage.runs.verdict import Verdict
 
 # The key in a metrics.jsonl record for the number of cases in all folds together.
-POOLED = "of_all_folds"
+POOLED_CASES_KEY = "of_all_folds"
 # The suffix of a metric's name in a site's report.
-AT_BEST = " at the best step"
+AT_BEST_SUFFIX = " at the best step"
 
 
 class FoldRun(NamedTuple):
@@ -34,7 +34,7 @@ class FoldRun(NamedTuple):
     verdicts: Mapping[str, Verdict] = {}
 
 
-class Combined(NamedTuple):
+class CombinedMetric(NamedTuple):
     """One metric of one site.
 
     Attributes:
@@ -58,7 +58,7 @@ class CrossValidation(NamedTuple):
 
     folds: int
     missing: list[int]
-    rows: list[Combined]
+    rows: list[CombinedMetric]
     notes: list[str]
 
 
@@ -69,12 +69,12 @@ class _FoldValue(NamedTuple):
     pooled: int | None
 
 
-def grouped(runs: Sequence[Experiment]) -> list[list[int]]:
+def group_runs(runs: Sequence[Experiment]) -> list[list[int]]:
     """Group the indices of runs that differ only in `data.fold`. If a fold was run twice, the later run counts."""
     groups: dict[str, dict[int | None, int]] = {}
     for index, settings in enumerate(runs):
         if settings.data.folds:
-            groups.setdefault(provenance.digest_of(_identity(settings)), {})[settings.data.fold] = index
+            groups.setdefault(provenance.digest_of(_shared_settings(settings)), {})[settings.data.fold] = index
     return [sorted(group.values()) for group in groups.values()]
 
 
@@ -83,7 +83,7 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
     by_fold = _by_fold(runs)
     folds = runs[0].settings.data.folds or 0
     missing = [fold for fold in range(folds) if fold not in by_fold]
-    notes = [f"no result for data.fold {_listed(missing)} (of {folds} folds)"] * bool(missing)
+    notes = [f"no result for data.fold {_format_folds(missing)} (of {folds} folds)"] * bool(missing)
 
     fold_values: dict[tuple[str, str], dict[int, _FoldValue]] = {}
     for fold, run in sorted(by_fold.items()):
@@ -95,8 +95,8 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
     for (site, metric), per_fold in fold_values.items():
         cases = sum(one.cases for one in per_fold.values())
         pooled = {one.pooled for one in per_fold.values()} - {None}
-        if lacking := [fold for fold in sorted(by_fold) if fold not in per_fold]:
-            notes.append(f"{site} has no {metric} in fold {_listed(lacking)}")
+        if missing_folds := [fold for fold in sorted(by_fold) if fold not in per_fold]:
+            notes.append(f"{site} has no {metric} in fold {_format_folds(missing_folds)}")
         is_complete = len(per_fold) == folds
         if len(pooled) > 1:
             notes.append(f"the data of {site} changed between the folds, so they overlap; repeat them on the same data")
@@ -112,12 +112,14 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
             # A test site tests the model of every fold on the same cases.
             cases = max(one.cases for one in per_fold.values())
         rows.append(
-            Combined(site, metric, next(iter(per_fold.values())).better, values, cases, mean, deviation, is_complete)
+            CombinedMetric(
+                site, metric, next(iter(per_fold.values())).better, values, cases, mean, deviation, is_complete
+            )
         )
     return CrossValidation(folds, missing, rows, list(dict.fromkeys(notes)))
 
 
-def _identity(settings: Experiment) -> dict[str, Any]:
+def _shared_settings(settings: Experiment) -> dict[str, Any]:
     """What the runs of one cross-validation have in common. The service gives each run a different name."""
     agreed = degan.settings.between_workers(settings)
     compared = {key: value for key, value in agreed.items() if key not in (*provenance.FREE, "name", "data.fold")}
@@ -128,9 +130,9 @@ def _identity(settings: Experiment) -> dict[str, Any]:
 def _by_fold(runs: Sequence[FoldRun]) -> dict[int, FoldRun]:
     if not runs:
         raise UsageError("expected the runs of a grid over data.fold, but found none")
-    by_fold, first = {}, _identity(runs[0].settings)
+    by_fold, first = {}, _shared_settings(runs[0].settings)
     for run in runs:
-        name, fold, identity = run.settings.name, run.settings.data.fold, _identity(run.settings)
+        name, fold, identity = run.settings.name, run.settings.data.fold, _shared_settings(run.settings)
         if fold is None:
             raise UsageError(f"data.fold: the run {name} has no fold; combine only runs with data.folds")
         if differing := [key for key in first | identity if first.get(key) != identity.get(key)]:
@@ -145,16 +147,16 @@ def _fold_values(run: FoldRun) -> Iterator[tuple[str, str, _FoldValue]]:
     for site, lines in run.metrics.items():
         # A report has no separate record for the best step if that is the last step.
         at_best = {
-            name + AT_BEST: line
+            name + AT_BEST_SUFFIX: line
             for name, line in lines.items()
-            if not name.endswith(AT_BEST) and line.get("best_step", -1) == line.get("step")
+            if not name.endswith(AT_BEST_SUFFIX) and line.get("best_step", -1) == line.get("step")
         }
         for name, line in (at_best | dict(lines)).items():
-            value, cases = number(line.get("value")), as_count(line.get("cases")) or 1
+            value, cases = as_finite(line.get("value")), as_count(line.get("cases")) or 1
             if value is not None and math.isfinite(value) and cases > 0:
                 better = line.get("better")
-                better = better if better in ("higher", "lower") else kind_of(name.removesuffix(AT_BEST)).better
-                yield site, name, _FoldValue(value, cases, better, as_count(line.get(POOLED)))
+                better = better if better in ("higher", "lower") else kind_of(name.removesuffix(AT_BEST_SUFFIX)).better
+                yield site, name, _FoldValue(value, cases, better, as_count(line.get(POOLED_CASES_KEY)))
 
     for site, verdict in run.verdicts.items():
         if (overall := verdict.overall) is not None and overall.samples:
@@ -166,5 +168,5 @@ def _fold_values(run: FoldRun) -> Iterator[tuple[str, str, _FoldValue]]:
                 )
 
 
-def _listed(folds: Sequence[int]) -> str:
+def _format_folds(folds: Sequence[int]) -> str:
     return ", ".join(map(str, folds))

@@ -88,9 +88,9 @@ class Identities:
 
     def __init__(self, settings: Experiment, worker: int, run: Path | None):
         self._seat = seats_of(settings)[worker]
-        self._listed = settings.privacy.identities
+        self._allowed = settings.privacy.identities
         self._folder = None if run is None else run / FOLDER / self._seat
-        self.key = Ed25519PrivateKey.generate() if self._folder is None else _own_key(self._folder)
+        self.key = Ed25519PrivateKey.generate() if self._folder is None else _load_or_create_key(self._folder)
         self.pinned = {} if self._folder is None else read_pinned(self._folder)
         self._pin(self._seat, self.key.public_key().public_bytes_raw())
 
@@ -104,11 +104,11 @@ class Identities:
         shown = fingerprint(identity)
         if before == identity:
             return False
-        if seat == self._seat or shown not in self._listed and (before is not None or self._listed):
+        if seat == self._seat or shown not in self._allowed and (before is not None or self._allowed):
             which = "privacy.identities does not list it" if before is None else f"it was {fingerprint(before)}"
             raise UntrustedError(
                 f"the identity of seat {seat} is {shown}, and {which}; ask that site outside of degan, and only if it "
-                f"confirms, start again with --set 'privacy.identities=[{', '.join([*self._listed, shown])}]'"
+                f"confirms, start again with --set 'privacy.identities=[{', '.join([*self._allowed, shown])}]'"
             )
         self._pin(seat, identity)
         return True
@@ -127,7 +127,7 @@ class Identities:
         self.pinned = pinned
 
 
-def _own_key(folder: Path) -> Ed25519PrivateKey:
+def _load_or_create_key(folder: Path) -> Ed25519PrivateKey:
     """Load the private key in a seat's folder, generating it if it is missing. Raises UsageError."""
     path = folder / KEY
     try:

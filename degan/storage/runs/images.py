@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-FAKES = "fakes*.png"
+FAKES_GLOB = "fakes*.png"
 # The limit for all images of one kind together.
 MAX_BYTES = 8_000_000
 _PNG = b"\x89PNG\r\n\x1a\n"
@@ -38,46 +38,48 @@ class RunImage(NamedTuple):
         return re.sub(r"^[-_ .]+", "", re.split(r"\d+", self.name, maxsplit=1)[-1]) if self.step is not None else ""
 
 
-def read_sample_grids(reals: Path, homes: Mapping[int, Path], most: int) -> tuple[list[RunImage], int]:
+def read_sample_grids(reals: Path, worker_dirs: Mapping[int, Path], most: int) -> tuple[list[RunImage], int]:
     """Read the real grid and the generated grids in step order; also returns the number of grids omitted.
 
     A run's grids are those of its first worker. If that worker is on another host, the first worker in this folder
     supplies the missing steps. The grids are thinned evenly if there are more than `most`, or if they are large.
     """
     fakes: dict[str, tuple[Path, str]] = {}
-    for index, home in homes.items():
-        fakes = {name: (home, f"-worker {index}") for name in _names(home, FAKES)}
+    for index, worker_dir in worker_dirs.items():
+        fakes = {name: (worker_dir, f"-worker {index}") for name in _list_names(worker_dir, FAKES_GLOB)}
         if fakes:
             break
-    fakes |= {name: (reals.parent, "") for name in _names(reals.parent, FAKES)}
-    names = sorted(fakes, key=_order)
+    fakes |= {name: (reals.parent, "") for name in _list_names(reals.parent, FAKES_GLOB)}
+    names = sorted(fakes, key=_sort_key)
 
     keep = min(len(names), most)
-    if size := sum(_size(fakes[name][0] / name) for name in _evenly(names, keep)):
+    if size := sum(_size(fakes[name][0] / name) for name in _evenly_spaced(names, keep)):
         keep = min(keep, max(2, MAX_BYTES * keep // size))
     images = [RunImage("reals", read_png(reals))]
-    for name in _evenly(names, keep):
+    for name in _evenly_spaced(names, keep):
         folder, remark = fakes[name]
         images.append(RunImage(name.removesuffix(".png") + remark, read_png(folder / name)))
     return [image for image in images if image.data], len(names) - keep
 
 
-def of_workers(homes: Mapping[int, Path], pattern: str, most: int) -> dict[int, RunImage]:
+def newest_by_worker(worker_dirs: Mapping[int, Path], pattern: str, most: int) -> dict[int, RunImage]:
     """Each worker's newest image that matches the pattern, for as many workers as fit."""
     images = {}
-    room = MAX_BYTES
-    for index, home in list(homes.items())[:most]:
-        path = _newest(home, pattern)
-        if path is not None and 0 < len(data := read_png(path)) <= room:
+    remaining_bytes = MAX_BYTES
+    for index, worker_dir in list(worker_dirs.items())[:most]:
+        path = _newest(worker_dir, pattern)
+        if path is not None and 0 < len(data := read_png(path)) <= remaining_bytes:
             images[index] = RunImage(path.stem, data)
-            room -= len(data)
+            remaining_bytes -= len(data)
     return images
 
 
 def newest_samples(folder: Path) -> Path | None:
     """The path of the newest sample grid of the run, or else of its first worker here; no image is read."""
-    homes = sorted(_names(folder, "w[0-9]*"), key=_order)
-    candidates = (_newest(place, FAKES) for place in (folder, *(folder / home for home in homes)))
+    worker_dirs = sorted(_list_names(folder, "w[0-9]*"), key=_sort_key)
+    candidates = (
+        _newest(place, FAKES_GLOB) for place in (folder, *(folder / worker_dir for worker_dir in worker_dirs))
+    )
     return next(filter(None, candidates), None)
 
 
@@ -90,16 +92,16 @@ def read_png(path: Path) -> bytes:
     return data if data.startswith(_PNG) and b"IEND" in data[-16:] else b""
 
 
-def _evenly(names: list[str], count: int) -> list[str]:
+def _evenly_spaced(names: list[str], count: int) -> list[str]:
     return [names[round(place * (len(names) - 1) / max(1, count - 1))] for place in range(count)]
 
 
 def _newest(folder: Path, pattern: str) -> Path | None:
-    names = _names(folder, pattern)
-    return folder / max(names, key=_order) if names else None
+    names = _list_names(folder, pattern)
+    return folder / max(names, key=_sort_key) if names else None
 
 
-def _names(folder: Path, pattern: str) -> list[str]:
+def _list_names(folder: Path, pattern: str) -> list[str]:
     try:
         return fnmatch.filter(os.listdir(folder), pattern)
     except OSError:
@@ -113,6 +115,6 @@ def _size(path: Path) -> int:
         return 0
 
 
-def _order(name: str) -> tuple[int, str]:
+def _sort_key(name: str) -> tuple[int, str]:
     step = RunImage(name, b"").step
     return (-1 if step is None else step, name.removesuffix(".png"))

@@ -23,7 +23,7 @@ BATCH_BYTES = 1 << 18
 def parse(data: bytes) -> tuple[list[Line], int]:
     """Return the parsed objects and the number of invalid lines; empty lines are ignored."""
     lines = [line for line in data.split(b"\n") if line.strip()]
-    rows = [row for line in lines if isinstance(row := _json(line), dict)]
+    rows = [row for line in lines if isinstance(row := _parse_json(line), dict)]
     return rows, len(lines) - len(rows)
 
 
@@ -39,7 +39,7 @@ def read_lines(path: Path) -> list[Line]:
 def read_object(path: Path) -> Line:
     """The JSON object in a file; empty if the file is missing or has other content."""
     try:
-        content = _json(path.read_bytes())
+        content = _parse_json(path.read_bytes())
     except OSError:
         return {}
     return content if isinstance(content, dict) else {}
@@ -62,7 +62,7 @@ def last_bytes(path: Path, lines: int) -> tuple[int, bytes]:
     return start + skipped, data[skipped:]
 
 
-def spot_checks(path: Path, end: int) -> list[Line]:
+def sample_lines(path: Path, end: int) -> list[Line]:
     """Sample objects up to about byte `end`, at offsets that grow by a factor of 1.5."""
     lines = []
     with contextlib.suppress(OSError), open(path, "rb") as file:
@@ -81,12 +81,12 @@ class Tail:
     Attributes:
         offset: the next byte to read.
         unreadable: how many lines of the current file were skipped.
-        beginnings: how often the file has been created, replaced or truncated since this object was created.
+        generation: how often the file has been created, replaced or truncated since this object was created.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.offset = self.unreadable = self.beginnings = 0
+        self.offset = self.unreadable = self.generation = 0
         try:
             self._inode: int | None = path.stat().st_ino
         except OSError:
@@ -103,17 +103,17 @@ class Tail:
             is_ended: whether a truncated last line counts as unreadable; otherwise it may still be completed.
         """
         with contextlib.suppress(OSError), open(self.path, "rb") as file:
-            state = os.fstat(file.fileno())
-            if state.st_size < self.offset or state.st_ino != self._inode:
-                self._inode = state.st_ino
-                self.beginnings += 1
+            status = os.fstat(file.fileno())
+            if status.st_size < self.offset or status.st_ino != self._inode:
+                self._inode = status.st_ino
+                self.generation += 1
                 self.rewind()
             file.seek(self.offset)
             while True:
                 data = file.read(BATCH_BYTES) + file.readline()
                 is_last = len(data) < BATCH_BYTES or not data.endswith(b"\n")
                 rest = data.rpartition(b"\n")[2]
-                if rest and not is_ended and not isinstance(_json(rest), dict):
+                if rest and not is_ended and not isinstance(_parse_json(rest), dict):
                     data = data.removesuffix(rest)
                 rows, unreadable = parse(data)
                 self.offset += len(data)
@@ -123,7 +123,7 @@ class Tail:
                     return
 
 
-def _json(data: bytes) -> object:
+def _parse_json(data: bytes) -> object:
     try:
         return msgspec.json.decode(data)
     except (msgspec.DecodeError, ValueError, RecursionError):

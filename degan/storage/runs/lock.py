@@ -32,14 +32,14 @@ def held(folder: Path, warn: Callable[[str], None]) -> Iterator[None]:
     Raises:
         UsageError: another process holds the folder, or its parent folder cannot be made.
     """
-    path = _path(folder)
+    path = _lock_path(folder)
     missing = [parent for parent in path.parents if not parent.exists()]
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UsageError(f"cannot write to {folder}: {error.strerror or error}; choose another --out") from None
     try:
-        file = _lock(path, folder)
+        file = _acquire(path, folder)
     except OSError as error:
         warn(f"cannot lock {path}: {error.strerror or error}; start nothing else in {folder} until this run ends")
         file = None
@@ -57,22 +57,22 @@ def held(folder: Path, warn: Callable[[str], None]) -> Iterator[None]:
 
 def check_free(folder: Path) -> None:
     """Refuse a run folder that a process holds. Raises UsageError."""
-    if _path(folder).exists():
+    if _lock_path(folder).exists():
         with held(folder, lambda text: None):
             pass
 
 
 def is_held(folder: Path) -> bool:
     """Whether a process holds a run folder."""
-    return is_locked(_path(folder))
+    return is_locked(_lock_path(folder))
 
 
-def _path(folder: Path) -> Path:
-    place = folder.resolve()
-    return place.parent / f".{place.name}.lock"
+def _lock_path(folder: Path) -> Path:
+    resolved = folder.resolve()
+    return resolved.parent / f".{resolved.name}.lock"
 
 
-def _lock(path: Path, folder: Path) -> IO[str]:
+def _acquire(path: Path, folder: Path) -> IO[str]:
     """Lock the file and write this process's name. Raises OSError if it cannot be locked, UsageError if it is held."""
     file = acquire(path, LOCK_RETRY_S)
     if file is None:

@@ -195,11 +195,11 @@ KINDS = (
     MetricKind("density", "density", better="higher", reads=NETWORKS, setting="density_cover"),
     MetricKind("cover", "cover", better="higher", unit="share", reads=NETWORKS, setting="density_cover"),
 )
-PRINCIPAL = tuple(kind for kind in KINDS if kind.is_principal)
+RANKING_KINDS = tuple(kind for kind in KINDS if kind.is_principal)
 _BY_KEY = {kind.key: kind for kind in KINDS}
 
 
-class Name(NamedTuple):
+class MetricName(NamedTuple):
     """The parts of a metric's name; `family` is its key in JSON. A plain word has no samples and no source."""
 
     family: str
@@ -213,9 +213,9 @@ def is_validation(name: str) -> bool:
     return (custom := _CUSTOM.fullmatch(name)) is not None and bool(custom[4])
 
 
-def custom_name(word: str, better: Better, ranks: bool, is_validation: bool = False) -> str:
+def custom_name(display_name: str, better: Better, ranks: bool, is_validation: bool = False) -> str:
     """Build the in-memory name of a custom metric; `ranks` says whether it ranks models."""
-    return f"{word}{_ARROWS[better]}{'*' * ranks}{'~' * is_validation}"
+    return f"{display_name}{_ARROWS[better]}{'*' * ranks}{'~' * is_validation}"
 
 
 def is_custom(name: str) -> bool:
@@ -236,30 +236,33 @@ def as_fields(name: str) -> dict[str, Any]:
     return {"better": kind.better, "ranks": kind.is_principal, **part}
 
 
-def name_in(line: Mapping[str, Any]) -> str:
+def name_from_record(line: Mapping[str, Any]) -> str:
     """The in-memory name of a record's metric; the inverse of `plain` and `as_fields`."""
     name = str(line.get("metric"))
     better = line.get("better")
     if better not in ("lower", "higher"):
         return name
     # The record may come from another site.
-    word = "".join(char if char.isprintable() else "?" for char in name)
+    display_name = "".join(char if char.isprintable() else "?" for char in name)
     ranks = line.get("ranks") is True
     # Records from before the field existed have only the prefix.
     return custom_name(
-        word, better, ranks, line.get("is_validation", word.startswith(VALIDATION) and not ranks) is True
+        display_name,
+        better,
+        ranks,
+        line.get("is_validation", display_name.startswith(VALIDATION) and not ranks) is True,
     )
 
 
-def parse(name: str) -> Name:
+def parse(name: str) -> MetricName:
     """`fid5000_classifier_floor` -> `("fid", 5000, "classifier", True)`; any string parses."""
     if is_custom(name.removesuffix(FLOOR)):
-        return Name(name.removesuffix(FLOOR), None, "", name.endswith(FLOOR))
+        return MetricName(name.removesuffix(FLOOR), None, "", name.endswith(FLOOR))
     stem = name.removesuffix(FLOOR)
     parts = re.fullmatch(r"([a-z]+)([0-9]{1,19})_(.+)", stem)
     if parts is None:
-        return Name(stem, None, "", stem != name)
-    return Name(parts[1], int(parts[2]), parts[3], stem != name)
+        return MetricName(stem, None, "", stem != name)
+    return MetricName(parts[1], int(parts[2]), parts[3], stem != name)
 
 
 def kind_of(name: str) -> MetricKind:
@@ -286,18 +289,18 @@ def is_distance(name: str) -> bool:
     return kind_of(name).unit == "distance"
 
 
-def shown(names: Iterable[str]) -> list[str]:
+def displayed_names(names: Iterable[str]) -> list[str]:
     """Select and order metrics for display: custom ones, then those with a row or a sample count; no floors."""
     names = list(names)
     custom = sorted(filter(is_custom, names), key=lambda name: (not kind_of(name).is_principal, name))
-    places = {kind: place for place, kind in enumerate(KINDS)}
+    order = {kind: index for index, kind in enumerate(KINDS)}
     kept = [name for name in names if name in _BY_KEY or (parse(name).source and not parse(name).is_floor)]
-    return custom + sorted(kept, key=lambda name: (places.get(kind_of(name), len(KINDS)), name))
+    return custom + sorted(kept, key=lambda name: (order.get(kind_of(name), len(KINDS)), name))
 
 
-def deciding(names: Iterable[str]) -> str | None:
+def primary_metric(names: Iterable[str]) -> str | None:
     """The metric that ranks models: the first principal one, with custom metrics first; None if there is none."""
-    return next((name for name in shown(names) if kind_of(name).is_principal), None)
+    return next((name for name in displayed_names(names) if kind_of(name).is_principal), None)
 
 
 def doubt(values: Mapping[str, object], name: str) -> str:

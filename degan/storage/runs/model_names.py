@@ -22,7 +22,7 @@ from degan.settings.schema.experiment import Experiment
 Name = Literal["joint", "best", "personal", "alone", "mixture", "student"]
 NAMES: tuple[Name, ...] = get_args(Name)
 # Per-worker models. Each is stored under its name in the worker's folder.
-OWN = ("personal", "alone")
+PER_WORKER = ("personal", "alone")
 
 
 def add_option(parser: argparse.ArgumentParser, has_mixture: bool = False) -> None:
@@ -43,7 +43,7 @@ class _ModelSwitch(argparse.Action):
         namespace.model = self.dest
 
 
-def of_arguments(model: str | None, best: bool = False) -> Name | None:
+def from_arguments(model: str | None, best: bool = False) -> Name | None:
     """Resolve the model name from the arguments of a Python API function. Raises UsageError."""
     if best and model not in (None, "best"):
         raise UsageError(f"best=True and name={model!r} choose two models; leave one out")
@@ -53,7 +53,7 @@ def of_arguments(model: str | None, best: bool = False) -> Name | None:
     return "best" if best else known
 
 
-def usual(settings: Experiment) -> Name | None:
+def default_name(settings: Experiment) -> Name | None:
     """The default model; it is the student in one_shot, because the checkpoints hold only a teacher."""
     return "student" if settings.mode.traits.distils else None
 
@@ -63,12 +63,12 @@ def trains_alone(settings: Experiment) -> bool:
     return settings.workers == 1 or settings.mode.traits.trains_alone
 
 
-def resolved(settings: Experiment, name: Name | None) -> Name | None:
+def resolve(settings: Experiment, name: Name | None) -> Name | None:
     """The name under which a run stores a model; None for its newest checkpoint. Raises UsageError if there is none."""
     if name == "joint" and settings.mode.traits.trains_alone and settings.workers > 1:
         raise UsageError("the local mode has no joint model, because its workers train alone; use --model alone")
     if name == "joint":
-        return "mixture" if settings.mode.traits.evolves else usual(settings)
+        return "mixture" if settings.mode.traits.evolves else default_name(settings)
     if name == "student" and not settings.mode.traits.distils:
         raise UsageError("only a run with mode.name: one_shot has a student; use --model joint")
-    return None if name in OWN and trains_alone(settings) else name
+    return None if name in PER_WORKER and trains_alone(settings) else name

@@ -16,7 +16,7 @@ from degan.utils.atomic import write_atomically
 FILE = "tests.json"
 
 Name = Annotated[str, msgspec.Meta(max_length=64)]
-Tested = Literal["joint", "best", "given", "alone"]
+TestedModel = Literal["joint", "best", "given", "alone"]
 
 
 class Estimate(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class ModelTest(msgspec.Struct, frozen=True, kw_only=True):
         metrics: the first one ranks models.
     """
 
-    model: Tested
+    model: TestedModel
     owner: Name = ""
     weights: Name
     step: Count
@@ -48,11 +48,11 @@ class ModelTest(msgspec.Struct, frozen=True, kw_only=True):
     metrics: Annotated[dict[Name, Estimate], msgspec.Meta(min_length=1)]
 
     @property
-    def ranking(self) -> tuple[str, Estimate]:
+    def primary_metric(self) -> tuple[str, Estimate]:
         return next(iter(self.metrics.items()))
 
     def __str__(self) -> str:
-        name, estimate = self.ranking
+        name, estimate = self.primary_metric
         model = f"the lone model of {self.owner}" if self.owner else f"the {self.model} model"
         if self.owner.isdecimal():
             model = f"the lone model of worker {self.owner}"
@@ -85,15 +85,15 @@ class CrossTestMatrix(NamedTuple):
     conflicts: list[str]
 
 
-def matrix(tests: Mapping[str, Sequence[ModelTest]]) -> CrossTestMatrix | None:
+def build_matrix(tests: Mapping[str, Sequence[ModelTest]]) -> CrossTestMatrix | None:
     """Build the matrix from each seat's tests; None without a lone model."""
     cells = {(one.owner, site): one for site, own in tests.items() for one in own if one.model == "alone"}
     if not cells:
         return None
-    place = {site: number for number, site in enumerate(tests)}
-    owners = sorted({owner for owner, _ in cells}, key=lambda owner: (place.get(owner, len(place)), owner))
+    order = {site: number for number, site in enumerate(tests)}
+    owners = sorted({owner for owner, _ in cells}, key=lambda owner: (order.get(owner, len(order)), owner))
     conflicts = [owner for owner in owners if len({one.weights for one in cells.values() if one.owner == owner}) > 1]
-    metric, estimate = next(iter(cells.values())).ranking
+    metric, estimate = next(iter(cells.values())).primary_metric
 
     def is_current(one: ModelTest) -> bool:
         own = cells.get((one.owner, one.owner))

@@ -24,7 +24,7 @@ def as_metadata(names: Sequence[str]) -> dict[str, str]:
     return {CLASS_NAMES: json.dumps(list(names))} if names else {}
 
 
-def of_records(run: Path, home: Path, classes: int) -> tuple[str, ...]:
+def from_records(run: Path, home: Path, classes: int) -> tuple[str, ...]:
     """The class names in the records of a run or its worker; empty unless there are exactly `classes`."""
     for path in (home / DATA, run / SHARDS):
         names = read_object(path).get("classes")
@@ -33,17 +33,17 @@ def of_records(run: Path, home: Path, classes: int) -> tuple[str, ...]:
     return ()
 
 
-def of_checkpoint(values: Mapping[str, Any], home: Path | None) -> tuple[str, ...]:
+def from_checkpoint(values: Mapping[str, Any], home: Path | None) -> tuple[str, ...]:
     """The class names of a checkpoint, from its values or the worker's folder `home`; empty if they are unknown."""
     if CLASS_NAMES in values:
         return tuple(values[CLASS_NAMES])
     # The records of a raw dataset name the groups of its split, which need not be the outputs of the model.
     if home is None or not values.get("sample_shape"):
         return ()
-    return of_records(home.parent, home, values.get("classes", 0))
+    return from_records(home.parent, home, values.get("classes", 0))
 
 
-def of_weights(file: Path) -> tuple[str, ...]:
+def from_weights(file: Path) -> tuple[str, ...]:
     """The class names of a `.safetensors` file, in a checkpoint or by itself; empty if they are unknown.
 
     Raises:
@@ -52,7 +52,7 @@ def of_weights(file: Path) -> tuple[str, ...]:
     with safe_open(file, "numpy") as weights:
         text = (weights.metadata() or {}).get(CLASS_NAMES)
     if text is None:
-        return of_checkpoint(read_object(file.parent / "manifest.json").get("values", {}), file.parent.parent.parent)
+        return from_checkpoint(read_object(file.parent / "manifest.json").get("values", {}), file.parent.parent.parent)
     try:
         names = json.loads(text)
     except ValueError:

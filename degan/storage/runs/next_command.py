@@ -25,14 +25,14 @@ def after_finish(folder: Path, settings: Experiment, code: str | None = None) ->
         purpose, command = "generate samples", "generate"
         file = "samples.npz" if settings.data.name == "own" else "samples.png"
 
-    words = ["python", "-m", "launch", command, _argument(folder), "--out", _argument(folder / file)]
-    return f"to {purpose}: {shlex.join([*words, *(['--code', code] if code and not settings.is_script else [])])}"
+    args = ["python", "-m", "launch", command, _argument(folder), "--out", _argument(folder / file)]
+    return f"to {purpose}: {shlex.join([*args, *(['--code', code] if code and not settings.is_script else [])])}"
 
 
 def after_stop(command_line: Sequence[str]) -> str:
     """The hint on how to resume a worker that was started with `command_line` and stopped early."""
     # A URL among the arguments may hold a password.
-    if any("://" in word and "@" in word for word in command_line):
+    if any("://" in argument and "@" in argument for argument in command_line):
         return "to resume, run the same command with --resume latest"
 
     resume = ["--resume", "latest"]

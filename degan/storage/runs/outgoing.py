@@ -23,7 +23,7 @@ from fnmatch import fnmatchcase
 from pathlib import PurePath
 from typing import Any
 
-from degan.settings.schema.data import OF_SITES
+from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import (
     AnyOwn,
@@ -37,7 +37,7 @@ from degan.settings.schema.models import (
     Projected,
     ResnetGan,
 )
-from degan.settings.schema.modes import InRounds
+from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.gossip import Gossip
@@ -45,16 +45,16 @@ from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.storage.runs.images import FAKES
+from degan.storage.runs.images import FAKES_GLOB
 from degan.storage.runs.statistics import Share, StatsAnswer
 
 # Networks with BatchNorm, besides those with `norm: batch`.
 WITH_BATCH_NORM = (Lsgan, Dcgan, Degan, ResnetGan, Projected)
 # How long a worker's bundle stays readable after the worker exits, outside a study.
-BUNDLE_S = 86_400
-# Files that may show real samples, unless they match `GENERATED`.
-IMAGE_FILES = (".png", ".jpg", ".jpeg", ".gif", ".webp", ".bmp", ".tif", ".tiff", ".svg", ".pdf", ".html")
-GENERATED = (FAKES, "wandb/*/files/media/images/*")
+BUNDLE_RETENTION_S = 86_400
+# Files that may show real samples, unless they match `GENERATED_IMAGE_GLOBS`.
+IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".gif", ".webp", ".bmp", ".tif", ".tiff", ".svg", ".pdf", ".html")
+GENERATED_IMAGE_GLOBS = (FAKES_GLOB, "wandb/*/files/media/images/*")
 
 
 class WithNoise(enum.Enum):
@@ -86,7 +86,7 @@ class MessageKind:
         when: in which runs it is sent, for the user.
         is_sent: whether a run with these settings sends it, ignoring noise.
         details: returns phrases that describe its content in a given run; None or empty if `what` is enough.
-        kept: a short name for it, if the relay of a study keeps it for `kept_s` instead of an hour.
+        kept: a short name for it, if the relay of a study keeps it for `retention_s` instead of an hour.
     """
 
     names: tuple[str, ...]
@@ -103,12 +103,12 @@ class MessageKind:
 
     def words(self, settings: Experiment) -> str:
         """Describe its content in this run."""
-        is_hidden = (
+        is_noised = (
             has_noise(settings)
             and not settings.has_epsilon
             and self.with_noise in (WithNoise.NOISED, WithNoise.DERIVED)
         )
-        return " and ".join(self.phrases(settings)) + (", with noise" if is_hidden else "")
+        return " and ".join(self.phrases(settings)) + (", with noise" if is_noised else "")
 
 
 # --- what the settings say ------------------------------------------------------------------------------
@@ -118,11 +118,11 @@ def has_noise(settings: Experiment) -> bool:
     return settings.has_epsilon or settings.mode.traits.has_noise
 
 
-def _is_secure(settings: Experiment) -> bool:
+def _has_secure_sum(settings: Experiment) -> bool:
     return settings.privacy.has_secure_sum
 
 
-def _in(*modes: Any) -> Callable[[Experiment], bool]:
+def _in_modes(*modes: Any) -> Callable[[Experiment], bool]:
     return lambda settings: isinstance(settings.mode, modes)
 
 
@@ -145,7 +145,7 @@ def _is_custom(settings: Experiment) -> bool:
     return type(settings.mode) not in built_in
 
 
-def _may_ask(settings: Experiment) -> bool:
+def _may_send_requests(settings: Experiment) -> bool:
     return settings.mode.traits.keeps_discriminators or settings.mode.traits.has_rounds and _is_custom(settings)
 
 
@@ -158,9 +158,9 @@ def _may_swap(settings: Experiment) -> bool:
 
 def _sends_samples(settings: Experiment) -> bool:
     mode = settings.mode
-    if _is_secure(settings):
+    if _has_secure_sum(settings):
         return isinstance(mode, Federated) and mode.weighting == "size"
-    return isinstance(mode, InRounds) or isinstance(mode, AtTheEnd) and mode.share_histograms
+    return isinstance(mode, RoundSettings) or isinstance(mode, AtTheEnd) and mode.share_histograms
 
 
 def _sends_histogram(settings: Experiment) -> bool:
@@ -173,12 +173,14 @@ def _sends_histogram(settings: Experiment) -> bool:
 
 def _infers_range(settings: Experiment) -> bool:
     data = settings.data
-    return _has_peers(settings) and data.name in OF_SITES and not settings.deals_samples and not data.is_declared
+    return (
+        _has_peers(settings) and data.name in SITE_DATASETS and not settings.splits_one_dataset and not data.is_declared
+    )
 
 
-def kept_s(settings: Experiment) -> float:
+def retention_s(settings: Experiment) -> float:
     """How many seconds a worker's bundle stays readable after its exit; a node keeps everything for an hour."""
-    return settings.bus.keep_result_h * 3600 if _is_site(settings) else BUNDLE_S
+    return settings.bus.keep_result_h * 3600 if _is_site(settings) else BUNDLE_RETENTION_S
 
 
 def _covers(pattern: str, network: str) -> bool:
@@ -190,7 +192,7 @@ def _is_local(settings: Experiment, network: str) -> bool:
     return any(_covers(pattern, network) for pattern in settings.keep_local)
 
 
-def _networks(settings: Experiment) -> str:
+def _describe_networks(settings: Experiment) -> str:
     """Describe the networks whose values are sent, and which of their tensors stay local."""
     networks = ("generator", "discriminator") if settings.classifier is None else ("classifier",)
     if settings.is_script:
@@ -205,7 +207,7 @@ def _networks(settings: Experiment) -> str:
     return f"{shared}; not {', '.join(settings.keep_local)}" if settings.keep_local else shared
 
 
-def _buffers(settings: Experiment) -> list[str]:
+def _describe_buffers(settings: Experiment) -> list[str]:
     """Describe the buffers that may be sent with the networks; the settings do not show which ones stay local."""
     network = settings.model or settings.classifier
     has_spectral_norm = settings.regularisation.spectral_norm or isinstance(network, Projected)
@@ -220,13 +222,13 @@ def _buffers(settings: Experiment) -> list[str]:
         "the vectors of the spectral norm": has_spectral_norm and not _is_local(settings, "discriminator"),
         "all buffers (own networks may have BatchNorm layers)": isinstance(network, AnyOwn | OwnScript),
     }
-    but = " outside of keep_local" if settings.keep_local else ""
-    return [phrase + but for phrase, applies in candidates.items() if applies]
+    exception = " outside of keep_local" if settings.keep_local else ""
+    return [phrase + exception for phrase, applies in candidates.items() if applies]
 
 
-def _trained(settings: Experiment) -> list[str]:
+def _describe_update(settings: Experiment) -> list[str]:
     mode = settings.mode
-    networks = _networks(settings)
+    networks = _describe_networks(settings)
     if settings.has_epsilon:
         generator_sums = "class counts, means and covariances of coarse pixels, and means of pretrained features"
         sums = generator_sums if settings.classifier is None else "a count, pretrained features, and gradients"
@@ -242,16 +244,16 @@ def _trained(settings: Experiment) -> list[str]:
     return [f"the weights of the networks that it has trained ({networks}){moments}"]
 
 
-def _answers(settings: Experiment) -> list[str]:
-    return [f"answers to a leader: {_trained(settings)[0]}"]
+def _describe_answers(settings: Experiment) -> list[str]:
+    return [f"answers to a leader: {_describe_update(settings)[0]}"]
 
 
-def _masked(settings: Experiment) -> list[str]:
-    trained = " and ".join([*_trained(settings), *_buffers(settings)])
+def _describe_masked(settings: Experiment) -> list[str]:
+    trained = " and ".join([*_describe_update(settings), *_describe_buffers(settings)])
     return [f"masked, so that only their sum over the sites can be read: {trained}"]
 
 
-def _masked_sums(settings: Experiment) -> list[str]:
+def _describe_masked_sums(settings: Experiment) -> list[str]:
     if isinstance(settings.classifier, Pretrained):
         what = "how many images of each class it has, and sums of their pretrained features"
     else:
@@ -259,8 +261,8 @@ def _masked_sums(settings: Experiment) -> list[str]:
     return [f"once, masked, so that only the total of all sites can be read: {what}; and that total"]
 
 
-def _report(settings: Experiment) -> list[str]:
-    if not _is_secure(settings):
+def _describe_report(settings: Experiment) -> list[str]:
+    if not _has_secure_sum(settings):
         return []
     return [
         "when it finishes, stops or fails, for the organiser's table: in how many rounds it has trained, digests of "
@@ -268,32 +270,35 @@ def _report(settings: Experiment) -> list[str]:
     ]
 
 
-def _shared(settings: Experiment) -> list[str]:
+def _describe_shared(settings: Experiment) -> list[str]:
     if settings.mode.traits.gossips:
-        return _trained(settings)
-    networks = "generator" if settings.mode.traits.keeps_discriminators else _networks(settings)
+        return _describe_update(settings)
+    networks = "generator" if settings.mode.traits.keeps_discriminators else _describe_networks(settings)
     return [f"the shared model ({networks}), when it leads the rounds or a new leader asks for it"]
 
 
-def _asked(settings: Experiment) -> list[str]:
+def _describe_requests(settings: Experiment) -> list[str]:
     if _is_custom(settings):
         return [f"as a leader, the vectors and optimiser state that {settings.mode.algorithm} passes on, if any"]
     return ["as a leader, generated images, and the generator's optimiser state"]
 
 
-def _swapped(settings: Experiment) -> list[str]:
+def _describe_swap(settings: Experiment) -> list[str]:
     if _is_custom(settings):
         return [f"a network with its optimiser state, if {settings.mode.algorithm} swaps one"]
-    but = f" (not {', '.join(settings.keep_local)})" if settings.keep_local else ""
-    return [f"its discriminator{but} with its optimiser state, to another worker"]
+    exception = f" (not {', '.join(settings.keep_local)})" if settings.keep_local else ""
+    return [f"its discriminator{exception} with its optimiser state, to another worker"]
 
 
-def _bundle(settings: Experiment) -> list[str]:
+def _describe_bundle(settings: Experiment) -> list[str]:
     mode = settings.mode
     if mode.algorithm == "Mixture" and not mode.is_own:
         return ["once, the weights of the generator that it has trained"]
     has_generator = isinstance(mode, OneShot) and mode.has_generators
-    return [f"once, {_trained(settings)[0]}", *(["a generator that it has trained on its data"] * has_generator)]
+    return [
+        f"once, {_describe_update(settings)[0]}",
+        *(["a generator that it has trained on its data"] * has_generator),
+    ]
 
 
 def _may_sum(settings: Experiment) -> bool:
@@ -305,7 +310,7 @@ def _may_sum(settings: Experiment) -> bool:
     )
 
 
-def _sums(settings: Experiment) -> list[str]:
+def _describe_sums(settings: Experiment) -> list[str]:
     passed_on = (
         "; the total, and which sites it is over" + ", and the sums of other sites" * settings.mode.traits.gossips
     )
@@ -330,94 +335,103 @@ def _sends_final_model(settings: Experiment) -> bool:
     return has_model and settings.bus.keep_result_h > 0
 
 
-def _chooses_together(settings: Experiment) -> bool:
+def _may_share_best_round(settings: Experiment) -> bool:
     """Whether the workers may choose a common best round; a site may have a validation split that no setting shows."""
-    may_validate = bool(settings.data.validation or settings.run.patience) or settings.data.name in OF_SITES
+    may_validate = bool(settings.data.validation or settings.run.patience) or settings.data.name in SITE_DATASETS
     return settings.mode.traits.averages and may_validate and settings.run.evaluate_every > 0
 
 
-def _final(settings: Experiment) -> list[str]:
+def _describe_final(settings: Experiment) -> list[str]:
     if settings.is_script:
-        return [f"the final model ({_networks(settings)}) with the names and shapes of its tensors, for the organiser"]
+        return [
+            f"the final model ({_describe_networks(settings)}) with the names and shapes of its tensors, "
+            "for the organiser"
+        ]
     if settings.mode.traits.distils:
         return ["the student, if it trains one, for the organiser"]
     if settings.mode.traits.evolves:
         return ["its final generator and discriminator, for the organiser"]
-    return [f"the final model ({_networks(settings)}), for workers that are away at the end"]
+    return [f"the final model ({_describe_networks(settings)}), for workers that are away at the end"]
 
 
-def _announced(settings: Experiment) -> list[str]:
+def _describe_announcements(settings: Experiment) -> list[str]:
     is_balanced = isinstance(settings.mode, Federated) and settings.mode.sampling == "balanced"
     return [] if is_balanced else ["as a leader, announcements of rounds: who takes part, and whose answer counted"]
 
 
-def _for_joiner(settings: Experiment) -> list[str]:
+def _describe_joiner_state(settings: Experiment) -> list[str]:
     state = "" if has_noise(settings) else " and their optimiser state"
-    return [f"to a worker that joins, its networks ({_networks(settings)}){state}"]
+    return [f"to a worker that joins, its networks ({_describe_networks(settings)}){state}"]
 
 
 # --- the table ------------------------------------------------------------------------------------------
 
 KINDS = (
-    MessageKind(("part",), "gradients or weights", "partial exchange", _in(PartialExchange), details=_trained),
+    MessageKind(
+        ("part",), "gradients or weights", "partial exchange", _in_modes(PartialExchange), details=_describe_update
+    ),
     MessageKind(
         ("result",),
         "answers to a leader: weights, their changes, or a discriminator's gradients at generated images",
         "rounds",
-        _in(InRounds),
+        _in_modes(RoundSettings),
         WithNoise.NOISED,
-        details=_answers,
+        details=_describe_answers,
     ),
     MessageKind(
         ("masked",),
         "answers to a leader, masked so that only their sum can be read",
         "a secure sum",
-        _is_secure,
+        _has_secure_sum,
         WithNoise.NOISED,
-        details=_masked,
+        details=_describe_masked,
     ),
     MessageKind(
-        ("card",), "its public keys and its weight in the mean, signed", "a secure sum", _is_secure, WithNoise.PUBLIC
+        ("card",),
+        "its public keys and its weight in the mean, signed",
+        "a secure sum",
+        _has_secure_sum,
+        WithNoise.PUBLIC,
     ),
     MessageKind(
         ("seed", "attempt"),
         "the seed that opens a complete sum; as a leader, who is in a sum",
         "a secure sum",
-        _is_secure,
+        _has_secure_sum,
         WithNoise.PUBLIC,
     ),
     MessageKind(
         ("decline",),
         "that it sends no further answer in a round",
         "a secure sum; a script in rounds",
-        lambda settings: _is_secure(settings) or _in(InRounds)(settings) and settings.is_script,
+        lambda settings: _has_secure_sum(settings) or _in_modes(RoundSettings)(settings) and settings.is_script,
         WithNoise.PUBLIC,
     ),
     MessageKind(
         ("model", "given", "smooth"),
         "weights, or the vectors of an algorithm; a leader's shared model and its EMA",
         "a graph; rounds",
-        _in(Gossip, InRounds),
+        _in_modes(Gossip, RoundSettings),
         WithNoise.NOISED,
-        details=_shared,
+        details=_describe_shared,
     ),
     MessageKind(
         ("offer",),
         "networks for the neighbours, with their optimiser state, fitness and learning rates",
         "cellular; custom algorithms on a graph",
-        lambda settings: _in(Cellular)(settings) or _in(Gossip)(settings) and _is_custom(settings),
+        lambda settings: _in_modes(Cellular)(settings) or _in_modes(Gossip)(settings) and _is_custom(settings),
         details=lambda settings: (
             [f"the vectors that {settings.mode.algorithm} offers its neighbours, if any"]
             if _is_custom(settings)
-            else [f"{_trained(settings)[0]}, with their optimiser state, fitness and learning rates"]
+            else [f"{_describe_update(settings)[0]}, with their optimiser state, fitness and learning rates"]
         ),
     ),
     MessageKind(
         ("bundle",),
         "the trained networks, once",
         "one shot, mixture",
-        _in(AtTheEnd),
-        details=_bundle,
+        _in_modes(AtTheEnd),
+        details=_describe_bundle,
         kept="the networks that this site has trained on its own",
     ),
     MessageKind(
@@ -426,23 +440,23 @@ KINDS = (
         "or a conditional mixture the share of each class in its batches; with `reconstruction` too, one mean image of "
         "each class of ten patients or more",
         "networks that have them; in some modes as a part of the weights",
-        lambda settings: _has_peers(settings) and bool(_buffers(settings)),
+        lambda settings: _has_peers(settings) and bool(_describe_buffers(settings)),
         WithNoise.EXACT,
-        details=_buffers,
+        details=_describe_buffers,
     ),
     MessageKind(
         ("asked", "moments"),
         "a leader's generated images or other vectors for a round, and its optimiser state",
         "multi-discriminator; custom algorithms in rounds",
-        _may_ask,
-        details=_asked,
+        _may_send_requests,
+        details=_describe_requests,
     ),
     MessageKind(
         ("swap",),
         "a network with its optimiser state, for another worker",
         "multi-discriminator; custom algorithms in rounds",
         _may_swap,
-        details=_swapped,
+        details=_describe_swap,
     ),
     MessageKind(
         ("pictures",),
@@ -454,9 +468,9 @@ KINDS = (
         ("joiner",),
         "the networks and their optimiser state, for a worker that joins",
         "partial exchange; a graph; cellular",
-        _in(PartialExchange, Gossip, Cellular),
+        _in_modes(PartialExchange, Gossip, Cellular),
         WithNoise.DERIVED,
-        details=_for_joiner,
+        details=_describe_joiner_state,
     ),
     MessageKind(
         ("initial",),
@@ -470,20 +484,20 @@ KINDS = (
         "partial exchange; a graph; rounds; one shot and cellular in a study; not with `bus.keep_result_h: 0`",
         _sends_final_model,
         WithNoise.DERIVED,
-        details=_final,
+        details=_describe_final,
         kept="the final model",
     ),
     MessageKind(
         ("validation",),
         "with validation data, after each evaluation: its main metric on that data, and the number of cases",
         "partial exchange; a graph; rounds",
-        _chooses_together,
+        _may_share_best_round,
     ),
     MessageKind(
         ("best",),
         "with validation data, the model of the best round, as the final one",
         "the same; not with `bus.keep_result_h: 0` or `run.keep_best: false`",
-        lambda settings: _chooses_together(settings) and settings.bus.keep_result_h > 0 and settings.run.keep_best,
+        lambda settings: _may_share_best_round(settings) and settings.bus.keep_result_h > 0 and settings.run.keep_best,
         kept="the model of the best round",
     ),
     MessageKind(
@@ -505,20 +519,20 @@ KINDS = (
         "squares of each input; the total, and which sites it is over",
         "`classifier.name: pretrained`; a custom model with `degan.Standardise`",
         _may_sum,
-        details=_sums,
+        details=_describe_sums,
     ),
     MessageKind(
         ("masked_sums", "total"),
         "`sums`, masked so that only their total can be read",
         "the same, with a secure sum",
-        lambda settings: _is_secure(settings) and _may_sum(settings),
-        details=_masked_sums,
+        lambda settings: _has_secure_sum(settings) and _may_sum(settings),
+        details=_describe_masked_sums,
     ),
     MessageKind(
         ("summary",),
         "which classes it has, the mean and standard deviation of each colour channel, and its classifier's accuracy",
         "one shot",
-        _in(OneShot),
+        _in_modes(OneShot),
     ),
     MessageKind(
         ("range",),
@@ -530,9 +544,9 @@ KINDS = (
         ("digest",),
         "the size and a digest of the dataset",
         "all splits but `own`",
-        lambda settings: _has_peers(settings) and settings.deals_samples,
+        lambda settings: _has_peers(settings) and settings.splits_one_dataset,
     ),
-    MessageKind(("losses",), "the losses of each round, to the leader", "rounds", _in(InRounds)),
+    MessageKind(("losses",), "the losses of each round, to the leader", "rounds", _in_modes(RoundSettings)),
     MessageKind(
         ("metrics",),
         "its newest losses, timings and counters of the exchange, how many samples it has trained on, and each metric "
@@ -544,7 +558,7 @@ KINDS = (
         ("by_class",),
         "its newest metrics by class, on the test data that all workers have",
         "all splits but `own`; never in a study",
-        lambda settings: _has_peers(settings) and settings.deals_samples and not _is_site(settings),
+        lambda settings: _has_peers(settings) and settings.splits_one_dataset and not _is_site(settings),
     ),
     MessageKind(
         ("report",),
@@ -553,7 +567,7 @@ KINDS = (
         "weights, and whether an error has ended it (not its text)",
         "a study",
         _is_site,
-        details=_report,
+        details=_describe_report,
     ),
     MessageKind(
         ("verdict",),
@@ -602,7 +616,7 @@ KINDS = (
         ("progress",),
         "its step, and how many bytes it has sent and received",
         "with noise or a secure sum",
-        lambda settings: has_noise(settings) or _is_secure(settings),
+        lambda settings: has_noise(settings) or _has_secure_sum(settings),
         WithNoise.PUBLIC,
     ),
     MessageKind(
@@ -631,9 +645,9 @@ KINDS = (
         "as a leader, announcements of rounds: who takes part, whose answer counted, and the class totals of balanced "
         "sampling",
         "rounds",
-        _in(InRounds),
+        _in_modes(RoundSettings),
         WithNoise.PUBLIC,
-        details=_announced,
+        details=_describe_announcements,
     ),
     MessageKind(
         ("goodbye", "stop", "want", "want_network", "admit", "finished"),
@@ -717,10 +731,10 @@ WITHOUT_TRAINING = frozenset({"tests", "metrics", "class_metrics", "report", "he
 # --- queries on the table -------------------------------------------------------------------------------
 
 
-def sent_in(settings: Experiment) -> list[MessageKind]:
+def allowed_kinds(settings: Experiment) -> list[MessageKind]:
     """The kinds that a worker of this experiment may send, and no others."""
     is_noisy = has_noise(settings)
-    kinds = [kind for kind in KINDS if kind.names[0] in WITH_SECURE_SUM] if _is_secure(settings) else KINDS
+    kinds = [kind for kind in KINDS if kind.names[0] in WITH_SECURE_SUM] if _has_secure_sum(settings) else KINDS
     if _only_tests(settings):
         has_relay = _is_site(settings) or not settings.run.evaluate_only
         kinds = [kind for kind in kinds if kind.names[0] in WITHOUT_TRAINING and has_relay]
@@ -741,25 +755,25 @@ def kind_of_answer(answer: StatsAnswer) -> str:
 
 def is_sent(settings: Experiment, name: str) -> bool:
     """Whether a worker of this experiment may send the kind of this name."""
-    return BY_NAME[name] in sent_in(settings)
+    return BY_NAME[name] in allowed_kinds(settings)
 
 
-def without_noise(settings: Experiment) -> list[str]:
+def describe_unnoised(settings: Experiment) -> list[str]:
     """Describe the data-dependent content that an experiment with noise sends without noise."""
-    exact = [kind for kind in sent_in(settings) if kind.with_noise is WithNoise.EXACT]
+    exact = [kind for kind in allowed_kinds(settings) if kind.with_noise is WithNoise.EXACT]
     return [phrase for kind in exact for phrase in kind.phrases(settings)]
 
 
-def leaving(settings: Experiment, reader: Audience = Audience.WORKERS) -> list[str]:
+def describe_outgoing(settings: Experiment, reader: Audience = Audience.WORKERS) -> list[str]:
     """Describe what a worker of this experiment sends to one audience, one line per kind."""
-    return [kind.words(settings) for kind in sent_in(settings) if kind.reader is reader]
+    return [kind.words(settings) for kind in allowed_kinds(settings) if kind.reader is reader]
 
 
 def disclosure(settings: Experiment) -> list[str]:
     """The lines that a site sees before it sends anything."""
-    lines = ["To the other sites alone go:", *(f"  - {line}" for line in leaving(settings))]
+    lines = ["To the other sites alone go:", *(f"  - {line}" for line in describe_outgoing(settings))]
     lines += ["The organiser can read all of this too."] if _is_site(settings) else []
-    lines += [f"The relay sees {line}." for line in leaving(settings, Audience.SERVER)]
+    lines += [f"The relay sees {line}." for line in describe_outgoing(settings, Audience.SERVER)]
     return [*lines, *closing_lines(settings)]
 
 
@@ -776,18 +790,18 @@ def closing_lines(settings: Experiment) -> list[str]:
 def _retention(settings: Experiment) -> str:
     """Describe how long the relay of a study keeps a site's messages."""
     hours = settings.bus.keep_result_h
-    kept = " and ".join(kind.kept for kind in sent_in(settings) if kind.kept and hours > 1)
+    kept = " and ".join(kind.kept for kind in allowed_kinds(settings) if kind.kept and hours > 1)
     longer = [f"{kept} for {hours:g} hours (bus.keep_result_h)"] if kept else []
     longer += ["the report for as long as the study exists"] if is_sent(settings, "report") else []
-    but = f", but {', and '.join(longer)}" if longer else ""
-    return f"The relay keeps the encrypted messages for an hour after this site exits{but}."
+    exception = f", but {', and '.join(longer)}" if longer else ""
+    return f"The relay keeps the encrypted messages for an hour after this site exits{exception}."
 
 
 def kind_of_file(path: PurePath) -> str:
     """The name of the kind of a file in a run folder. An image counts as real unless it is known to be generated."""
     # Check all suffixes, because a temporary file's name has more after the image suffix.
-    is_image = any(suffix.lower() in IMAGE_FILES for suffix in path.suffixes)
-    is_generated = any(path.match(pattern) for pattern in GENERATED)
+    is_image = any(suffix.lower() in IMAGE_SUFFIXES for suffix in path.suffixes)
+    is_generated = any(path.match(pattern) for pattern in GENERATED_IMAGE_GLOBS)
     return "real_images" if is_image and not is_generated else "run_folder"
 
 

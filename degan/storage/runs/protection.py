@@ -11,7 +11,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import outgoing, secure_sum_text
 
 NOT_REVIEWED = "No cryptographer has reviewed the protocol."
-FALSE_ALARMS = 0.01
+FALSE_POSITIVE_RATE = 0.01
 
 
 def statement(settings: Experiment) -> list[str]:
@@ -21,7 +21,7 @@ def statement(settings: Experiment) -> list[str]:
         return [*dp_paragraphs, *secure_sum_text.statement(settings), NOT_REVIEWED]
     if outgoing.has_noise(settings):
         return ["The vectors have noise, which protects a worker's data as a whole; `degan privacy` says how much."]
-    if not outgoing.sent_in(settings):
+    if not outgoing.allowed_kinds(settings):
         return ["Nothing leaves a worker, but the model can reveal something about single samples."]
     return [
         "Nothing is hidden from those who can read the messages: no noise is added, and each site's update can be read "
@@ -57,9 +57,9 @@ def assumption(settings: Experiment) -> str:
 
 
 def _max_true_positive_rate(epsilon: float, delta: float) -> float:
-    """The largest true positive rate that (epsilon, delta) allows at `FALSE_ALARMS`."""
+    """The largest true positive rate that (epsilon, delta) allows at `FALSE_POSITIVE_RATE`."""
     factor = math.exp(min(epsilon, 100))
-    return min(factor * FALSE_ALARMS + delta, 1 - (1 - FALSE_ALARMS - delta) / factor)
+    return min(factor * FALSE_POSITIVE_RATE + delta, 1 - (1 - FALSE_POSITIVE_RATE - delta) / factor)
 
 
 def _dp_paragraphs(settings: Experiment) -> list[str]:
@@ -70,7 +70,7 @@ def _dp_paragraphs(settings: Experiment) -> list[str]:
     )
     return [
         f"{guarantee(settings)} It covers the model and all that is computed from it. {assumption(settings)}",
-        *[simulated] * (settings.deals_samples and settings.workers > 1),
+        *[simulated] * (settings.splits_one_dataset and settings.workers > 1),
         "Sample counts, losses, metrics and error texts stay at the site. A ledger there charges every release, also "
         "repeated ones and those of other experiments with an epsilon, and stops the site at its budget, epsilon "
         f"{privacy.budget or privacy.epsilon:g}. So after a crash a site's messages may have spent more than the "
@@ -90,7 +90,7 @@ def rows(settings: Experiment) -> list[tuple[str, str, str]]:
             kind.words(settings),
             kind.reader.value + organiser * (kind.reader is outgoing.Audience.WORKERS),
         )
-        for kind in outgoing.sent_in(settings)
+        for kind in outgoing.allowed_kinds(settings)
     ]
 
 

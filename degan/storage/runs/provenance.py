@@ -4,7 +4,7 @@ A relay has one slot per worker number, and outlives changes to the settings or 
 stores there (its report, its newest metrics, and the mark that says it has finished) carries a `Provenance`, and no
 reader trusts a slot's number:
 
-    slots -> `by_seat` -> `current` -> `agreed_model`
+    slots -> `slots_by_seat` -> `select_current` -> `agreed_model`
 
 A mark from degan 0.2.0 has only the fingerprint of the settings. If that matches, the mark counts for its slot's seat,
 but has no vote on the weights.
@@ -40,9 +40,9 @@ FREE = (
     *("peers (how many)", "bus.lease_s", "bus.finish_timeout_s", "bus.stall_timeout_s"),
     *("run.checkpoint_every", "run.keep_checkpoints", "run.snapshot_every"),
 )
-OF_CLASSES = "data (classes"
+CLASSES_PREFIX = "data (classes"
 FINGERPRINT_BYTES = 8
-NOTHING: Mapping[str, Any] = MappingProxyType({})
+EMPTY: Mapping[str, Any] = MappingProxyType({})
 
 
 class Model(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
     is_taken: bool = False
 
 
-class Mark(NamedTuple):
+class FinishMark(NamedTuple):
     """The marker that a worker stores at the relay when it finishes.
 
     Attributes:
@@ -96,10 +96,10 @@ def training_seats(settings: Experiment) -> list[str]:
     return seats_of(settings)[: settings.workers]
 
 
-def experiment_of(settings: Experiment) -> str:
+def experiment_digest(settings: Experiment) -> str:
     """The digest of `Provenance.experiment`."""
-    decisive = {key: value for key, value in degan.settings.between_workers(settings).items() if key not in FREE}
-    return digest_of([decisive, settings.security.inputs])
+    relevant = {key: value for key, value in degan.settings.between_workers(settings).items() if key not in FREE}
+    return digest_of([relevant, settings.security.inputs])
 
 
 def digest_of(plain: Any) -> str:
@@ -110,8 +110,8 @@ def digest_of(plain: Any) -> str:
 def of(
     settings: Experiment,
     worker: int,
-    facts: Mapping[str, Any] = NOTHING,
-    models: Mapping[str, Model] = NOTHING,
+    facts: Mapping[str, Any] = EMPTY,
+    models: Mapping[str, Model] = EMPTY,
     is_taken: bool = False,
 ) -> Provenance:
     """The provenance of a worker's results.
@@ -121,13 +121,13 @@ def of(
     """
     seats = seats_of(settings)
     terms = digest_of([degan.settings.between_workers(settings), seats])
-    classes = {name: fact for name, fact in facts.items() if name.startswith(OF_CLASSES)}
+    classes = {name: value for name, value in facts.items() if name.startswith(CLASSES_PREFIX)}
     return Provenance(
-        experiment_of(settings), terms, seats[worker], digest_of(classes) if classes else "", dict(models), is_taken
+        experiment_digest(settings), terms, seats[worker], digest_of(classes) if classes else "", dict(models), is_taken
     )
 
 
-def from_plain(plain: object) -> Provenance | None:
+def parse(plain: object) -> Provenance | None:
     """Validate a provenance from another machine; None if it is missing or malformed."""
     try:
         return msgspec.convert(plain, Provenance)
@@ -138,15 +138,15 @@ def from_plain(plain: object) -> Provenance | None:
 # --- at the relay ---------------------------------------------------------------------------------------
 
 
-def as_mark(settings: Experiment, incarnation: str, provenance: Provenance) -> bytes:
+def encode_mark(settings: Experiment, incarnation: str, provenance: Provenance) -> bytes:
     """Serialise a mark."""
     fingerprint = _fingerprint(degan.settings.between_workers(settings))
     return b"%b%b\n%b" % (fingerprint, incarnation.encode(), msgspec.json.encode(provenance))
 
 
-def read_marks(settings: Experiment, notes: Mapping[int, bytes]) -> dict[int, Mark]:
-    """The inverse of `as_mark`, by slot; a malformed mark is left out."""
-    if not notes:
+def read_marks(settings: Experiment, raw_marks: Mapping[int, bytes]) -> dict[int, FinishMark]:
+    """The inverse of `encode_mark`, by slot; a malformed mark is left out."""
+    if not raw_marks:
         return {}
 
     # The marks of stored studies include the batch size.
@@ -154,9 +154,9 @@ def read_marks(settings: Experiment, notes: Mapping[int, bytes]) -> dict[int, Ma
     expected = of(settings, 0)
     seats = seats_of(settings)
     marks = {}
-    for slot, note in sorted(notes.items()):
-        incarnation, _, text = note[FINGERPRINT_BYTES:].partition(b"\n")
-        fits = note.startswith(ours)
+    for slot, raw in sorted(raw_marks.items()):
+        incarnation, _, text = raw[FINGERPRINT_BYTES:].partition(b"\n")
+        fits = raw.startswith(ours)
         provenance = msgspec.structs.replace(expected, seat=seats[slot]) if fits else None
         if text:
             try:
@@ -164,7 +164,7 @@ def read_marks(settings: Experiment, notes: Mapping[int, bytes]) -> dict[int, Ma
             except (msgspec.DecodeError, ValueError):
                 continue
             fits = fits and provenance.experiment == expected.experiment
-        marks[slot] = Mark(incarnation.decode(errors="replace"), provenance, fits)
+        marks[slot] = FinishMark(incarnation.decode(errors="replace"), provenance, fits)
     return marks
 
 
@@ -172,7 +172,7 @@ def _fingerprint(agreed: Mapping[str, Any]) -> bytes:
     return hashlib.blake2b(msgpack.packb(sorted(agreed.items())), digest_size=FINGERPRINT_BYTES).digest()
 
 
-def signed(news: bytes, provenance: Provenance, incarnation: str) -> bytes:
+def with_provenance(news: bytes, provenance: Provenance, incarnation: str) -> bytes:
     """Add the provenance and the incarnation to a site's newest statistics and metrics."""
     origin = {"provenance": msgspec.to_builtins(provenance), "incarnation": incarnation}
     return json.dumps(json.loads(news) | origin).encode()
@@ -181,32 +181,32 @@ def signed(news: bytes, provenance: Provenance, incarnation: str) -> bytes:
 # --- side by side ---------------------------------------------------------------------------------------
 
 
-def by_seat(settings: Experiment, found: Mapping[int, Provenance]) -> dict[str, int]:
+def slots_by_seat(settings: Experiment, found: Mapping[int, Provenance]) -> dict[str, int]:
     """The slot in which each current seat has stored its record, in the order of the seats.
 
     A seat's current slot has priority. So a site has at most one vote, and cannot override another site's record.
     """
     slots: dict[str, int] = {}
     for number, seat in enumerate(seats_of(settings)):
-        if own := [slot for slot, one in found.items() if one.seat == seat]:
-            slots[seat] = number if number in own else own[0]
+        if seat_slots := [slot for slot, one in found.items() if one.seat == seat]:
+            slots[seat] = number if number in seat_slots else seat_slots[0]
     return slots
 
 
-def current(settings: Experiment, found: Mapping[str, Provenance]) -> dict[str, Provenance]:
+def select_current(settings: Experiment, found: Mapping[str, Provenance]) -> dict[str, Provenance]:
     """The provenances that belong to this experiment, by seat.
 
     After a change of the seats or another `FREE` setting the sites may have trained again. So an earlier result counts
     until enough sites to train have a result with the new `terms`, and afterwards only if it has the same weights.
     """
     ours = of(settings, 0)
-    alike = {seat: one for seat, one in found.items() if one.experiment == ours.experiment}
-    newest = [one for one in alike.values() if one.terms == ours.terms]
+    matching = {seat: one for seat, one in found.items() if one.experiment == ours.experiment}
+    newest = [one for one in matching.values() if one.terms == ours.terms]
     is_superseded = len(newest) >= min(2, settings.bus.begin_with or settings.workers)
     confirmed = {one.models[RESULT] for one in newest if RESULT in one.models}
     return {
         seat: one
-        for seat, one in alike.items()
+        for seat, one in matching.items()
         if not is_superseded or one.terms == ours.terms or one.models.get(RESULT) in confirmed
     }
 

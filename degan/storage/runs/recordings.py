@@ -58,8 +58,8 @@ class Recorder:
 
     def is_due(self, round: int) -> bool:
         """Whether a round is the first or the last one of a recorded step."""
-        step, place = divmod(round - 1, self._rounds_per_step)
-        return (step + 1) % self._every == 0 and place in (0, self._rounds_per_step - 1)
+        step, offset = divmod(round - 1, self._rounds_per_step)
+        return (step + 1) % self._every == 0 and offset in (0, self._rounds_per_step - 1)
 
     def write(self, round: int, vectors: Mapping[int, np.ndarray], statistics: Mapping[int, np.ndarray]) -> None:
         """Save a round's vectors by sender, each float32 (size,); no file is written if there are none."""
@@ -78,7 +78,7 @@ class Recorder:
             self._has_failed = True
 
 
-def recorder_of(
+def create_recorder(
     settings: Experiment,
     worker: int,
     home: Path | None,
@@ -97,29 +97,32 @@ def recorder_of(
         UsageError: the disk has no room for the recordings of the whole run.
     """
     mode = settings.mode_as(Gossip)
-    wanted = mode.record
-    if not wanted.every or home is None or worker not in recording_workers(settings):
+    config = mode.record
+    if not config.every or home is None or worker not in recording_workers(settings):
         return None
     rounds_per_step = exchanges * mode.averaging_rounds
-    total = settings.run.steps // wanted.every * min(2, rounds_per_step) * received_bytes
-    there = sum(path.stat().st_size for path in (home / FOLDER).glob("*.safetensors"))
-    free = shutil.disk_usage(home).free
-    if total - there > free:
+    total_bytes = settings.run.steps // config.every * min(2, rounds_per_step) * received_bytes
+    existing_bytes = sum(path.stat().st_size for path in (home / FOLDER).glob("*.safetensors"))
+    free_bytes = shutil.disk_usage(home).free
+    if total_bytes - existing_bytes > free_bytes:
         raise UsageError(
-            f"mode.record: worker {worker} would write {total / 1e9:,.1f} GB, and the disk of {home} has "
-            f"{free / 1e9:,.1f} GB; raise mode.record.every, or lower mode.record.workers"
+            f"mode.record: worker {worker} would write {total_bytes / 1e9:,.1f} GB, and the disk of {home} has "
+            f"{free_bytes / 1e9:,.1f} GB; raise mode.record.every, or lower mode.record.workers"
         )
-    log(f"records what it receives at intervals of {wanted.every:,} steps: {total / 1e6:,.1f} MB in {home / FOLDER}")
-    return Recorder(home, wanted.every, rounds_per_step, log)
+    log(
+        f"records what it receives at intervals of {config.every:,} steps: "
+        f"{total_bytes / 1e6:,.1f} MB in {home / FOLDER}"
+    )
+    return Recorder(home, config.every, rounds_per_step, log)
 
 
 def recording_workers(settings: Experiment) -> set[int]:
     """The workers that record: all, or a seeded random sample of `mode.record.workers`."""
-    wanted = settings.mode_as(Gossip).record.workers
-    if wanted == "all":
+    count = settings.mode_as(Gossip).record.workers
+    if count == "all":
         return set(range(settings.workers))
     random = np.random.default_rng(spawn_seed(settings.seed, "record"))
-    return {int(worker) for worker in random.choice(settings.workers, wanted, replace=False)}
+    return {int(worker) for worker in random.choice(settings.workers, count, replace=False)}
 
 
 class Recording(NamedTuple):
@@ -150,13 +153,13 @@ class Recording(NamedTuple):
         try:
             arrays = load_file(self.path)
             if self.path.parent.name == BUNDLES:
-                return {int(self.path.stem): _model_of(arrays)}
+                return {int(self.path.stem): _extract_model(arrays)}
             return {int(name): (arrays[name], arrays.get(name + STATISTICS)) for name in arrays if name.isdecimal()}
         except (OSError, SafetensorError, KeyError) as error:
             raise self._invalid(error) from None
 
 
-def _model_of(bundle: Mapping[str, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
+def _extract_model(bundle: Mapping[str, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
     """The weights and running statistics in a bundle. Raises KeyError if it has no complete model."""
     for weights, statistics in MODELS:
         if bundle.keys() >= {*weights, *statistics}:
@@ -166,9 +169,13 @@ def _model_of(bundle: Mapping[str, np.ndarray]) -> tuple[np.ndarray, np.ndarray]
 
 def recordings(run: Path) -> list[Recording]:
     """All recordings of a run folder by round and recipient."""
-    homes = worker_folders(run).items()
-    rounds = [(worker, path) for worker, home in homes for path in (home / FOLDER).glob("*.safetensors")]
-    bundles = [(worker, path) for worker, home in homes for path in (home / BUNDLES).glob("*.safetensors")]
+    worker_dirs = worker_folders(run).items()
+    rounds = [
+        (worker, path) for worker, worker_dir in worker_dirs for path in (worker_dir / FOLDER).glob("*.safetensors")
+    ]
+    bundles = [
+        (worker, path) for worker, worker_dir in worker_dirs for path in (worker_dir / BUNDLES).glob("*.safetensors")
+    ]
     return sorted(
         [Recording(int(path.stem), worker, path) for worker, path in rounds if path.stem.isdecimal()]
         + [Recording(1, worker, path) for worker, path in bundles if path.stem.isdecimal() and int(path.stem) != worker]

@@ -37,9 +37,9 @@ COUNTERS = (
     "alone_steps",
 )
 # Fault counters; each line at which one has increased is an event.
-FAULTS = ("dropped", "offences", "alone_steps")
+FAULT_COUNTERS = ("dropped", "offences", "alone_steps")
 # Per-line values that are summed, as is each peer's value in `behind`.
-SUMMED = ("step_s", "wait_s", "data_s")
+SUMMED_KEYS = ("step_s", "wait_s", "data_s")
 
 
 class SeriesPoint(NamedTuple):
@@ -50,7 +50,7 @@ class SeriesPoint(NamedTuple):
     value: float | None
 
 
-class Growth(NamedTuple):
+class CounterIncrease(NamedTuple):
     """A counter has increased `by` this amount between the consecutive lines of steps `since` and `step`."""
 
     since: int
@@ -75,7 +75,7 @@ class WorkerRecord:
         dropped: the number of dropped messages by reason, over the whole run.
         restarts: (from step, to step).
         incarnation: the index in `lines` at which the worker's current incarnation begins.
-        growths: the increases of each counter in `FAULTS`.
+        growths: the increases of each counter in `FAULT_COUNTERS`.
         foreseen: all restarts of the file, if known in advance; lines that they discard are not thinned.
         is_exact: false after a restart has discarded thinned lines; the file must be read again, with `foreseen`.
     """
@@ -85,7 +85,7 @@ class WorkerRecord:
     dropped: dict[str, float] = field(default_factory=dict)
     restarts: list[tuple[int, int]] = field(default_factory=list)
     incarnation: int = 0
-    growths: dict[str, list[Growth]] = field(default_factory=lambda: {key: [] for key in FAULTS})
+    growths: dict[str, list[CounterIncrease]] = field(default_factory=lambda: {key: [] for key in FAULT_COUNTERS})
     foreseen: list[tuple[int, int]] = field(default_factory=list, compare=False)
     is_exact: bool = True
     # For each counter: its newest value, and its value before it was reset.
@@ -95,7 +95,7 @@ class WorkerRecord:
     # Thinning state: the sums of the removed lines, their newest step, and the length that triggers the next thinning.
     _left_out: dict[str, Sum] = field(default_factory=dict)
     _thinned_to: int = -1
-    _most_lines: int = thinning.MOST
+    _most_lines: int = thinning.MAX_LINES
 
     def add(self, raw: Line) -> bool:
         """Add a line of stats.jsonl; False if the line has no step."""
@@ -103,8 +103,8 @@ class WorkerRecord:
         if step is None:
             return False
         line = {"time_s": None, **with_current_keys(raw), "step": step}
-        self._go_back_to(step)
-        self._count(line)
+        self._rewind_to(step)
+        self._update_counters(line)
         self.lines.append(line)
         if len(self.lines) > self._most_lines:
             self._thin()
@@ -121,7 +121,7 @@ class WorkerRecord:
         return self.lines[-1]["step"] if self.lines else None
 
     @property
-    def has_begun_again(self) -> bool:
+    def has_restarted(self) -> bool:
         """Whether the worker went back to an earlier step, or a counter was reset."""
         return bool(self.restarts or self._base)
 
@@ -130,11 +130,11 @@ class WorkerRecord:
 
         A line without the key does not make a gap: a worker that did not train in a round logs no loss for it.
         """
-        return [SeriesPoint(line["step"], line["time_s"], number(line[key])) for line in self.lines if key in line]
+        return [SeriesPoint(line["step"], line["time_s"], as_finite(line[key])) for line in self.lines if key in line]
 
     def newest(self, key: str) -> float | None:
         """The value of `key` in the newest line; None if this is not a finite number."""
-        return number(self.line.get(key))
+        return as_finite(self.line.get(key))
 
     def last(self, key: str) -> float | None:
         """The newest finite value of `key`, of any line."""
@@ -142,12 +142,12 @@ class WorkerRecord:
         return None if nearest is None else nearest[1]
 
     def sums(self) -> dict[str, Sum]:
-        """The sums of `SUMMED` over all lines, including those removed by thinning: `wait_s`, `behind.3`."""
-        return _summed(self.lines, self._left_out)
+        """The sums of `SUMMED_KEYS` over all lines, including those removed by thinning: `wait_s`, `behind.3`."""
+        return _add_sums(self.lines, self._left_out)
 
     def seconds_at(self, step: float) -> float | None:
         """The time at which the worker reached `step`; linear interpolation between its lines."""
-        before, after = self._around("time_s", step)
+        before, after = self._neighbours("time_s", step)
         if after is not None:
             return _interpolate(before or (0, 0.0), after, step)
         if before is None:
@@ -160,17 +160,17 @@ class WorkerRecord:
         Counting is assumed to start one logging interval before the first line: at the start of the run, or when the
         worker joined. Returns None if the worker never logged this counter.
         """
-        before, after = self._around(key, step)
+        before, after = self._neighbours(key, step)
         if after is None:
             return None if before is None else before[1]
         if before is None:
-            steps = [line["step"] for line in self.lines[: thinning.FIRST]]
+            steps = [line["step"] for line in self.lines[: thinning.KEEP_FIRST]]
             # Use the largest interval, because a run's last line may follow its predecessor sooner.
             distance = max((high - low for low, high in itertools.pairwise(steps)), default=0) if len(steps) > 2 else 0
             before = (after[0] - distance if 0 < distance < after[0] else 0, 0.0)
         return _interpolate(before, after, step) if step > before[0] else before[1]
 
-    def _go_back_to(self, step: int) -> None:
+    def _rewind_to(self, step: int) -> None:
         """Forget the lines from `step` on, because the worker trains these steps again."""
         newest = self.step
         if newest is None or step > newest:
@@ -187,14 +187,14 @@ class WorkerRecord:
         if self._index_of(self._thinned_to + 1) == len(self.lines) and self._thinned_to >= 0:
             self.is_exact = False
 
-    def _count(self, line: Line) -> None:
+    def _update_counters(self, line: Line) -> None:
         """Adjust a new line's counters for resets, and record increases of the fault counters."""
         counts, base, before = self._counts, self._base, self.line
         alone_before = counts.get("alone_steps", 0)
         clock_base = base.get("time_s")
         for key in COUNTERS:
             if key in line:
-                value = line[key] = number(line[key])
+                value = line[key] = as_finite(line[key])
                 if value is not None:
                     line[key] = counts[key] = _adjust_for_reset(value, counts.get(key), key, base)
         if base.get("time_s") != clock_base:
@@ -203,52 +203,52 @@ class WorkerRecord:
 
         dropped_before = sum(self.dropped.values())
         if line.get("dropped"):
-            for reason, count in numbers(line["dropped"]).items():
+            for reason, count in finite_values(line["dropped"]).items():
                 self.dropped[reason] = _adjust_for_reset(count, self.dropped.get(reason), reason, self._dropped_base)
 
-        self._note_growth("alone_steps", line, counts.get("alone_steps", 0) - alone_before)
+        self._record_increase("alone_steps", line, counts.get("alone_steps", 0) - alone_before)
         if before:
-            self._note_growth("dropped", line, sum(self.dropped.values()) - dropped_before)
+            self._record_increase("dropped", line, sum(self.dropped.values()) - dropped_before)
         if before and line.get("offences") != before.get("offences"):
-            now, earlier = (sum(numbers(each.get("offences")).values()) for each in (line, before))
-            self._note_growth("offences", line, now - earlier)
+            now, earlier = (sum(finite_values(each.get("offences")).values()) for each in (line, before))
+            self._record_increase("offences", line, now - earlier)
 
-    def _note_growth(self, key: str, line: Line, by: float) -> None:
+    def _record_increase(self, key: str, line: Line, by: float) -> None:
         if by >= 1:
-            self.growths[key].append(Growth(self.step or 0, line["step"], line["time_s"], int(by)))
+            self.growths[key].append(CounterIncrease(self.step or 0, line["step"], line["time_s"], int(by)))
 
     def _thin(self) -> None:
         first_discarded = min(
             (self._index_of(to) for _, to in self.foreseen[len(self.restarts) :]), default=len(self.lines)
         )
-        end = max(0, first_discarded - thinning.WHOLE)
-        begun_at = self.lines[self.incarnation]["step"]
-        kept, left_out = thinning.split(self.lines[:end], wanted={begun_at, *(to for _, to in self.restarts)})
+        end = max(0, first_discarded - thinning.KEEP_NEWEST)
+        start_step = self.lines[self.incarnation]["step"]
+        kept, left_out = thinning.split(self.lines[:end], wanted={start_step, *(to for _, to in self.restarts)})
         if left_out:
             self._thinned_to = max(self._thinned_to, left_out[-1]["step"])
-            self._left_out = _summed(left_out, self._left_out)
+            self._left_out = _add_sums(left_out, self._left_out)
             self.lines[:end] = kept
-            self.incarnation = self._index_of(begun_at)
+            self.incarnation = self._index_of(start_step)
         # If few lines can be dropped, the next attempt comes later, which keeps the total time linear.
-        self._most_lines = max(thinning.MOST, len(self.lines) * 5 // 4)
+        self._most_lines = max(thinning.MAX_LINES, len(self.lines) * 5 // 4)
 
     def _index_of(self, step: float) -> int:
         """The index in `lines` of the first line at or after `step`."""
         return bisect.bisect_left(self.lines, step, key=itemgetter("step"))
 
-    def _around(self, key: str, step: float) -> tuple[tuple[int, float] | None, tuple[int, float] | None]:
+    def _neighbours(self, key: str, step: float) -> tuple[tuple[int, float] | None, tuple[int, float] | None]:
         """The nearest (step, value) before `step`, and the nearest at or after `step`."""
         if key in COUNTERS and self._counts and key not in self._counts:
             return None, None
         at = self._index_of(step)
         return self._nearest(key, range(at - 1, -1, -1)), self._nearest(key, range(at, len(self.lines)))
 
-    def _nearest(self, key: str, places: range) -> tuple[int, float] | None:
+    def _nearest(self, key: str, indices: range) -> tuple[int, float] | None:
         """(step, value) of the first of these lines with a finite number."""
-        for place in places:
-            value = number(self.lines[place].get(key))
+        for index in indices:
+            value = as_finite(self.lines[index].get(key))
             if value is not None:
-                return self.lines[place]["step"], value
+                return self.lines[index]["step"], value
         return None
 
 
@@ -275,29 +275,30 @@ class Records:
         if step is None:
             return False
         if worker is not None and isinstance(name, str):
-            name = metrics.name_in(line)
+            name = metrics.name_from_record(line)
             value = line.get("value")
             self.workers.setdefault(worker, WorkerRecord(worker))
             self.details.setdefault(name, {})[worker] = line
             if (best := as_count(line.get("best_step"))) is not None:
                 self.best_steps[worker] = best
             if isinstance(value, list):
-                self.lists.setdefault(name, {}).setdefault(worker, {})[step] = [number(each) for each in value]
+                self.lists.setdefault(name, {}).setdefault(worker, {})[step] = [as_finite(each) for each in value]
             else:
-                self.measures.setdefault(name, {}).setdefault(worker, {})[step] = number(value)
+                self.measures.setdefault(name, {}).setdefault(worker, {})[step] = as_finite(value)
         return True
 
     def measured(self, name: str) -> dict[int, list[SeriesPoint]]:
         """The series of a metric by worker, each by ascending step."""
         return {
             worker: [
-                SeriesPoint(step, self.workers[worker].seconds_at(step), value) for step, value in sorted(at.items())
+                SeriesPoint(step, self.workers[worker].seconds_at(step), value)
+                for step, value in sorted(by_step.items())
             ]
-            for worker, at in sorted(self.measures.get(name, {}).items())
+            for worker, by_step in sorted(self.measures.get(name, {}).items())
         }
 
 
-def number(value: object) -> float | None:
+def as_finite(value: object) -> float | None:
     """`value` as a float; None if it is not a number, not finite, or too large to be drawn (beyond 1e30)."""
     if (type(value) is int or isinstance(value, float)) and -1e30 <= value <= 1e30:
         return float(value)
@@ -306,22 +307,22 @@ def number(value: object) -> float | None:
 
 def as_count(value: object) -> int | None:
     """`value` as a count; None unless it is a non-negative integer."""
-    count = number(value)
+    count = as_finite(value)
     return int(count) if count is not None and count >= 0 and count.is_integer() else None
 
 
-def numbers(value: object) -> dict[str, float]:
+def finite_values(value: object) -> dict[str, float]:
     """The finite numbers of a map; empty if `value` is not a dict."""
     if not isinstance(value, dict):
         return {}
-    return {key: finite for key, each in value.items() if (finite := number(each)) is not None}
+    return {key: finite for key, each in value.items() if (finite := as_finite(each)) is not None}
 
 
-def _summed(lines: list[Line], earlier: dict[str, Sum]) -> dict[str, Sum]:
+def _add_sums(lines: list[Line], earlier: dict[str, Sum]) -> dict[str, Sum]:
     """Add the values of `lines` to the earlier sums."""
-    values = {key: [value for line in lines if (value := number(line.get(key))) is not None] for key in SUMMED}
+    values = {key: [value for line in lines if (value := as_finite(line.get(key))) is not None] for key in SUMMED_KEYS}
     for line in lines:
-        for peer, lag in numbers(line.get("behind")).items():
+        for peer, lag in finite_values(line.get("behind")).items():
             values.setdefault(f"behind.{peer}", []).append(lag)
     sums = dict(earlier)
     for key, added in values.items():

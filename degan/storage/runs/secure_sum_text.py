@@ -10,11 +10,11 @@ def statement(settings: Experiment) -> list[str]:
     """The statement as a list of paragraphs; empty without a secure sum."""
     if not settings.privacy.has_secure_sum:
         return []
-    least = settings.privacy.least_sites(settings.workers)
+    min_sites = settings.privacy.min_sites(settings.workers)
     workers = settings.workers
-    is_all = least == workers
-    colluding = "any one other site" if least == 3 else f"up to {least - 2} other sites that work together"
-    sites = f"all {workers} sites" if is_all else f"at least {least} of the {workers} sites"
+    is_all = min_sites == workers
+    colluding = "any one other site" if min_sites == 3 else f"up to {min_sites - 2} other sites that work together"
+    sites = f"all {workers} sites" if is_all else f"at least {min_sites} of the {workers} sites"
     not_hidden = [
         "the model itself, which can reveal something about single samples",
         "what a sum shows, such as a class that only one site holds, or a site with most of the data",

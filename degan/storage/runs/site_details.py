@@ -64,7 +64,7 @@ class ByClass(msgspec.Struct, frozen=True, kw_only=True):
     classes: list[ClassResult]
 
 
-def withheld(counts: Sequence[int]) -> set[int]:
+def withheld_classes(counts: Sequence[int]) -> set[int]:
     """The classes whose results stay at the site, by index: those with fewer than `FEW_SAMPLES` test samples.
 
     The organiser knows the site's total and its overall accuracy, and could subtract the other classes. So the next

@@ -21,7 +21,7 @@ from degan.utils.atomic import write_atomically
 
 FILE = "sites.json"
 # The key of the weights' digest in the values of the final model's checkpoint.
-WEIGHTS = "weights"
+WEIGHTS_KEY = "weights"
 # The key of `init_from` in `Study.digests`.
 INITIAL_WEIGHTS = "the initial weights"
 # The states of a site whose metrics do not describe this experiment's result.
@@ -94,16 +94,18 @@ def final_step(found: Sequence[SiteRecord], settings: Experiment, board: str = p
     return vote(found, board).step or settings.run.steps
 
 
-def compared(found: Sequence[SiteRecord], settings: Experiment) -> list[SiteRecord]:
+def mark_mismatches(found: Sequence[SiteRecord], settings: Experiment) -> list[SiteRecord]:
     """Compare provenances, and mark mismatching sites as `OTHER_SETTINGS` (dropping their metrics) or `OTHER_MODEL`."""
     known = {site.name: site.provenance for site in found if site.provenance}
-    foreign = known.keys() - provenance.current(settings, known).keys()
+    mismatched = known.keys() - provenance.select_current(settings, known).keys()
     found = [
-        SiteRecord(site.worker, site.name, OTHER_SETTINGS, 0, None, site.provenance) if site.name in foreign else site
+        SiteRecord(site.worker, site.name, OTHER_SETTINGS, 0, None, site.provenance)
+        if site.name in mismatched
+        else site
         for site in found
     ]
     votes = vote(found)
-    classes = Counter(one.classes for seat, one in known.items() if seat not in foreign and one.classes)
+    classes = Counter(one.classes for seat, one in known.items() if seat not in mismatched and one.classes)
 
     def agrees(site: SiteRecord) -> bool:
         if site.provenance is None:
@@ -131,7 +133,7 @@ def is_mixed_by_organiser(settings: Experiment) -> bool:
     return settings.mode.algorithm == "Mixture" and not settings.mode.is_own
 
 
-def report_of(plain: dict[str, Any]) -> SiteReport | None:
+def parse_report(plain: dict[str, Any]) -> SiteReport | None:
     """Validate a report from another machine; None if it is empty or malformed."""
     try:
         return msgspec.convert(plain, SiteReport)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 from degan.storage.runs import events, facts, lock
-from degan.storage.runs.folder import Run, changed_s
+from degan.storage.runs.folder import Run, last_write_s
 from degan.utils.locks import is_locked
 from degan.utils.pid_files import holder
 
@@ -18,7 +18,7 @@ class RunState(NamedTuple):
         step: the step of the furthest worker.
         steps: the planned number of steps, if known.
         left_s: the estimated remaining time of an active run, if its speed is known.
-        changed_s: when the run last wrote something, in seconds since 1970.
+        last_write_s: when the run last wrote something, in seconds since 1970.
     """
 
     name: Literal["running", "finished", "stopped", "failed"]
@@ -29,13 +29,13 @@ class RunState(NamedTuple):
     changed_s: float
 
 
-def of_run(run: Run) -> RunState:
+def run_state(run: Run) -> RunState:
     """Derive a run's state from the workers whose records are in its folder."""
-    states = {number: of_worker(run, number) for number in run.workers if number not in run.absent}
-    state = RunState("stopped", "", facts.steps(run) or 0, run.planned_steps, None, changed_s(run.folder))
+    states = {number: worker_state(run, number) for number in run.workers if number not in run.absent}
+    state = RunState("stopped", "", facts.steps(run) or 0, run.planned_steps, None, last_write_s(run.folder))
     if training := [number for number, name in states.items() if name == "training"]:
-        return state._replace(name="running", left_s=_left_s(run, training))
-    why = _failure(run, [number for number, name in states.items() if name == "stopped"])
+        return state._replace(name="running", left_s=_remaining_s(run, training))
+    why = _failure_reason(run, [number for number, name in states.items() if name == "stopped"])
     if "finished" in states.values():
         if any(_has_final_model(run, number) for number in states):
             state = state._replace(step=max(state.step, run.planned_steps or 0))
@@ -43,13 +43,13 @@ def of_run(run: Run) -> RunState:
     return state._replace(name="failed", why=why) if why else state
 
 
-def of_worker(run: Run, number: int) -> Literal["training", "finished", "stopped"]:
+def worker_state(run: Run, number: int) -> Literal["training", "finished", "stopped"]:
     """The state of a worker; a failed worker counts as stopped."""
     pid = run.folder / f"w{number}" / "pid"
     # The lock detects a worker on another node of a job, whose process is not visible here.
     if holder(pid) is not None or is_locked(pid):
         return "training"
-    end = events.end_of_worker(pid.parent)
+    end = events.worker_end_event(pid.parent)
     if end and end.name == "failed":
         return "stopped"
     steps = run.planned_steps or 0
@@ -60,42 +60,42 @@ def of_worker(run: Run, number: int) -> Literal["training", "finished", "stopped
     # If the folder is copied from other hosts while the run is active, the worker has no process here.
     if end or pid.exists() or not lock.is_held(run.folder):
         return "stopped"
-    return "stopped" if number in _ends(run) else "training"
+    return "stopped" if number in _launcher_ends(run) else "training"
 
 
 def _has_final_model(run: Run, number: int) -> bool:
     return (run.folder / f"w{number}" / "checkpoints" / f"{run.planned_steps or 0:06d}").is_dir()
 
 
-def _ends(run: Run) -> dict[int, str]:
+def _launcher_ends(run: Run) -> dict[int, str]:
     """Map each worker whose end the launcher recorded, in order, to the reason; "" if it was stopped."""
     ends: dict[int, str] = {}
-    for event in events.of_launcher(run.folder):
+    for event in events.launcher_events(run.folder):
         if event.worker is not None and event.name in ("failed", "stopped"):
             ends.setdefault(event.worker, event.why)
     return ends
 
 
-def _failure(run: Run, unfinished: list[int]) -> str:
+def _failure_reason(run: Run, unfinished: list[int]) -> str:
     """Why a worker has failed: its own message, or else the launcher's; "" if none has failed."""
-    ends = _ends(run) if unfinished else {}
+    ends = _launcher_ends(run) if unfinished else {}
     # The first to die is the cause; the others may have failed for lack of that worker.
     numbers = [number for number in (*ends, *unfinished) if number in unfinished]
-    own_ends = {number: events.end_of_worker(run.folder / f"w{number}") for number in numbers}
-    for number, end in own_ends.items():
+    worker_ends = {number: events.worker_end_event(run.folder / f"w{number}") for number in numbers}
+    for number, end in worker_ends.items():
         name = run.name_of(number)
         if end and end.name == "failed":
             return end.why if end.why.startswith(("worker ", f"{name} ")) else f"{name}: {end.why}"
         if ends.get(number):
             return ends[number]
-    for number, end in own_ends.items():
+    for number, end in worker_ends.items():
         has_begun = (run.folder / f"w{number}" / "pid").exists()
         if has_begun and not end and number not in ends and not lock.is_held(run.folder):
             return f"{run.name_of(number)} has ended without a message: it was killed, or its machine went down"
     return ""
 
 
-def _left_s(run: Run, training: list[int]) -> float | None:
+def _remaining_s(run: Run, training: list[int]) -> float | None:
     """The remaining time of the slowest worker, at the speed of its current incarnation."""
     if run.planned_steps is None:
         return None

@@ -9,21 +9,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from degan.settings.schema.data import POINTS
+from degan.settings.schema.data import POINT_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import facts, metrics
-from degan.storage.runs.records import Records, WorkerRecord, number
+from degan.storage.runs.records import Records, WorkerRecord, as_finite
 
 # At chance these losses are 1.39, 2 and 0.25. A Wasserstein loss has no lower bound, so it has no entry.
-NEAR_ZERO = {"non_saturating": 0.05, "hinge": 0.05, "least_squares": 0.005}
+NEAR_ZERO_LOSS = {"non_saturating": 0.05, "hinge": 0.05, "least_squares": 0.005}
 # The discriminator dominates if its loss is near zero in this fraction of the window's log records.
-STRETCH_BATCHES, MOSTLY = 500, 0.9
+WINDOW_BATCHES, DOMINANCE_FRACTION = 500, 0.9
 # After this many batches, the samples must cover at least this fraction of the classes.
-BEGINNING_BATCHES, COVERED = 1000, 0.7
+WARMUP_BATCHES, MIN_COVERAGE = 1000, 0.7
 # With fewer generated or held-out samples per class, classes can be missing by chance.
-SAMPLES_A_CLASS = 5
+MIN_SAMPLES_PER_CLASS = 5
 # Report memorisation if the samples' copy rate exceeds this multiple of the rate for held-out images.
-TIMES_FLOOR = 2
+MAX_COPY_RATIO = 2
 # A variety score below this indicates mode collapse.
 MIN_VARIETY = 0.5
 
@@ -48,12 +48,12 @@ class Symptom(NamedTuple):
         return f"{self.what} on {where} ({self.evidence}): {self.advice}."
 
     @property
-    def own_sentence(self) -> str:
+    def log_sentence(self) -> str:
         """The symptom as a sentence for the affected worker's log."""
         return f"{self.what} ({self.evidence}): {self.advice}."
 
 
-def of_run(records: Records, settings: Experiment | None) -> list[Symptom]:
+def detect(records: Records, settings: Experiment | None) -> list[Symptom]:
     """Detect the current symptoms, the most severe first. Without settings, only memorisation can be detected."""
     seats = dict(enumerate(settings.seats)) if settings else {}
     return [symptom._replace(seat=seats.get(symptom.workers[0], "")) for symptom in _detect(records, settings)]
@@ -61,27 +61,27 @@ def of_run(records: Records, settings: Experiment | None) -> list[Symptom]:
 
 def _detect(records: Records, settings: Experiment | None) -> list[Symptom]:
     symptoms = []
-    if evidence := _copies(records):
-        changes = ["train on more images", *_augment(settings), "take an earlier checkpoint"]
-        advice = f"do not publish them or the generator; {_any_of(changes)}"
+    if evidence := _memorisation(records):
+        changes = ["train on more images", *_augment_advice(settings), "take an earlier checkpoint"]
+        advice = f"do not publish them or the generator; {_join_with_or(changes)}"
         symptoms.append(_symptom("Samples are copies of training images", evidence, advice))
     if settings is None or settings.model is None:
         return symptoms
 
     if evidence := _discriminator_dominates(records, settings):
-        changes = [*_augment(settings), "lower optimiser.discriminator_lr"]
-        if settings.data.name not in POINTS and settings.model.__struct_config__.tag != "projected":
+        changes = [*_augment_advice(settings), "lower optimiser.discriminator_lr"]
+        if settings.data.name not in POINT_DATASETS and settings.model.__struct_config__.tag != "projected":
             changes.append("use model.name: projected")
-        symptoms.append(_symptom("The discriminator has won", evidence, _any_of(changes)))
+        symptoms.append(_symptom("The discriminator has won", evidence, _join_with_or(changes)))
 
-    if evidence := _collapsed(records, settings):
+    if evidence := _class_collapse(records, settings):
         changes = [] if settings.conditional else ["set conditional: true"]
         changes += ["let the workers exchange more often"] if _has_peers(settings) else []
-        advice = _any_of(changes or ["train longer", "add samples of the missing classes"])
+        advice = _join_with_or(changes or ["train longer", "add samples of the missing classes"])
         symptoms.append(_symptom("Classes have collapsed", evidence, advice))
     elif evidence := _low_variety(records, settings):
         changes = ["set conditional: false"] if settings.conditional else []
-        advice = _any_of([*changes, "lower optimiser.generator_lr", "raise data.batch_size"])
+        advice = _join_with_or([*changes, "lower optimiser.generator_lr", "raise data.batch_size"])
         symptoms.append(_symptom("Classes have collapsed", evidence, advice))
     return symptoms
 
@@ -90,80 +90,82 @@ def _symptom(what: str, evidence: dict[int, str], advice: str) -> Symptom:
     return Symptom(what, evidence[min(evidence)], advice, tuple(sorted(evidence)))
 
 
-def _augment(settings: Experiment | None) -> list[str]:
-    if settings is not None and (settings.regularisation.augment or settings.data.name in POINTS):
+def _augment_advice(settings: Experiment | None) -> list[str]:
+    if settings is not None and (settings.regularisation.augment or settings.data.name in POINT_DATASETS):
         return []
     return ["set regularisation.augment"]
 
 
-def _any_of(changes: Sequence[str]) -> str:
+def _join_with_or(changes: Sequence[str]) -> str:
     return ", or ".join(filter(None, [", ".join(changes[:-1]), changes[-1]]))
 
 
 # --- the evidence, by worker --------------------------------------------------------------------------
 
 
-def _copies(records: Records) -> dict[int, str]:
+def _memorisation(records: Records) -> dict[int, str]:
     evidence = {}
-    for worker, (_, name, share) in _newest(records, metrics.COPIES).items():
+    for worker, (_, name, share) in _newest_evaluations(records, metrics.COPIES).items():
         # The baseline copy rate differs between sites with different data.
-        floor = facts.measure(records, name + metrics.FLOOR, worker).last
-        if share is not None and floor is not None and share > TIMES_FLOOR * floor:
+        floor = facts.summarise_metric(records, name + metrics.FLOOR, worker).last
+        if share is not None and floor is not None and share > MAX_COPY_RATIO * floor:
             evidence[worker] = f"{100 * share:.3g}% of the samples, {100 * floor:.3g}% of held-out images"
     return evidence
 
 
 def _discriminator_dominates(records: Records, settings: Experiment) -> dict[int, str]:
-    limit = NEAR_ZERO.get(settings.loss)
+    limit = NEAR_ZERO_LOSS.get(settings.loss)
     if limit is None:
         return {}
     evidence = {}
     for index, worker in records.workers.items():
         losses = _recent_losses(worker, settings)
-        if losses and sum(loss is not None and 0 <= loss < limit for loss in losses) >= MOSTLY * len(losses):
-            evidence[index] = f"d_loss below {limit:g} for {STRETCH_BATCHES} batches"
+        if losses and sum(loss is not None and 0 <= loss < limit for loss in losses) >= DOMINANCE_FRACTION * len(
+            losses
+        ):
+            evidence[index] = f"d_loss below {limit:g} for {WINDOW_BATCHES} batches"
     return evidence
 
 
 def _recent_losses(worker: WorkerRecord, settings: Experiment) -> list[float | None]:
-    """The discriminator's losses in the last `STRETCH_BATCHES`; empty if the log is shorter."""
-    now = _batches(worker.step or 0, worker.newest("images"), settings)
+    """The discriminator's losses in the last `WINDOW_BATCHES`; empty if the log is shorter."""
+    now = _batch_count(worker.step or 0, worker.newest("images"), settings)
     losses: list[float | None] = []
     for line in reversed(worker.lines):
-        if now - _batches(line["step"], line.get("images"), settings) >= STRETCH_BATCHES:
+        if now - _batch_count(line["step"], line.get("images"), settings) >= WINDOW_BATCHES:
             return losses
         if "d_loss" in line:
-            losses.append(number(line["d_loss"]))
+            losses.append(as_finite(line["d_loss"]))
     return []
 
 
-def _collapsed(records: Records, settings: Experiment) -> dict[int, str]:
-    classes = facts.newest(records, metrics.CLASSES)
-    tests = facts.newest(records, f"{metrics.TEST_SAMPLES}classifier")
-    if not classes or (tests is not None and tests < SAMPLES_A_CLASS * classes):
+def _class_collapse(records: Records, settings: Experiment) -> dict[int, str]:
+    classes = facts.newest_value(records, metrics.CLASSES)
+    tests = facts.newest_value(records, f"{metrics.TEST_SAMPLES}classifier")
+    if not classes or (tests is not None and tests < MIN_SAMPLES_PER_CLASS * classes):
         return {}
     evidence = {}
-    for index, (step, name, covered) in _newest(records, metrics.COVERAGE).items():
+    for index, (step, name, covered) in _newest_evaluations(records, metrics.COVERAGE).items():
         worker = records.workers[index]
-        if covered is None or covered >= COVERED * classes or _may_lack_classes(worker, settings):
+        if covered is None or covered >= MIN_COVERAGE * classes or _may_lack_classes(worker, settings):
             continue
-        is_trained = _is_trained(worker, step, settings)
-        if is_trained and (metrics.parse(name).samples or 0) >= SAMPLES_A_CLASS * classes:
+        is_trained = _is_past_warmup(worker, step, settings)
+        if is_trained and (metrics.parse(name).samples or 0) >= MIN_SAMPLES_PER_CLASS * classes:
             evidence[index] = f"the samples show {covered:g} of {classes:g}"
     return evidence
 
 
 def _low_variety(records: Records, settings: Experiment) -> dict[int, str]:
     evidence = {}
-    for index, (step, _, variety) in _newest(records, metrics.VARIETY).items():
-        is_trained = _is_trained(records.workers[index], step, settings)
+    for index, (step, _, variety) in _newest_evaluations(records, metrics.VARIETY).items():
+        is_trained = _is_past_warmup(records.workers[index], step, settings)
         if is_trained and variety is not None and variety < MIN_VARIETY:
             evidence[index] = f"the samples repeat a few images, variety {variety:.2f}"
     return evidence
 
 
-def _is_trained(worker: WorkerRecord, step: int, settings: Experiment) -> bool:
-    return _batches(step, worker.count_at("images", step), settings) >= BEGINNING_BATCHES
+def _is_past_warmup(worker: WorkerRecord, step: int, settings: Experiment) -> bool:
+    return _batch_count(step, worker.count_at("images", step), settings) >= WARMUP_BATCHES
 
 
 def _may_lack_classes(worker: WorkerRecord, settings: Experiment) -> bool:
@@ -179,15 +181,15 @@ def _has_peers(settings: Experiment) -> bool:
     return settings.workers > 1 and not settings.mode.traits.trains_alone
 
 
-def _batches(step: int, images: float | None, settings: Experiment) -> float:
+def _batch_count(step: int, images: float | None, settings: Experiment) -> float:
     return max(step, (images or 0) / settings.data.batch_size)
 
 
-def _newest(records: Records, kind: metrics.MetricKind) -> dict[int, tuple[int, str, float | None]]:
+def _newest_evaluations(records: Records, kind: metrics.MetricKind) -> dict[int, tuple[int, str, float | None]]:
     """(step, name, value) of each worker's newest evaluation."""
     evaluations = sorted(
         (max(values), name, worker)
-        for name in facts.measured(records, kind)
+        for name in facts.metric_names(records, kind)
         for worker, values in records.measures[name].items()
     )
     if facts.has_rounds(records):

@@ -19,12 +19,12 @@ CONFIDENCE = 0.95
 # A class with fewer training or test samples is reported as too small.
 FEW_SAMPLES = 5
 _MAX_NAMES = 5
-LARGEST = 1e30
+MAX_MAGNITUDE = 1e30
 # The name of the lone model (trained without peers) among the candidates for the personal model.
 ALONE = "alone"
 
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
-Value = Annotated[float, msgspec.Meta(ge=-LARGEST, le=LARGEST)]
+Value = Annotated[float, msgspec.Meta(ge=-MAX_MAGNITUDE, le=MAX_MAGNITUDE)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 Outcome = Literal["gain", "loss", "unclear"]
 
@@ -159,22 +159,22 @@ def read(home: Path) -> Verdict | None:
     return verdict if verdict.overall or verdict.why_not else None
 
 
-def scarce(classes: Sequence[str], train: Sequence[int | None], test: Sequence[int]) -> str:
+def small_class_warning(classes: Sequence[str], train: Sequence[int | None], test: Sequence[int]) -> str:
     """A line that names the tested classes with too few samples; "" if there is none."""
     small = [
-        f"{name} ({'?' if trained is None else trained} + {tested})"
-        for name, trained, tested in zip(classes, train, test, strict=True)
-        if tested and (tested < FEW_SAMPLES or 0 < (trained or 0) < FEW_SAMPLES)
+        f"{name} ({'?' if train_count is None else train_count} + {test_count})"
+        for name, train_count, test_count in zip(classes, train, test, strict=True)
+        if test_count and (test_count < FEW_SAMPLES or 0 < (train_count or 0) < FEW_SAMPLES)
     ]
     if not small:
         return ""
     return (
-        f"too few samples (training + test) to trust the accuracy of {listed(small)}; give each class at least "
+        f"too few samples (training + test) to trust the accuracy of {short_list(small)}; give each class at least "
         f"{FEW_SAMPLES} + {FEW_SAMPLES}"
     )
 
 
-def listed(names: Sequence[str]) -> str:
+def short_list(names: Sequence[str]) -> str:
     """The first few names, and the number of the others."""
     more = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
     return ", ".join(names[:_MAX_NAMES]) + more

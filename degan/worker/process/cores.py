@@ -18,7 +18,7 @@ import torch
 from peers.vectors.pool import POOL
 
 # If the user or the launcher sets one of these, it is respected.
-VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS")
+THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS")
 # Decoding and summing are bound by the memory's bandwidth, which a few cores use up.
 MAX_POOL_THREADS = 4
 CGROUPS = Path("/sys/fs/cgroup")
@@ -36,7 +36,7 @@ class Cores:
         self, log: Callable[[str], None], environment: Mapping[str, str] = os.environ, pool_threads: int | None = None
     ):
         self._log = log
-        self._is_free = not any(environment.get(name) for name in VARIABLES)
+        self._may_set_threads = not any(environment.get(name) for name in THREAD_VARIABLES)
         # The number of workers in the latest call of `share`.
         self._workers = 0
         self._pool_threads = pool_threads
@@ -49,7 +49,7 @@ class Cores:
         self._workers = workers
         cores = usable_cores()
         threads = max(1, cores // workers)
-        if self._is_free and threads < torch.get_num_threads():
+        if self._may_set_threads and threads < torch.get_num_threads():
             torch.set_num_threads(threads)
             who = f"{workers} workers of this host share" if workers > 1 else "this worker has"
             self._log(f"{who} {cores} cores; threads per worker: {threads} (set OMP_NUM_THREADS to change it)")
@@ -67,10 +67,10 @@ def usable_cores(cgroups: Path = CGROUPS, own: Path = Path("/proc/self/cgroup"))
     return max(1, min([cores, *_quotas(cgroups, own)]))
 
 
-def _quotas(cgroups: Path, own: Path) -> list[int]:
+def _quotas(cgroups: Path, cgroup_file: Path) -> list[int]:
     """Each cgroup CPU quota of this process, in cores, rounded up."""
     try:
-        lines = own.read_text(encoding="utf-8").splitlines()
+        lines = cgroup_file.read_text(encoding="utf-8").splitlines()
     except OSError:
         return []
     quotas = []
@@ -81,15 +81,15 @@ def _quotas(cgroups: Path, own: Path) -> list[int]:
             continue
         group = (cgroups / "cpu" if controllers else cgroups) / path.lstrip("/")
         for folder in (group, *group.parents):
-            quota = _words(folder / "cpu.max")
+            quota = _read_fields(folder / "cpu.max")
             if not quota:
-                quota = [*_words(folder / "cpu.cfs_quota_us"), *_words(folder / "cpu.cfs_period_us")]
+                quota = [*_read_fields(folder / "cpu.cfs_quota_us"), *_read_fields(folder / "cpu.cfs_period_us")]
             if len(quota) == 2 and all(map(str.isdecimal, quota)):
                 quotas.append(-(-int(quota[0]) // int(quota[1])))
     return quotas
 
 
-def _words(file: Path) -> list[str]:
+def _read_fields(file: Path) -> list[str]:
     try:
         return file.read_text(encoding="ascii").split()
     except OSError:

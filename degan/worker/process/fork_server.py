@@ -40,7 +40,7 @@ from typing import NamedTuple, TextIO
 
 from degan.settings import code_option
 from degan.utils import console
-from degan.utils.forking import descriptors, fork, in_fork, why_not_forked
+from degan.utils.forking import descriptors, fork, run_in_fork, why_fork_is_unsafe
 
 
 class WorkerRequest(NamedTuple):
@@ -57,7 +57,7 @@ class WorkerRequest(NamedTuple):
     log: str
 
 
-PREPARATION = 0
+PREPARATION_ID = 0
 # The poll interval for exited forks; not every Python has pidfds, which could wake the server.
 POLL_S = 0.02
 # Reports the exit code of a call whose process continues.
@@ -78,8 +78,8 @@ def serve(
 
     def begin(calls: Sequence[WorkerRequest], gate: tuple[int, int]) -> int:
         os.setsid()
-        _write_to(calls[0].log)
-        _pass(gate)
+        _redirect_output(calls[0].log)
+        _wait_at_gate(gate)
         if len(calls) == 1:
             connection.close()
         return run(calls, lambda call, code: _send(connection, id=call.id, code=code))
@@ -91,7 +91,7 @@ def serve(
             except EOFError:
                 return
             gate = os.pipe()
-            groups = [[WorkerRequest(**call) for call in asked] for asked in message["processes"]]
+            groups = [[WorkerRequest(**call) for call in requested] for requested in message["processes"]]
             if is_apart:
                 groups = [[call] for group in groups for call in group]
             for calls in groups:
@@ -108,7 +108,7 @@ def serve(
                     _send(connection, id=call.id, code=os.waitstatus_to_exitcode(status))
 
 
-def _pass(gate: tuple[int, int]) -> None:
+def _wait_at_gate(gate: tuple[int, int]) -> None:
     """Wait until all processes of a request are forked; the first ones would otherwise starve the server.
 
     `gate` is a pipe that nobody writes to. It opens when the server and every fork have closed the write end.
@@ -124,7 +124,7 @@ def _send(connection: Connection, **message: int) -> None:
     connection.send_bytes(json.dumps(message).encode())
 
 
-def _write_to(log: str) -> None:
+def _redirect_output(log: str) -> None:
     handle = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
     for standard in (1, 2):
         os.dup2(handle, standard)
@@ -144,7 +144,7 @@ def _serve_run(argv: list[str]) -> int:
     parser.add_argument("descriptor", type=int, metavar="FD")
     parser.add_argument("--config", required=True, metavar="FILE")
     parser.add_argument("--code", metavar="FILE", help=code_option.HELP)
-    words = parser.parse_args(argv)
+    args = parser.parse_args(argv)
     # User code may ask whether there is a GPU. By default torch initialises CUDA to answer, which breaks forks.
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     import torch
@@ -160,17 +160,17 @@ def _serve_run(argv: list[str]) -> int:
 
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
-    before = descriptors()
+    open_descriptors = descriptors()
 
-    def apart(work: Callable[[], object]) -> None:
+    def run_isolated(work: Callable[[], object]) -> None:
         """Run training work in a fork, or in this process if the workers will not be forks."""
-        if words.code and why_not_forked(before):
+        if args.code and why_fork_is_unsafe(open_descriptors):
             work()
         else:
-            in_fork(work)
+            run_in_fork(work)
 
-    settings, data = prepare.prepare(words.config, words.code, apart)
-    reason = why_not_forked(before) if words.code else ""
+    settings, data = prepare.prepare(args.config, args.code, run_isolated)
+    reason = why_fork_is_unsafe(open_descriptors) if args.code else ""
     if reason:
         print(
             f"your code {reason}, so each worker loads the libraries and the data itself, as with --isolated",
@@ -196,8 +196,8 @@ def _serve_run(argv: list[str]) -> int:
 
     # The garbage collector would write to every object, and so copy its page in each fork.
     gc.freeze()
-    connection = Connection(words.descriptor)
-    _send(connection, id=PREPARATION, code=0)
+    connection = Connection(args.descriptor)
+    _send(connection, id=PREPARATION_ID, code=0)
     serve(connection, run, is_apart=bool(reason))
     return 0
 

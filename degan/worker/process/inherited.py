@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from degan.data.generators import reachable
+from degan.data.generators import find_reachable
 from degan.utils.heap import tracked_objects
 
 
@@ -23,14 +23,14 @@ def generators(*roots: object) -> list[Any]:
     """
     import torch
 
-    kinds = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
+    generator_types = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
     # The collector itself does not track torch's generators, only the objects that refer to them.
     referents = gc.get_referents(*tracked_objects())
     referents += gc.get_referents(*(one for one in referents if type(one) is tuple))
-    by_id = {id(one): one for one in (*reachable(roots), *referents) if issubclass(type(one), kinds)}
-    kind = torch.accelerator.current_accelerator()
-    module = torch.get_device_module(kind) if kind else None
-    device_generators = reachable(getattr(module, "default_generators", module))
+    by_id = {id(one): one for one in (*find_reachable(roots), *referents) if issubclass(type(one), generator_types)}
+    accelerator = torch.accelerator.current_accelerator()
+    module = torch.get_device_module(accelerator) if accelerator else None
+    device_generators = find_reachable(getattr(module, "default_generators", module))
     # Checkpoints save the states of torch's global generators.
     torch_globals = {id(one) for one in (torch.default_generator, torch.mps._default_mps_generator, *device_generators)}
     return [one for key, one in by_id.items() if key not in torch_globals]

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 # A dropped connection sends SIGHUP more than once: from the terminal, and from the exiting shell.
-HANGUP_S = 1.0
+HANGUP_WINDOW_S = 1.0
 
 
 class CancelledError(BaseException):
@@ -33,7 +33,7 @@ class Signals:
     def __init__(self, now: Callable[[], float] = time.monotonic):
         self.is_leaving = self.is_together = self.has_begun = False
         self._now = now
-        self._left_at = 0.0
+        self._left_at_s = 0.0
         self._was_gentle = False
 
     def install(self, is_site: bool = False) -> None:
@@ -58,12 +58,12 @@ class Signals:
         # A second signal's handler may run during any call, so no call lies between reading and setting the flag.
         now_s = self._now()
         if self.is_leaving:
-            may_be_echo = self._was_gentle or number == getattr(signal, "SIGHUP", None)
-            if may_be_echo and now_s - self._left_at < HANGUP_S:
+            may_be_duplicate = self._was_gentle or number == getattr(signal, "SIGHUP", None)
+            if may_be_duplicate and now_s - self._left_at_s < HANGUP_WINDOW_S:
                 return
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
-        self.is_leaving, self._left_at = True, now_s
+        self.is_leaving, self._left_at_s = True, now_s
         if not self.has_begun:
             raise KeyboardInterrupt
 

@@ -17,7 +17,7 @@ import safetensors.torch
 
 from degan.errors import UsageError
 from degan.training import state_tree
-from degan.utils.atomic import atomic_folder, restore_earlier
+from degan.utils.atomic import atomic_folder, restore_backups
 
 FOLDER, FILE = "accountants", "state.safetensors"
 
@@ -59,7 +59,7 @@ class Accountants:
         if self._folder is None:
             return None
         try:
-            restore_earlier(self._folder.parent)
+            restore_backups(self._folder.parent)
             if not self._folder.exists():
                 return None
             states: list[Any] = state_tree.unflatten(safetensors.torch.load((self._folder / FILE).read_bytes()))
@@ -74,7 +74,7 @@ class Accountants:
         if states is None:
             return
         try:
-            for one, state in zip(self._accountants, states, strict=True):
-                one.load_state_dict(state)
+            for accountant, state in zip(self._accountants, states, strict=True):
+                accountant.load_state_dict(state)
         except (ValueError, KeyError) as error:
             raise UsageError(f"keep: the saved privacy accountants do not fit: {error}; keep the same ones") from None

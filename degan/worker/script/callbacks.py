@@ -61,7 +61,9 @@ class _Passes:
         planned = epochs if self.steps is None else None if steps is None else steps / self.steps
         planned = None if planned is None else math.ceil(planned)
         self._model = model
-        self._loop = rounds.rounds(model, samples=self._count(loader), rounds=planned, keep=[*kept, *self._keep])
+        self._loop = rounds.rounds(
+            model, samples=self._count_samples(loader), rounds=planned, keep=[*kept, *self._keep]
+        )
 
         if planned is not None and planned < len(self._loop):
             unit = "epochs" if self.steps is None else f"times {self.steps} steps"
@@ -71,7 +73,7 @@ class _Passes:
             )
         self.begin()
 
-    def _count(self, loader: Any) -> int:
+    def _count_samples(self, loader: Any) -> int:
         try:
             return len(loader.dataset) if self._samples is None else self._samples
         except (AttributeError, TypeError):

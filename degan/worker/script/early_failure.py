@@ -9,7 +9,7 @@ import os
 from degan.errors import UsageError
 from degan.runtime import connect, failure_notice
 from degan.settings import Experiment
-from degan.settings.script import LONGEST_PASS_S
+from degan.settings.script import MAX_PASS_S
 from degan.storage.runs import outgoing
 from degan.utils.pid_files import holder
 from degan.worker import site_report
@@ -53,4 +53,4 @@ def _lifetime_s(site: ScriptSite) -> int | None:
     if site.settings.security.study is not None:
         return math.ceil(site.settings.connect_timeout_s)
     # A launcher's Redis ends with the run.
-    return int(LONGEST_PASS_S) if site.console.is_launched or environment.LAUNCHED in os.environ else None
+    return int(MAX_PASS_S) if site.console.is_launched or environment.LAUNCHED in os.environ else None

@@ -17,7 +17,7 @@ DATA_ROOT, WITHOUT_PEERS = "DEGAN_DATA_ROOT", "DEGAN_WITHOUT_PEERS"
 WORKER, WORKER_PID, SEED = "DEGAN_WORKER", "DEGAN_WORKER_PID", "DEGAN_SEED"
 # Set by `degan hosts`.
 LAUNCHED = "DEGAN_LAUNCHED"
-OF_RANKS = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
+RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
 
 
 def data_root(default: str | os.PathLike[str] | None = None) -> Path:
@@ -36,7 +36,7 @@ def data_root(default: str | os.PathLike[str] | None = None) -> Path:
     return Path(root)
 
 
-def of_site(settings: Experiment, worker: int) -> dict[str, str]:
+def site_variables(settings: Experiment, worker: int) -> dict[str, str]:
     """The variables that a worker sets for its script. Raises UsageError: the data's folder is missing."""
     variables = {WORKER: str(worker), WORKER_PID: str(os.getpid()), SEED: str(settings.seed)}
     if (root := settings.data.folder) is not None:
@@ -49,8 +49,8 @@ def of_site(settings: Experiment, worker: int) -> dict[str, str]:
 
 def alone(folder: Path) -> dict[str, str]:
     """The environment for rerunning this worker's script without peers; `folder` holds the `RerunPlan`."""
-    of_worker = (WORKER_PID, *OF_RANKS)
-    variables = {name: one for name, one in os.environ.items() if name not in of_worker and "TORCHELASTIC" not in name}
+    excluded = (WORKER_PID, *RANK_VARIABLES)
+    variables = {name: one for name, one in os.environ.items() if name not in excluded and "TORCHELASTIC" not in name}
     # The script gets another working folder.
     paths = [os.path.abspath(one) for one in variables.get("PYTHONPATH", "").split(os.pathsep) if one]
     return variables | {WITHOUT_PEERS: str(folder), "PYTHONPATH": os.pathsep.join(paths)}
@@ -65,13 +65,13 @@ def is_other_rank() -> bool:
     return is_under_torchrun() and os.environ.get("RANK", "0") != "0"
 
 
-def of_ranks(ranks: int) -> list[dict[str, str]]:
+def rank_variables(ranks: int) -> list[dict[str, str]]:
     """The variables that torchrun would give to each of `ranks` processes on this machine."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     return [
-        dict(zip(OF_RANKS, map(str, (rank, rank, ranks, ranks, 0, "127.0.0.1", port)), strict=True))
+        dict(zip(RANK_VARIABLES, map(str, (rank, rank, ranks, ranks, 0, "127.0.0.1", port)), strict=True))
         | {"TORCHELASTIC_RUN_ID": "none"}
         for rank in range(ranks)
     ]
@@ -90,4 +90,7 @@ def start_ranks(
     command: Sequence[str], ranks: int, environment: Mapping[str, str], cwd: Path | None = None
 ) -> list[subprocess.Popen[bytes]]:
     """Call `start` once for each rank."""
-    return [start(command, {**environment, **own}, cwd) for own in (of_ranks(ranks) if ranks > 1 else [{}])]
+    return [
+        start(command, {**environment, **variables}, cwd)
+        for variables in (rank_variables(ranks) if ranks > 1 else [{}])
+    ]

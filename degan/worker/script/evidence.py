@@ -23,7 +23,7 @@ NOT_FINAL = (
     "before you load other weights"
 )
 TESTED_TWICE = "the script has scored the final model twice; pass all test cases in one call of degan.score"
-OF_COPY = (
+SCORED_COPY = (
     "after its loop the script has run a copy of the model with other weights, such as its best one, so that is no "
     "test of the final model; score the model that you gave to degan.rounds"
 )
@@ -44,26 +44,26 @@ class _LastRun:
 
     def __init__(self, networks: Mapping[str, nn.Module]):
         self._networks = networks
-        kinds = {type(network) for network in networks.values()}
+        network_types = {type(network) for network in networks.values()}
         ran = self._ran = dict[int, weakref.ref[nn.Module]]()
 
         def note(module: nn.Module, arguments: object) -> None:
-            if not torch.compiler.is_compiling() and type(module) in kinds:
+            if not torch.compiler.is_compiling() and type(module) in network_types:
                 ran.pop(id(module), None)
                 ran[id(module)] = weakref.ref(module)
 
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
         weakref.finalize(self, nn.modules.module.register_module_forward_pre_hook(note).remove)
 
-    def is_of_copy(self) -> bool:
+    def ran_copy(self) -> bool:
         """Whether the last network that ran with the model's architecture has different weights; resets the record."""
         ran = [module for one in reversed(self._ran.values()) if (module := one()) is not None]
         self._ran.clear()
         for network in self._networks.values():
             ours = tensors_of({"": network})
             shapes = {name: one.shape for name, one in ours.items()}
-            alike = (tensors_of({"": module}) for module in ran if type(module) is type(network))
-            last = next((one for one in alike if {name: t.shape for name, t in one.items()} == shapes), ours)
+            candidates = (tensors_of({"": module}) for module in ran if type(module) is type(network))
+            last = next((one for one in candidates if {name: t.shape for name, t in one.items()} == shapes), ours)
             if not self._is_sibling(last) and digest_of(last) != digest_of(ours):
                 return True
         return False
@@ -118,7 +118,12 @@ class ScoreTracker:
 
     def is_late_validation(self, scores: Scores) -> bool:
         """Whether these scores come after the loop, and are not a test because a Trainer has validated again."""
-        if self.is_closed and self.may_repeat and self.validation is not None and scores.repeats(self.validation):
+        if (
+            self.is_closed
+            and self.may_repeat
+            and self.validation is not None
+            and scores.has_same_results(self.validation)
+        ):
             self.has_repeated = True
             return True
         return self.is_closed and self.is_validating
@@ -126,8 +131,8 @@ class ScoreTracker:
     def add(self, scores: Scores) -> Digest:
         """Record the scores of the current weights; returns their digest. Raises UsageError if already scored."""
         digest = digest_of(self.tensors())
-        if self._last_run is not None and self._last_run.is_of_copy():
-            self.why_no_test = OF_COPY
+        if self._last_run is not None and self._last_run.ran_copy():
+            self.why_no_test = SCORED_COPY
             return digest
         if self._newest == (digest, self.is_closed):
             if digest == self._final:

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.runtime.driver import is_authors
+from degan.runtime.driver import is_user_code
 from degan.utils.import_names import importing_from
-from degan.worker.script.place import at_line
+from degan.worker.script.place import error_at_line
 from degan.worker.script.site import StopScript
 
 
@@ -35,12 +35,12 @@ def error_of(ending: BaseException | None, script: str) -> UsageError | None:
         return None
     frames = traceback.extract_tb(ending.__traceback__)
     if isinstance(ending, UsageError):
-        return at_line(frames, str(ending), script)
+        return error_at_line(frames, str(ending), script)
     if isinstance(ending, SystemExit):
-        return at_line(frames, f"the script has exited with {ending.code!r}", script)
+        return error_at_line(frames, f"the script has exited with {ending.code!r}", script)
 
     trace = ending.__traceback__
-    while trace is not None and not is_authors(trace.tb_frame.f_code.co_filename):
+    while trace is not None and not is_user_code(trace.tb_frame.f_code.co_filename):
         trace = trace.tb_next
     traceback.print_exception(type(ending), ending, trace)
-    return at_line(frames, ": ".join(filter(None, [type(ending).__name__, str(ending)[:500]])), script)
+    return error_at_line(frames, ": ".join(filter(None, [type(ending).__name__, str(ending)[:500]])), script)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.utils.atomic import write_atomically
-from degan.utils.console import FIX
+from degan.utils.console import USAGE_ERROR
 from degan.worker.script import early_failure, environment, rounds
 from degan.worker.script.execute import error_of, execute
 from degan.worker.script.site import ScriptSite, StopScript
@@ -70,7 +70,7 @@ class OtherRanks:
         self._forget_errors()
         is_over = threading.Event()
         if (count := self._site.settings.script.ranks) > 1 and not environment.is_under_torchrun():
-            first, *others = environment.of_ranks(count)
+            first, *others = environment.rank_variables(count)
             command = ["-m", __name__, str(self._site.home), *self._site.command]
             self._children = [environment.start(command, {**os.environ, **own}) for own in others]
             os.environ.update(first)
@@ -100,7 +100,7 @@ class OtherRanks:
                 self._site.console.error(str(self.first_error()))
                 self._forget_errors()
                 early_failure.announce(self._site)
-                os._exit(FIX)
+                os._exit(USAGE_ERROR)
 
 
 if __name__ == "__main__":
@@ -110,4 +110,4 @@ if __name__ == "__main__":
         sys.exit(run_rank(Path(sys.argv[1]), sys.argv[2:]))
     except UsageError as failure:
         print(f"error: {failure}", file=sys.stderr, flush=True)
-        sys.exit(FIX)
+        sys.exit(USAGE_ERROR)

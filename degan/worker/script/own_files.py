@@ -47,8 +47,8 @@ def mirror(source: Path, target: Path, since_s: float, inputs: Collection[Path],
 
     @functools.cache
     def entries(folder: Path) -> list[os.DirEntry[str]]:
-        with contextlib.suppress(OSError), os.scandir(folder) as found:
-            return list(found)
+        with contextlib.suppress(OSError), os.scandir(folder) as scan:
+            return list(scan)
         return []
 
     def is_input(entry: os.DirEntry[str]) -> bool:
@@ -96,7 +96,7 @@ class FileGuard:
         self._began_s = time.time()
         caches = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
         # Libraries replace the files of their caches.
-        self._free = (
+        self._writable_prefixes = (
             f"{self._folder}{os.sep}",
             f"{Path(caches).resolve()}{os.sep}",
             str(Path(tempfile.gettempdir(), "torchinductor_").resolve()),
@@ -104,23 +104,25 @@ class FileGuard:
 
     def install(self) -> None:
         """Patch the file functions for the rest of the process."""
-        builtins.open = io.open = self._opening(io.open)
+        builtins.open = io.open = self._wrap_open(io.open)
         for module, name, keyword in (
             (torch, "save", "f"),
             (safetensors.torch, "save_file", "filename"),
             (os, "rename", "dst"),
             (os, "replace", "dst"),
         ):
-            setattr(module, name, self._writing(getattr(module, name), keyword))
+            setattr(module, name, self._wrap_writer(getattr(module, name), keyword))
         sys.addaudithook(self._audit)
 
-    def _protected(self, file: Any, follows_link: bool = True) -> Path | None:
+    def _protected_path(self, file: Any, follows_link: bool = True) -> Path | None:
         """The real path of a file or folder that must not change; None for any other."""
         if not isinstance(file, str | bytes | os.PathLike):
             return None
-        given = Path(os.fsdecode(file))
-        path = Path(os.path.realpath(given) if follows_link else Path(os.path.realpath(given.parent), given.name))
-        if str(path).startswith(self._free) or "__pycache__" in path.parts:
+        raw_path = Path(os.fsdecode(file))
+        path = Path(
+            os.path.realpath(raw_path) if follows_link else Path(os.path.realpath(raw_path.parent), raw_path.name)
+        )
+        if str(path).startswith(self._writable_prefixes) or "__pycache__" in path.parts:
             return None
         try:
             status = path.lstat()
@@ -130,9 +132,9 @@ class FileGuard:
         has_content = stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode) and status.st_size > 0
         return path if has_content and status.st_mtime < self._began_s else None
 
-    def _private(self, file: Any, is_written: bool, is_kept: bool = False) -> Any:
+    def _redirect(self, file: Any, is_written: bool, is_kept: bool = False) -> Any:
         """The private copy of a protected file, once it is written; otherwise the file itself."""
-        path = self._protected(file)
+        path = self._protected_path(file)
         if path is None or path.is_dir():
             return file
         copy = self._folder / ELSEWHERE / path.relative_to(path.anchor)
@@ -142,36 +144,36 @@ class FileGuard:
                 shutil.copyfile(path, copy)
         return str(copy) if is_written or copy.exists() else file
 
-    def _opening(self, original: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_open(self, original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
-        def opening(file: Any, mode: str = "r", *more: Any, **named: Any) -> Any:
-            private = self._private(file, is_written=not set(mode).isdisjoint("wa+"), is_kept="w" not in mode)
-            return original(private, mode, *more, **named)
+        def opening(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+            private = self._redirect(file, is_written=not set(mode).isdisjoint("wa+"), is_kept="w" not in mode)
+            return original(private, mode, *args, **kwargs)
 
         return opening
 
-    def _writing(self, original: Callable[..., Any], keyword: str) -> Callable[..., Any]:
+    def _wrap_writer(self, original: Callable[..., Any], keyword: str) -> Callable[..., Any]:
         """Wrap a function whose second parameter is the file that it replaces."""
 
         @functools.wraps(original)
-        def writing(*given: Any, **named: Any) -> Any:
-            if len(given) > 1:
-                given = (given[0], self._private(given[1], is_written=True), *given[2:])
-            elif keyword in named:
-                named[keyword] = self._private(named[keyword], is_written=True)
-            return original(*given, **named)
+        def writing(*args: Any, **kwargs: Any) -> Any:
+            if len(args) > 1:
+                args = (args[0], self._redirect(args[1], is_written=True), *args[2:])
+            elif keyword in kwargs:
+                kwargs[keyword] = self._redirect(kwargs[keyword], is_written=True)
+            return original(*args, **kwargs)
 
         return writing
 
-    def _audit(self, event: str, given: tuple[Any, ...]) -> None:
+    def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event == "open":
-            paths = [self._protected(given[0])] if given[2] & (os.O_WRONLY | os.O_RDWR) else []
+            paths = [self._protected_path(args[0])] if args[2] & (os.O_WRONLY | os.O_RDWR) else []
             # A temporary file is opened by the name of its folder.
             paths = [path for path in paths if path and path.is_file()]
         elif event == "os.truncate":
-            paths = [self._protected(given[0])]
+            paths = [self._protected_path(args[0])]
         elif event in ("os.remove", "shutil.rmtree", "os.rename"):
-            paths = [self._protected(one, follows_link=False) for one in given[: 2 if event == "os.rename" else 1]]
+            paths = [self._protected_path(one, follows_link=False) for one in args[: 2 if event == "os.rename" else 1]]
         else:
             return
         for path in filter(None, paths):

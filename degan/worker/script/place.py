@@ -10,16 +10,16 @@ from types import FrameType
 from torch import nn
 
 from degan.errors import UsageError
-from degan.runtime.driver import is_authors, place_of
-from degan.training.script_tensors import unwrapped
+from degan.runtime.driver import innermost_user_line, is_user_code
+from degan.training.script_tensors import unwrap
 
 
-def at_line(frames: traceback.StackSummary, text: str, script: str = "") -> UsageError:
+def error_at_line(frames: traceback.StackSummary, text: str, script: str = "") -> UsageError:
     """Build an error that cites the innermost line of user code, or the script's name if there is none."""
     text = " ".join(text.split())
-    if (place := place_of(frames)) is None:
+    if (location := innermost_user_line(frames)) is None:
         return UsageError(f"{script}: {text}" if script else text)
-    return UsageError(f"{place.file}, line {place.line}: {text}; in: {place.text}")
+    return UsageError(f"{location.file}, line {location.line}: {text}; in: {location.text}")
 
 
 class RoundsCall:
@@ -33,22 +33,24 @@ class RoundsCall:
         self._frames = traceback.extract_stack()
         self._model = model
         frame: FrameType | None = sys._getframe()
-        while frame is not None and not is_authors(frame.f_code.co_filename):
+        while frame is not None and not is_user_code(frame.f_code.co_filename):
             frame = frame.f_back
         self._frame = frame
 
-        self._networks = [_network(one) for one in (model.values() if isinstance(model, Mapping) else [model])]
-        self._held = {name: one for name, one in self._variables().items() if one is not None and one in self._networks}
-        self._given = self._entries()
+        self._networks = [_as_network(one) for one in (model.values() if isinstance(model, Mapping) else [model])]
+        self._holders = {
+            name: one for name, one in self._variables().items() if one is not None and one in self._networks
+        }
+        self._initial_entries = self._entries()
 
     def _variables(self) -> dict[str, nn.Module | None]:
         variables = {**self._frame.f_globals, **self._frame.f_locals} if self._frame else {}
-        return {name: _network(one) for name, one in variables.items()}
+        return {name: _as_network(one) for name, one in variables.items()}
 
     def _entries(self) -> dict[str, nn.Module | None]:
-        return {name: _network(one) for name, one in self._model.items()} if isinstance(self._model, Mapping) else {}
+        return {name: _as_network(one) for name, one in self._model.items()} if isinstance(self._model, Mapping) else {}
 
-    def check_kept(self, is_idle: bool) -> None:
+    def check_not_replaced(self, is_idle: bool) -> None:
         """Refuse a network that the script has replaced: degan would send the old one.
 
         A single rebound variable may hold a copy of the best model. So a network counts as replaced only if all its
@@ -57,12 +59,14 @@ class RoundsCall:
         Raises:
             UsageError: names a variable, or an entry of the dict.
         """
-        now = self._variables()
+        variables = self._variables()
         entries = self._entries()
-        replaced = [f"the network {name!r}" for name, one in self._given.items() if entries.get(name) is not one]
+        replaced = [
+            f"the network {name!r}" for name, one in self._initial_entries.items() if entries.get(name) is not one
+        ]
         for network in self._networks:
-            names = [name for name, one in self._held.items() if one is network]
-            changed = [name for name in names if self._is_other(now.get(name), network)]
+            names = [name for name, one in self._holders.items() if one is network]
+            changed = [name for name in names if self._is_replacement(variables.get(name), network)]
             replaced += changed if is_idle or changed == names else []
         if replaced:
             raise UsageError(
@@ -70,15 +74,19 @@ class RoundsCall:
                 "modify that network in place, as load_state_dict does"
             )
 
-    def _is_other(self, found: nn.Module | None, network: nn.Module | None) -> bool:
+    def _is_replacement(self, candidate: nn.Module | None, network: nn.Module | None) -> bool:
         # A loop over the networks, or a custom wrapper around one, replaces nothing.
-        return found is not None and found not in self._networks and all(one is not network for one in found.modules())
+        return (
+            candidate is not None
+            and candidate not in self._networks
+            and all(one is not network for one in candidate.modules())
+        )
 
     def refusal(self, error: UsageError) -> UsageError:
         """Add the source line of this call to an error."""
-        return at_line(self._frames, str(error))
+        return error_at_line(self._frames, str(error))
 
 
-def _network(value: object) -> nn.Module | None:
+def _as_network(value: object) -> nn.Module | None:
     # Not `isinstance`, which asks a lazy proxy among the variables for its class.
-    return unwrapped(value) if issubclass(type(value), nn.Module) and isinstance(value, nn.Module) else None
+    return unwrap(value) if issubclass(type(value), nn.Module) and isinstance(value, nn.Module) else None

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from degan.errors import UsageError
-from degan.settings.script import LONGEST_PASS_S
+from degan.settings.script import MAX_PASS_S
 from degan.training import state_tree
 from degan.training.kept_state import Kept
 from degan.training.script_tensors import Tensors
@@ -44,7 +44,7 @@ class Ranks:
             raise UsageError("several ranks run this script; call torch.distributed.init_process_group before the loop")
         self.rank = rank()
         self.count = dist.get_world_size() if has_group else 1
-        timeout = datetime.timedelta(seconds=LONGEST_PASS_S)
+        timeout = datetime.timedelta(seconds=MAX_PASS_S)
         self._group: Any = dist.new_group(backend="gloo", timeout=timeout) if self.count > 1 else None
 
     def tell(self, tree: Any = None, source: int = 0) -> Any:
@@ -52,7 +52,7 @@ class Ranks:
         if self.count == 1:
             return tree
         is_source = self.rank == source
-        data = _packed(state_tree.flatten(tree)) if is_source else b""
+        data = _serialise(state_tree.flatten(tree)) if is_source else b""
         size = torch.tensor(len(data), device="cpu")
         dist.broadcast(size, source, self._group)
 
@@ -74,16 +74,16 @@ class Ranks:
         """Gather each rank's state. A state that equals rank 0's, as most optimiser states do, is left empty."""
         if self.count == 1:
             return [kept]
-        digests = [hashlib.sha256(_packed(one)).hexdigest() for one in kept]
+        digests = [hashlib.sha256(_serialise(one)).hexdigest() for one in kept]
         first = self.tell(digests)
         own = [{} if mine == theirs else one for one, mine, theirs in zip(kept, digests, first, strict=True)]
         return [kept, *(self.tell(own, source) for source in range(1, self.count))]
 
-    def own_of(self, gathered: list[Kept]) -> Kept:
+    def select_own(self, gathered: list[Kept]) -> Kept:
         """This rank's state from the result of `gather`, which may come from a run with fewer ranks."""
         own = gathered[self.rank] if self.rank < len(gathered) else gathered[0]
         return [mine or first for mine, first in zip(own, gathered[0], strict=True)]
 
 
-def _packed(tensors: Tensors) -> bytes:
+def _serialise(tensors: Tensors) -> bytes:
     return safetensors.torch.save(tensors)

@@ -23,7 +23,7 @@ from torch import nn
 from degan.errors import UsageError
 from degan.metrics.scores import Scores
 from degan.training.kept_state import KeptState
-from degan.training.script_tensors import ScriptTensors, networks_of, sums_of
+from degan.training.script_tensors import ScriptTensors, bit_checksums, networks_of
 from degan.worker.script import environment, ranks, site
 from degan.worker.script.accountants import Accountants
 from degan.worker.script.evidence import ScoreTracker
@@ -59,7 +59,7 @@ class Rounds:
         self.index = 0
         self.rank = ranks.rank()
         self.is_open = self.is_finished = self._has_left = self._is_ready = self._is_iterated = False
-        self._figures: dict[str, float] = {}
+        self._metrics: dict[str, float] = {}
         self.evidence = ScoreTracker(networks)
 
     def __len__(self) -> int:
@@ -71,7 +71,7 @@ class Rounds:
             error = UsageError("this loop of degan.rounds is iterated a second time; put all phases into one loop")
             if environment.WORKER_PID not in os.environ:
                 raise error
-            _refuse(RoundsCall({}).refusal(error))
+            _exit_with_error(RoundsCall({}).refusal(error))
         self._is_iterated = True
         try:
             while (index := self.begin()) is not None:
@@ -110,7 +110,7 @@ class Rounds:
 
     def note(self, **figures: float) -> None:
         """Show training metrics of the open pass, such as its loss, in the log, the live table and the report."""
-        self._figures |= {name: float(one.detach() if hasattr(one, "detach") else one) for name, one in figures.items()}
+        self._metrics |= {name: float(one.detach() if hasattr(one, "detach") else one) for name, one in figures.items()}
 
     def take(self, scores: Scores) -> None:
         """Record a result of `degan.score`. Raises UsageError: the model was scored before."""
@@ -154,16 +154,16 @@ class WorkerRounds(Rounds):
                 "script, use --set script.ranks=N or torchrun"
             )
 
-        terms = (self.site.agree_on_steps(total), self.site.settings.keep_local) if self.site else None
-        total, keep_local = self._ranks.tell(terms)
+        agreed = (self.site.agree_on_steps(total), self.site.settings.keep_local) if self.site else None
+        total, keep_local = self._ranks.tell(agreed)
         self._is_secure = self._ranks.tell(self.site is not None and self.site.settings.privacy.has_secure_sum)
         super().__init__(networks, total)
         self._tensors = ScriptTensors(networks, keep_local)
-        self._changing = sorted(self._tensors.now().keys() - set(self._tensors.frozen))
+        self._mutable_names = sorted(self._tensors.now().keys() - set(self._tensors.frozen))
         device = next(one.device for one in self._tensors.now().values() if one.requires_grad)
         self._kept = KeptState(keep, device)
         self._accountants = Accountants(self._kept.objects, self.site.home if self.site else None)
-        self._sums: list[int] = []
+        self._checksums: list[int] = []
         # How many passes have changed nothing since the start; None once one has.
         self._idle_passes: int | None = 0
 
@@ -175,15 +175,15 @@ class WorkerRounds(Rounds):
     def _advance(self, has_trained: bool) -> None:
         try:
             kept = self._ranks.gather(self._kept.saved()) if has_trained else None
-            action = self._ask(self.site, kept) if self.site is not None else None
+            action = self._exchange_with_worker(self.site, kept) if self.site is not None else None
             kind, index, restored = self._ranks.tell(action)
             if kind == STOP:
                 self._has_left = True
                 raise StopScript(0)
 
-            self._ranks.share(self._tensors.now(), self._changing)
+            self._ranks.share(self._tensors.now(), self._mutable_names)
             if restored:
-                self._kept.load(self._ranks.own_of(restored))
+                self._kept.load(self._ranks.select_own(restored))
             if restored or not has_trained:
                 self._accountants.load(self._ranks.tell(self._accountants.read()))
                 if self._is_secure:
@@ -193,13 +193,13 @@ class WorkerRounds(Rounds):
                     reseed_samplers(secret)
         except UsageError as error:
             self._has_left = True
-            _refuse(self._call.refusal(error))
+            _exit_with_error(self._call.refusal(error))
         self.index = index
         self._is_ready = kind == TRAIN
         self.is_finished = kind == FINISH
-        self._sums = self._changing_sums()
+        self._checksums = self._compute_checksums()
 
-    def _ask(self, site: ScriptSite, kept: Any) -> tuple[str, int, Any]:
+    def _exchange_with_worker(self, site: ScriptSite, kept: Any) -> tuple[str, int, Any]:
         """Give the worker the result of a pass, if any, and load the next weights.
 
         Returns:
@@ -214,8 +214,8 @@ class WorkerRounds(Rounds):
             self._check_trained(site)
             self._accountants.save()
             site.kept = kept
-            metrics = self._figures
-            self._figures = {}
+            metrics = self._metrics
+            self._metrics = {}
             message = site.answer(Trained(metrics))
         if not isinstance(message, Train | Finished):
             return STOP, 0, None
@@ -225,15 +225,15 @@ class WorkerRounds(Rounds):
         site.is_restored = False
         return (TRAIN, message.step - 1, restored) if isinstance(message, Train) else (FINISH, message.step, restored)
 
-    def _changing_sums(self) -> list[int]:
+    def _compute_checksums(self) -> list[int]:
         """Checksums that show whether a pass has changed the model."""
         tensors = self._tensors.now()
-        return sums_of([tensors[name] for name in self._changing]) if self.site else []
+        return bit_checksums([tensors[name] for name in self._mutable_names]) if self.site else []
 
     def _check_trained(self, site: ScriptSite) -> None:
         """Refuse a loop that trains a model other than the shared one. Raises UsageError."""
-        is_idle = self._changing_sums() == self._sums
-        self._call.check_kept(is_idle)
+        is_idle = self._compute_checksums() == self._checksums
+        self._call.check_not_replaced(is_idle)
         if not is_idle:
             self._idle_passes = None
             return
@@ -284,10 +284,10 @@ def rounds(
     is_in_worker = environment.WORKER_PID in os.environ
     try:
         networks = networks_of(model)
-        samples = _count("samples", samples, least=1)
-        total = None if rounds is None else _count("rounds", rounds, least=0)
+        samples = _check_count("samples", samples, least=1)
+        total = None if rounds is None else _check_count("rounds", rounds, least=0)
         if not is_in_worker:
-            _Process.loop = _alone(networks, samples, total, keep)
+            _Process.loop = _standalone_loop(networks, samples, total, keep)
         elif _Process.loop is not None:
             raise UsageError("degan.rounds is called a second time, and a worker has one loop; put all phases into it")
         else:
@@ -295,11 +295,11 @@ def rounds(
     except UsageError as error:
         if not is_in_worker:
             raise
-        _refuse(call.refusal(error))
+        _exit_with_error(call.refusal(error))
     return _Process.loop
 
 
-def _alone(networks: dict[str, nn.Module], samples: int, total: int | None, keep: Any) -> Rounds:
+def _standalone_loop(networks: dict[str, nn.Module], samples: int, total: int | None, keep: Any) -> Rounds:
     if environment.WITHOUT_PEERS in os.environ:
         from degan.worker.script.without_peers import RoundsWithoutPeers
 
@@ -310,7 +310,7 @@ def _alone(networks: dict[str, nn.Module], samples: int, total: int | None, keep
     return Rounds(networks, total)
 
 
-def _count(name: str, value: Any, least: int) -> int:
+def _check_count(name: str, value: Any, least: int) -> int:
     with contextlib.suppress(TypeError):
         if not isinstance(value, bool) and least <= operator.index(value) < 2**48:
             return operator.index(value)
@@ -318,9 +318,9 @@ def _count(name: str, value: Any, least: int) -> int:
     raise UsageError(f"{name}: expected an integer of at least {least}, found {shown}")
 
 
-def _refuse(error: UsageError) -> NoReturn:
+def _exit_with_error(error: UsageError) -> NoReturn:
     """End a worker's script because of a usage error."""
-    if (here := site.current()) is not None:
-        here.fail(error)
+    if (script_site := site.current()) is not None:
+        script_site.fail(error)
     print(f"error: {error}", file=sys.stderr, flush=True)
     raise StopScript(2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from degan.metrics.scores import scores_of
+from degan.metrics.scores import compute_scores
 from degan.storage.runs.metrics import Better
 from degan.worker.script import rounds
 
@@ -41,7 +41,7 @@ def score(
     Raises:
         UsageError: an argument cannot be used, or the same model is scored twice.
     """
-    scores = scores_of(outputs, targets, metrics, patients, better)
+    scores = compute_scores(outputs, targets, metrics, patients, better)
     loop = rounds.current()
     if loop is not None and not loop.evidence.is_late_validation(scores):
         loop.take(scores)

@@ -18,8 +18,8 @@ from degan.errors import UsageError
 from degan.metrics.metric import Metric
 from degan.runtime.mode import Arrays
 from degan.settings import Experiment
-from degan.storage.artifacts.checkpoints import FROZEN, Checkpoint
-from degan.storage.artifacts.learner_state import below
+from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint
+from degan.storage.artifacts.learner_state import strip_prefix
 from degan.training.script_learner import ScriptLearner
 from degan.worker.console import Console
 from degan.worker.process.signals import Signals, ThreadSignals
@@ -28,7 +28,7 @@ from degan.worker.setup import Setup
 if TYPE_CHECKING:
     from degan.worker.script.site import ScriptSite
 
-KEPT, EXACT, MODE = "keep.", "exact.", "mode."
+KEEP_PREFIX, EXACT_PREFIX, MODE_PREFIX = "keep.", "exact.", "mode."
 # The script may read anything, so its data has no digest.
 DATA_DIGEST = "script"
 
@@ -79,7 +79,7 @@ class ScriptSetup(Setup):
     def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: ScriptSite) -> ScriptSetup:
         samples = learner.samples
         root = settings.data.folder or ""
-        found = ScriptData(
+        summary = ScriptData(
             data=settings.data.name, root=root, classes=(UNLABELLED,), train=(samples,), test=(0,), digest=DATA_DIGEST
         )
         return cls(
@@ -88,10 +88,10 @@ class ScriptSetup(Setup):
             shard=ScriptShard(samples, script),
             learner=learner,
             evaluator=cast(Any, None),
-            classes=found.classes,
+            classes=summary.classes,
             counts=[[samples] if number == worker else [] for number in range(settings.workers)],
-            facts=user_code.facts(),
-            found=found,
+            facts=user_code.code_metadata(),
+            found=summary,
             sample_reals=None,
             script=script,
         )
@@ -102,50 +102,54 @@ class ScriptSetup(Setup):
         exact = learner.state()[0] if learner.is_rounded else {}
         optimiser = {
             f"{prefix}{name}": torch.from_numpy(array)
-            for prefix, group in ((MODE, arrays), (EXACT, exact))
+            for prefix, group in ((MODE_PREFIX, arrays), (EXACT_PREFIX, exact))
             for name, array in group.items()
         }
         for rank, kept in enumerate(self.script.kept):
-            for place, tensors in enumerate(kept):
-                optimiser |= {f"{KEPT}{rank}.{place}.{name}": one for name, one in tensors.items()}
+            for index, tensors in enumerate(kept):
+                optimiser |= {f"{KEEP_PREFIX}{rank}.{index}.{name}": one for name, one in tensors.items()}
 
-        more = {
+        all_values = {
             "passes": self.script.passes,
-            "code": user_code.facts(),
+            "code": user_code.code_metadata(),
             "kept": [len(self.script.kept), len(self.script.kept[0])],
             "data_digest": DATA_DIGEST,
             "mode": mode_values,
             "sample_shape": [],
             "classes": 1,
-            FROZEN: learner.layout.frozen,
+            FROZEN_DIGEST_KEY: learner.layout.frozen,
             **values,
         }
         tensors = learner.tensors.now()
         frozen = {name: tensors[name].detach() for name in learner.tensors.frozen}
-        return Checkpoint(step, learner.model_tensors(), optimiser, more, degan.settings.agreed(self.settings), frozen)
+        return Checkpoint(
+            step, learner.model_tensors(), optimiser, all_values, degan.settings.agreed(self.settings), frozen
+        )
 
     def restore(self, checkpoint: Checkpoint) -> tuple[Arrays, dict[str, Any]]:
         learner, values = self.learner, checkpoint.values
         try:
-            if values[FROZEN] != learner.layout.frozen:
+            if values[FROZEN_DIGEST_KEY] != learner.layout.frozen:
                 raise UsageError("it was trained on other frozen parameters; load and freeze the same layers as then")
             learner.load_tensors(checkpoint.model)
         except UsageError as error:
             which = f"{self.settings.unit} {checkpoint.step}"
             raise UsageError(f"the checkpoint of {which} does not fit: {error}") from None
-        if values.get("code", user_code.facts()) != user_code.facts():
+        if values.get("code", user_code.code_metadata()) != user_code.code_metadata():
             which = f"{self.settings.unit} {checkpoint.step}"
             user_code.warn(f"the script has changed since the checkpoint of {which}, and continues it")
-        learner.load({name: one.numpy() for name, one in below(EXACT, checkpoint.optimiser).items()}, {})
+        learner.load({name: one.numpy() for name, one in strip_prefix(EXACT_PREFIX, checkpoint.optimiser).items()}, {})
 
         parts: dict[tuple[int, int], dict[str, torch.Tensor]] = defaultdict(dict)
-        for key, tensor in below(KEPT, checkpoint.optimiser).items():
-            rank, place, name = key.split(".")
-            parts[int(rank), int(place)][name] = tensor
-        ranks, places = values["kept"]
-        self.script.kept = [[parts[rank, place] for place in range(places)] for rank in range(ranks)]
+        for key, tensor in strip_prefix(KEEP_PREFIX, checkpoint.optimiser).items():
+            rank, index, name = key.split(".")
+            parts[int(rank), int(index)][name] = tensor
+        ranks, count = values["kept"]
+        self.script.kept = [[parts[rank, index] for index in range(count)] for rank in range(ranks)]
         self.script.is_restored, self.script.passes = True, values["passes"]
-        return {name: one.numpy() for name, one in below(MODE, checkpoint.optimiser).items()}, values["mode"]
+        return {name: one.numpy() for name, one in strip_prefix(MODE_PREFIX, checkpoint.optimiser).items()}, values[
+            "mode"
+        ]
 
     def begin_step(self, step: int) -> None:
         # A first round that is repeated may find the result of a pass in the learner.

@@ -49,7 +49,7 @@ class ScriptSite:
     Args:
         first: the worker's first incarnation.
         command: the script with its arguments; also an attribute.
-        starting: the startup lock, which is released when the loop begins.
+        startup_lock: the startup lock, which is released when the loop begins.
         is_dry: whether the worker only checks the script's networks.
 
     Attributes:
@@ -68,7 +68,7 @@ class ScriptSite:
 
     learner: ScriptLearner
 
-    def __init__(self, first: Incarnation, command: Sequence[str], starting: StartupLock, is_dry: bool = False):
+    def __init__(self, first: Incarnation, command: Sequence[str], startup_lock: StartupLock, is_dry: bool = False):
         self.settings, self.worker, self.console, self.home = first.settings, first.worker, first.console, first.folder
         self.command = list(command)
         self.folder = Path.cwd()
@@ -78,7 +78,7 @@ class ScriptSite:
         self.test: list[Metric] = []
         self.is_restored = False
         self.failure: UsageError | None = None
-        self._first, self._starting, self._is_dry = first, starting, is_dry
+        self._first, self._startup_lock, self._is_dry = first, startup_lock, is_dry
         self._turns = Turns()
         self._setup: ScriptSetup | None = None
         # The worker's latest message, for which it awaits a reply; None before `start`.
@@ -102,10 +102,10 @@ class ScriptSite:
 
     def prepare(self, tensors: ScriptTensors, samples: int, at_call: Callable[[UsageError], UsageError]) -> None:
         """Make the learner; `at_call` adds the user's line to an error. Raises UsageError: the tensors are unusable."""
-        self._at_call = at_call
-        self.learner = ScriptLearner(tensors, samples, self._take_pass, is_alone=self.settings.workers == 1)
+        self._locate_error = at_call
+        self.learner = ScriptLearner(tensors, samples, self._run_pass, is_alone=self.settings.workers == 1)
         self.learner.keep_initial = self._keep_initial
-        user_code.give_classes(vars(sys.modules["__main__"]))
+        user_code.register_classes(vars(sys.modules["__main__"]))
         shared = (*tensors.layout.trained, *tensors.layout.statistics)
         wide = [one for one in shared if one.dtype in ("float64", "complex128")]
         if wide and self.settings.workers > 1:
@@ -120,7 +120,7 @@ class ScriptSite:
 
     def start(self) -> ToScript:
         """Start the worker; returns its first message."""
-        self._starting.await_others(self.console.log)
+        self._startup_lock.await_others(self.console.log)
         threading.Thread(target=self._work, name="degan-worker", daemon=True).start()
         return self.answer(None)
 
@@ -161,7 +161,7 @@ class ScriptSite:
             self.answer(Exited(error))
         result = self._newest.result if self._newest is not None else 0
         if isinstance(result, UsageError) and result is not error and not self.step:
-            raise self._at_call(result)
+            raise self._locate_error(result)
         if isinstance(result, BaseException):
             raise result
         if error is not None:
@@ -195,7 +195,7 @@ class ScriptSite:
         except OSError as error:
             self.console.warn(f"warning: cannot keep the initial weights for the verdict: {error}")
 
-    def _take_pass(self) -> dict[str, float]:
+    def _run_pass(self) -> dict[str, float]:
         answer = self._turns.to_script(Train(self.next_step))
         if not isinstance(answer, Trained):
             raise LeftError("the script has left its loop")

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from degan.settings.script import LONGEST_PASS_S
+from degan.settings.script import MAX_PASS_S
 from degan.utils.locks import POLL_S, acquire, is_locked
 
 FILE = "starting"
@@ -38,12 +38,12 @@ class StartupLock:
         """Release the lock, and wait for the other workers of the run folder."""
         self.end()
         began_s = time.monotonic()
-        has_told = False
+        has_logged = False
         while others := [path.parent.name[1:] for path in self._path.parents[1].glob(f"w*/{FILE}") if is_locked(path)]:
             waited_s = time.monotonic() - began_s
-            if waited_s > LONGEST_PASS_S:
+            if waited_s > MAX_PASS_S:
                 return
-            if waited_s > TELL_AFTER_S and not has_told:
-                has_told = True
+            if waited_s > TELL_AFTER_S and not has_logged:
+                has_logged = True
                 log(f"waiting for worker {', '.join(sorted(others))}, whose script has not reached degan.rounds")
             time.sleep(POLL_S)

@@ -31,7 +31,7 @@ from degan.storage.artifacts.checkpoints import MODEL, Checkpoints
 from degan.storage.runs import verdict as record
 from degan.storage.runs.folder import WITHOUT_PEERS
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.records import number
+from degan.storage.runs.records import as_finite
 from degan.storage.runs.verdict import ALONE, OfClass, Personal, Verdict
 from degan.utils.logs import EVENTS
 from degan.utils.sweeper import removed_if_killed
@@ -45,10 +45,10 @@ from degan.worker.script.site import INITIAL, ScriptSite
 from degan.worker.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
 
 POLL_S = 0.1
-OTHER_CASES = (
+TEST_CASES_DIFFER = (
     "the script's test cases or their order differ between its runs; make them deterministic, or give patients="
 )
-SAME_CASES = (
+TESTED_ON_VALIDATION = (
     "the script tests on its validation cases, on which the lone model is chosen; score other cases after the loop"
 )
 OWN_INITIAL = (
@@ -75,8 +75,8 @@ def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> N
 
     console.record_activity("baseline")
     try:
-        verdict = _stored(site, step, loop.evidence.test) or _judge(site, step, loop.evidence, tick)
-        of_any_learner.say(verdict, console)
+        verdict = _saved_verdict(site, step, loop.evidence.test) or _compute_verdict(site, step, loop.evidence, tick)
+        of_any_learner.log_verdict(verdict, console)
         record.write(site.home, verdict)
     except (_StoppedError, UsageError, OSError) as error:
         console.warn(f"no verdict was saved: {error}; resume the run to compute it")
@@ -84,7 +84,7 @@ def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> N
         console.record_activity(None)
 
 
-def _stored(site: ScriptSite, step: int, test: Scores | None) -> Verdict | None:
+def _saved_verdict(site: ScriptSite, step: int, test: Scores | None) -> Verdict | None:
     """Return the saved verdict if an earlier start had the same test result, to avoid training again."""
     saved = record.read(site.home)
     if saved is None or saved.overall is None or test is None or saved.step != step:
@@ -95,7 +95,7 @@ def _stored(site: ScriptSite, step: int, test: Scores | None) -> Verdict | None:
     return saved if is_same and (saved.personal is not None) == site.settings.run.personal else None
 
 
-def _judge(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[], None]) -> Verdict:
+def _compute_verdict(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[], None]) -> Verdict:
     own_models.remove(site.home, "alone")
     own_models.remove(site.home, "personal")
     together = evidence.test
@@ -103,7 +103,7 @@ def _judge(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[
         return Verdict(step=step, why_not=reason)
     if together is None:
         return Verdict(step=step, why_not=evidence.why_no_test)
-    if (reason := comparison.unfit(together.rows, "together")) and not site.settings.run.personal:
+    if (reason := comparison.why_incomparable(together.rows, "together")) and not site.settings.run.personal:
         return Verdict(step=step, why_not=reason)
 
     # The second run needs the accelerator's memory.
@@ -116,8 +116,8 @@ def _judge(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[
         progress = reruns.progress()
         # If the last pass was the best one, selection on the validation cases gave the lone model no advantage.
         if progress.is_tested_on_validation and (site.settings.run.personal or progress.best_at != progress.passes):
-            return Verdict(step=step, why_not=SAME_CASES)
-        overall = comparison.compared(alone.rows, together.rows, tick) if isinstance(alone, Scores) else alone
+            return Verdict(step=step, why_not=TESTED_ON_VALIDATION)
+        overall = comparison.compare(alone.rows, together.rows, tick) if isinstance(alone, Scores) else alone
         chosen = reruns.personal(alone) if isinstance(alone, Scores) and site.settings.run.personal else None
     if isinstance(overall, str):
         return Verdict(step=step, why_not=overall, personal=chosen)
@@ -173,11 +173,11 @@ class _Reruns:
         else:
             chosen = msgspec.json.decode((self._folder / CHOICE).read_bytes(), type=Personal)
             source = "personal"
-        self._save("personal", source, **{own_models.CHOSEN: chosen.chosen})
+        self._save("personal", source, **{own_models.CHOSEN_KEY: chosen.chosen})
         rows = alone.rows
-        gain = comparison.compared(rows, rows if chosen.chosen == ALONE else tested.rows, self._tick)
-        value = number(comparison.ranking(self._together.rows)[1].value)
-        joint_gain = comparison.compared(rows, self._together.rows, self._tick)
+        gain = comparison.compare(rows, rows if chosen.chosen == ALONE else tested.rows, self._tick)
+        value = as_finite(comparison.primary_statistic(self._together.rows)[1].value)
+        joint_gain = comparison.compare(rows, self._together.rows, self._tick)
         comparisons = [None if isinstance(one, str) else one for one in (gain, joint_gain)]
         return msgspec.structs.replace(chosen, gain=comparisons[0], joint=value, of_joint=comparisons[1])
 
@@ -211,8 +211,8 @@ class _Reruns:
             # The verdict may be sent to others, so it must not contain the script's output.
             return f"the script has failed without peers; see {WITHOUT_PEERS}/{output.name} in the worker's folder"
         test = stored.read(path)
-        if not test.is_like(self._together):
-            return OTHER_CASES
+        if not test.is_comparable(self._together):
+            return TEST_CASES_DIFFER
         if name == ALONE:
             self._save(name, name)
         return test
@@ -223,12 +223,12 @@ class _Reruns:
         command = ["-m", own_files.__name__, str(output), *self._site.command]
         first, *others = children = environment.start_ranks(command, ranks, environment.alone(self._folder), cwd=work)
 
-        next_line_s = 0.0
+        next_log_s = 0.0
         try:
             while first.poll() is None and not any(one.poll() for one in others):
                 self._tick()
-                if time.monotonic() >= next_line_s:
-                    next_line_s = time.monotonic() + LINE_S
+                if time.monotonic() >= next_log_s:
+                    next_log_s = time.monotonic() + LINE_S
                     done = min(1.0, self.progress().passes / passes)
                     self._site.console.write("stage", f"computing the {purpose}: {done:.0%}")
                     self._site.console.record_activity("baseline", done)
@@ -247,7 +247,7 @@ class _Reruns:
     def _began_s(self) -> float:
         """When this worker's script first ran, before any resume."""
         events = self._site.home / EVENTS
-        times = [number(line.get("time_s")) for line in (read_lines(events) if events.exists() else [])]
+        times = [as_finite(line.get("time_s")) for line in (read_lines(events) if events.exists() else [])]
         return min([self._site.began_s, *filter(None, times)])
 
     def _inputs(self) -> set[Path]:
@@ -257,6 +257,6 @@ class _Reruns:
         files = [script.with_name(name) for name in code_option.files_of(str(script))]
         return {path.resolve() for path in (*files, *([Path(root)] if root else []))}
 
-    def _save(self, name: own_models.Own, source: str, **values: str) -> None:
+    def _save(self, name: own_models.LocalModelName, source: str, **values: str) -> None:
         weights = safetensors.torch.load_file(self._folder / f"{source}{WEIGHTS}")
         own_models.save(self._site.home, name, self._step, safetensors.torch.load_file(self._final) | weights, **values)

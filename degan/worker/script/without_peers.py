@@ -92,12 +92,14 @@ class _Candidate:
 
     @classmethod
     def of(cls, tensors: Tensors, validation: Scores | None = None) -> _Candidate:
-        form = torch.contiguous_format
-        weights = {name: one.detach().to("cpu", copy=True, memory_format=form) for name, one in tensors.items()}
+        memory_format = torch.contiguous_format
+        weights = {
+            name: one.detach().to("cpu", copy=True, memory_format=memory_format) for name, one in tensors.items()
+        }
         return cls(weights, digest_of(weights), validation)
 
 
-class _Best:
+class _BestWeights:
     """Keeps the weights with the best validation score; on a tie, the later ones."""
 
     def __init__(self) -> None:
@@ -135,12 +137,12 @@ class RoundsWithoutPeers(Rounds):
 
         self._ranks = Ranks()
         self._progress = RerunProgress()
-        self._best = _Best()
+        self._best = _BestWeights()
         self._trained = self._plan.passes if self._plan.name == ALONE else tuning_passes(self._plan.passes)
         self._candidates: dict[str, _Candidate] = {}
         self._tried: set[str] = set()
         self._hook: Any = None
-        self._chosen_on: Scores | None = None
+        self._selection_scores: Scores | None = None
         if self._plan.name != ALONE:
             self._begin_with_joint()
 
@@ -151,7 +153,7 @@ class RoundsWithoutPeers(Rounds):
         )
         if (path := self._folder / f"{ALONE}{VALIDATION}").exists():
             alone.validation = stored.read(path)
-        blend = _Candidate.of(personal.blended(alone.weights, joint.weights))
+        blend = _Candidate.of(personal.blend(alone.weights, joint.weights))
         self._candidates = {ALONE: alone, personal.JOINT: joint, personal.BLEND: blend}
         self._load(joint.weights)
 
@@ -180,11 +182,11 @@ class RoundsWithoutPeers(Rounds):
             self.is_finished = True
         else:
             self._tried.add(name)
-            self._hold(self._candidates[name].weights)
+            self._pin_weights(self._candidates[name].weights)
             self.index = self._plan.validated_at
             self._is_ready = True
 
-    def _hold(self, weights: Tensors) -> None:
+    def _pin_weights(self, weights: Tensors) -> None:
         self._share(weights)
         held = _Candidate.of(self.evidence.tensors()).weights
         self._hook = register_optimizer_step_post_hook(lambda *step: self._load(held))
@@ -203,14 +205,14 @@ class RoundsWithoutPeers(Rounds):
         if not self.evidence.is_closed:
             if self._hook is not None:
                 self._hook.remove()
-            self._settle()
+            self._load_and_save_choice()
             self.is_finished = True
         super().leave()
 
-    def _settle(self) -> None:
+    def _load_and_save_choice(self) -> None:
         """Load the selected weights into the model, and save them."""
         chosen = self._best.result(self.evidence.tensors()) if self._plan.name == ALONE else self._choose()
-        self._chosen_on = self.evidence.validation = chosen.validation
+        self._selection_scores = self.evidence.validation = chosen.validation
         self.evidence.may_repeat = self._plan.has_repeated
         if self.is_finished:
             self._share(chosen.weights)
@@ -223,15 +225,15 @@ class RoundsWithoutPeers(Rounds):
                 stored.write(self._folder / f"{ALONE}{VALIDATION}", chosen.validation)
 
     def _choose(self) -> _Candidate:
-        known = {name: one.validation for name, one in self._candidates.items() if one.validation is not None}
-        if ALONE not in known:
+        validated = {name: one.validation for name, one in self._candidates.items() if one.validation is not None}
+        if ALONE not in validated:
             record = Personal(ALONE, why_not="the lone model has no validation; call degan.score in each pass")
-        elif not all(one.is_like(known[ALONE]) for one in known.values()):
+        elif not all(one.is_comparable(validated[ALONE]) for one in validated.values()):
             record = Personal(
                 ALONE, why_not="the validation cases or their order differ between runs; make them deterministic"
             )
         else:
-            record = personal.record_of({name: one.rows for name, one in known.items()})
+            record = personal.choose_with_evidence({name: one.rows for name, one in validated.items()})
         self._write(CHOICE, record)
         return self._candidates[record.chosen]
 
@@ -240,7 +242,9 @@ class RoundsWithoutPeers(Rounds):
         if self.rank:
             return
         if self.evidence.test is not None:
-            self._progress.is_tested_on_validation = self._chosen_on is not None and scores.repeats(self._chosen_on)
+            self._progress.is_tested_on_validation = self._selection_scores is not None and scores.has_same_results(
+                self._selection_scores
+            )
             self._write(PROGRESS, self._progress)
             stored.write(self._folder / f"{self._plan.name}{TEST}", self.evidence.test)
             # What follows, such as an upload of the model, belongs to the first run.

@@ -16,11 +16,11 @@ import degan.settings
 from degan import user_code
 from degan.errors import UsageError
 from degan.runtime import connect
-from degan.runtime.final_model import STUDY_MARK_S
+from degan.runtime.final_model import STUDY_MARK_TTL_S
 from degan.runtime.gate import Gate
 from degan.runtime.secure_sum.masks import Keyring
 from degan.settings.loading import FILE
-from degan.settings.peers_wording import in_degans_words
+from degan.settings.peers_wording import degan_wording
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.privacy import MIN_SITES, Fingerprint
 from degan.storage.runs import outgoing, statistics
@@ -37,7 +37,7 @@ from peers.errors import PeersError
 
 POLL_S = 0.2
 # In the run folder: the summary that this site has sent, or has added to a sum.
-COPY = "statistics.json"
+SUMMARY_FILE = "statistics.json"
 
 
 class RelayBoard:
@@ -55,7 +55,7 @@ class RelayBoard:
 
     def post(self, answer: StatsAnswer) -> None:
         kind = outgoing.kind_of_answer(answer)
-        self._gate.leave_statistics(kind, msgspec.msgpack.encode(answer), STUDY_MARK_S)
+        self._gate.leave_statistics(kind, msgspec.msgpack.encode(answer), STUDY_MARK_TTL_S)
 
     def read(self) -> Answers:
         answers = {worker: statistics.decode(message) for worker, message in sorted(self._gate.finished().items())}
@@ -77,10 +77,10 @@ def answer(
     settings: Experiment, worker: int, board: RelayBoard, options: argparse.Namespace, log: Callable[[str], None]
 ) -> None:
     """Answer one request. Raises UsageError, PeersError."""
-    before = board.read().get(seats_of(settings)[worker], StatsAnswer())
-    if before.is_final or before.masked:
+    previous = board.read().get(seats_of(settings)[worker], StatsAnswer())
+    if previous.is_final or previous.masked:
         # Never answer twice: a second term could be masked for a different cohort.
-        board.post(before if before.is_final else msgspec.structs.replace(before, refusal=Refusal.INCOMPLETE))
+        board.post(previous if previous.is_final else msgspec.structs.replace(previous, refusal=Refusal.INCOMPLETE))
         return
 
     summary = summarise(settings, worker, options.min_count)
@@ -89,7 +89,7 @@ def answer(
     if summary is None:
         final = StatsAnswer(refusal=Refusal.FEW_PATIENTS)
     else:
-        write_atomically(options.out / COPY, msgspec.json.format(msgspec.json.encode(summary)))
+        write_atomically(options.out / SUMMARY_FILE, msgspec.json.format(msgspec.json.encode(summary)))
         final = StatsAnswer(summary=summary)
     if summary is not None and options.share == "sum":
         keyring = _keyring(settings, worker, options, log)
@@ -100,18 +100,20 @@ def answer(
         log(f"this site has no part in the statistics: {final.refusal.value}")
     else:
         how = f"in a sum of {', '.join(final.cohort)}" if final.total else "for the organiser and the other sites"
-        log(f"sent {options.out / COPY}, {how}")
+        log(f"sent {options.out / SUMMARY_FILE}, {how}")
 
 
 def _keyring(settings: Experiment, worker: int, options: argparse.Namespace, log: Callable[[str], None]) -> Keyring:
     privacy = settings.privacy
-    least = max(MIN_SITES, options.min_sites, privacy.least_sites(settings.workers) if privacy.has_secure_sum else 0)
-    privacy = msgspec.structs.replace(privacy, secure_sum=least, identities=(*privacy.identities, *options.identities))
+    min_sites = max(MIN_SITES, options.min_sites, privacy.min_sites(settings.workers) if privacy.has_secure_sum else 0)
+    privacy = msgspec.structs.replace(
+        privacy, secure_sum=min_sites, identities=(*privacy.identities, *options.identities)
+    )
     sum_settings = msgspec.structs.replace(settings, privacy=privacy)
     return Keyring(sum_settings, worker, 1, Identities(sum_settings, worker, options.site_folder), log)
 
 
-def _fingerprints(text: str) -> tuple[str, ...]:
+def _parse_fingerprints(text: str) -> tuple[str, ...]:
     """Raises UsageError."""
     try:
         return msgspec.convert(degan.settings.parse(text), tuple[Fingerprint, ...])
@@ -135,7 +137,7 @@ def _run(argv: Sequence[str]) -> int:
     parser.add_argument("--share", required=True, choices=get_args(Share))
     parser.add_argument("--min-count", type=int, default=MIN_COUNT)
     parser.add_argument("--min-sites", type=int, default=MIN_SITES)
-    parser.add_argument("--identities", type=_fingerprints, default=(), help="as privacy.identities, for the sum")
+    parser.add_argument("--identities", type=_parse_fingerprints, default=(), help="as privacy.identities, for the sum")
     options = parser.parse_args(argv)
     if options.min_count < LOWEST_MIN_COUNT:
         raise UsageError(f"min_count: expected at least {LOWEST_MIN_COUNT}, found {options.min_count}; raise it")
@@ -147,12 +149,12 @@ def _run(argv: Sequence[str]) -> int:
     home.mkdir(parents=True, exist_ok=True)
     write_atomically(options.out / FILE, degan.settings.dump(settings))
     log = Console()
-    log.belong_to(worker, settings.seats)
+    log.set_worker(worker, settings.seats)
     log.log_to(home / "log.txt")
     if settings.data.name == "own":
         user_code.use(options.code)
 
-    with in_degans_words(is_site=True):
+    with degan_wording(is_site=True):
         try:
             kinds = outgoing.of_statistics(options.share)
             with contextlib.closing(connect.open_briefly(settings, worker, home, kinds)) as gate:

@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 
 from degan.errors import UsageError
-from degan.runtime.secure_sum.before_training import LIMBS, masked, total_of
+from degan.runtime.secure_sum.before_training import LIMBS, mask_term, sum_masked
 from degan.runtime.secure_sum.masks import Card, Keyring, RefusedError, sha256
 from degan.storage.runs.identities import UntrustedError
 from degan.storage.runs.statistics import (
@@ -41,7 +41,7 @@ from degan.storage.runs.statistics import (
 from degan.utils.atomic import write_atomically
 
 # In the site's folder: the seats of the sums that it has been in.
-EARLIER = "summed-with.json"
+EARLIER_COHORT_FILE = "summed-with.json"
 
 Answers = Mapping[str, StatsAnswer]
 
@@ -69,12 +69,12 @@ def to_vector(summary: Summary) -> np.ndarray:
     return np.array(values, np.float64)
 
 
-def from_vector(vector: np.ndarray, like: Summary, sites: int, min_count: int) -> Summary:
+def from_vector(vector: np.ndarray, template: Summary, sites: int, min_count: int) -> Summary:
     """Rebuild a summary from the sum of the `to_vector` results of `sites` sites."""
-    lengths = [2, len(Omission), *([len(SIZE_EDGES), CHANNELS * BINS] if like.has_images else [0, 0])]
-    (patients, naming), left_out, sizes, pixels, rows = np.split(vector, np.cumsum(lengths))
+    lengths = [2, len(Omission), *([len(SIZE_EDGES), CHANNELS * BINS] if template.has_images else [0, 0])]
+    (patients, sites_with_ids), left_out, sizes, pixels, rows = np.split(vector, np.cumsum(lengths))
     classes = []
-    for one, row in zip(like.classes, rows.reshape(len(like.classes), -1), strict=True):
+    for one, row in zip(template.classes, rows.reshape(len(template.classes), -1), strict=True):
         means, squares = row[2:].reshape(2, -1) / row[0] if row[0] else np.zeros((2, 0))
         deviations = np.sqrt(np.maximum(0, squares - means**2))
         moments = tuple(means.round(2).tolist()), tuple(deviations.round(2).tolist())
@@ -85,8 +85,8 @@ def from_vector(vector: np.ndarray, like: Summary, sites: int, min_count: int) -
         min_count=min_count,
         classes=tuple(classes),
         patients=round(patients),
-        names_patients=round(naming) == sites,
-        is_rounded=like.is_rounded,
+        names_patients=round(sites_with_ids) == sites,
+        is_rounded=template.is_rounded,
         left_out=tuple(map(round, left_out)),
         sizes=tuple(map(round, sizes)),
         histograms=tuple(map(tuple, shares.round(5).tolist())),
@@ -129,14 +129,16 @@ class MaskedSum:
         self._summary = summary
         self._keyring = keyring
         self._request = request
-        self._earlier_file = folder / EARLIER
+        self._earlier_file = folder / EARLIER_COHORT_FILE
         self._board = board
         self._log = log
         self._seat = keyring.card.seat
 
         layout = json.dumps([[one.name for one in summary.classes], summary.has_images, summary.is_rounded])
         card = msgspec.msgpack.encode(keyring.card)
-        self._offer = SumOffer(card, sha256(layout.encode()).hex(), summary.min_count, keyring.least, self._earlier())
+        self._offer = SumOffer(
+            card, sha256(layout.encode()).hex(), summary.min_count, keyring.least, self._read_earlier_cohort()
+        )
 
     def run(self) -> StatsAnswer:
         """Post all messages but the final one, which is returned. Raises UsageError: the site's files are damaged."""
@@ -167,18 +169,20 @@ class MaskedSum:
             self._log(f"warning: this site takes no part in the sum: {error}")
             return StatsAnswer(refusal=Refusal.UNTRUSTED)
 
-        self._remember(cohort)
-        mine = StatsAnswer(offer=self._offer, cohort=cohort, masked=masked(to_vector(self._summary), masks).tobytes())
-        self._board.post(mine)
+        self._save_cohort(cohort)
+        own_answer = StatsAnswer(
+            offer=self._offer, cohort=cohort, masked=mask_term(to_vector(self._summary), masks).tobytes()
+        )
+        self._board.post(own_answer)
         answers = self._board.wait(lambda answers: [seat for seat in cohort if _is_pending(answers.get(seat))])
-        total = self._total(mine, [answers.get(seat, StatsAnswer()) for seat in cohort])
-        return msgspec.structs.replace(mine, total=total, refusal=None if total else Refusal.INCOMPLETE)
+        total = self._total(own_answer, [answers.get(seat, StatsAnswer()) for seat in cohort])
+        return msgspec.structs.replace(own_answer, total=total, refusal=None if total else Refusal.INCOMPLETE)
 
     def _check(self, cohort: Mapping[str, bytes], offers: Mapping[str, SumOffer]) -> Refusal | None:
         """The reason why this site cannot join a cohort; None if it can."""
-        mine = self._offer
-        is_member = cohort.get(self._seat) == mine.card
-        if is_member and len(cohort) >= mine.min_sites and set(mine.earlier) in (set(), set(cohort)):
+        own_offer = self._offer
+        is_member = cohort.get(self._seat) == own_offer.card
+        if is_member and len(cohort) >= own_offer.min_sites and set(own_offer.earlier) in (set(), set(cohort)):
             return None
         if not is_member and self._seat in cohort:
             # This process has restarted, and the key of the old card is gone.
@@ -186,24 +190,26 @@ class MaskedSum:
         if cohort and self._seat in choose_cohort(offers) and not is_member:
             return Refusal.LATE
 
-        alike = [offer for offer in offers.values() if offer.layout == mine.layout]
-        if len(alike) < mine.min_sites:
-            return Refusal.FEW_SITES if len(offers) < mine.min_sites else Refusal.OTHER_DATA
-        if any(offer.earlier for offer in alike):
-            self._log(f"to allow a sum over other sites, each site of the earlier one deletes its {EARLIER}")
+        compatible = [offer for offer in offers.values() if offer.layout == own_offer.layout]
+        if len(compatible) < own_offer.min_sites:
+            return Refusal.FEW_SITES if len(offers) < own_offer.min_sites else Refusal.OTHER_DATA
+        if any(offer.earlier for offer in compatible):
+            self._log(
+                f"to allow a sum over other sites, each site of the earlier one deletes its {EARLIER_COHORT_FILE}"
+            )
             return Refusal.OTHER_SITES
         return Refusal.FEW_SITES
 
-    def _total(self, mine: StatsAnswer, answers: list[StatsAnswer]) -> Summary | None:
-        if any(one.cohort != mine.cohort or len(one.masked) != len(mine.masked) for one in answers):
+    def _total(self, own_answer: StatsAnswer, answers: list[StatsAnswer]) -> Summary | None:
+        if any(one.cohort != own_answer.cohort or len(one.masked) != len(own_answer.masked) for one in answers):
             return None
-        vector = total_of([np.frombuffer(one.masked, "<u4").reshape(LIMBS, -1) for one in answers])
+        vector = sum_masked([np.frombuffer(one.masked, "<u4").reshape(LIMBS, -1) for one in answers])
         min_count = max(one.offer.min_count for one in answers if one.offer)
         with contextlib.suppress(ValueError):
             return None if vector is None else from_vector(vector, self._summary, len(answers), min_count)
         return None
 
-    def _earlier(self) -> tuple[str, ...]:
+    def _read_earlier_cohort(self) -> tuple[str, ...]:
         try:
             return msgspec.json.decode(self._earlier_file.read_bytes(), type=tuple[str, ...])
         except FileNotFoundError:
@@ -211,7 +217,7 @@ class MaskedSum:
         except (OSError, msgspec.DecodeError) as error:
             raise UsageError(f"cannot read {self._earlier_file}: {error}; restore it, or delete it") from None
 
-    def _remember(self, cohort: Collection[str]) -> None:
+    def _save_cohort(self, cohort: Collection[str]) -> None:
         try:
             write_atomically(self._earlier_file, json.dumps(sorted(cohort)))
         except OSError as error:

@@ -19,7 +19,7 @@ from degan.data.data_set import PARTS
 from degan.data.folder import medical, parts, tree
 from degan.data.sources import DATA_SETS
 from degan.data.splits import split
-from degan.settings.schema.data import OF_SITES
+from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.statistics import (
     ALL_SAMPLES,
@@ -32,12 +32,14 @@ from degan.storage.runs.statistics import (
     Summary,
 )
 
-BATCH = 256
-USUAL_SHARE = 0.75
+BATCH_SIZE = 256
+USUAL_SIZE_FRACTION = 0.75
 # Maps the readers' reasons for skipping a file to categories; any other reason is `Omission.OTHER`.
 OMISSIONS = {
     **dict.fromkeys((dataset_summary.UNDECLARED, declared.DROPPED, parts.OTHER_CLASS), Omission.OTHER_LABEL),
-    **dict.fromkeys((dataset_summary.UNLISTED, dataset_summary.OUTSIDE, dataset_summary.NO_PART), Omission.NO_LABEL),
+    **dict.fromkeys(
+        (dataset_summary.UNLISTED, dataset_summary.OUTSIDE_CLASSES, dataset_summary.NO_PART), Omission.NO_LABEL
+    ),
     **dict.fromkeys((parts.BLANK, medical.OTHER_PLANE, *medical.REASONS.values()), Omission.NO_SAMPLE),
     dataset_summary.UNREADABLE: Omission.UNREADABLE,
     dataset_summary.MASK: Omission.MASK,
@@ -74,9 +76,9 @@ def summarise(settings: Experiment, worker: int, min_count: int) -> Summary | No
     data = settings.data
     dataset = DATA_SETS[data.name](data)
     sources = [*map(dataset.read, PARTS), *([] if dataset.valid is None else [dataset.valid])]
-    samples = _samples_of(sources)
+    samples = _collect_samples(sources)
     train = sources[0]
-    if settings.deals_samples:
+    if settings.splits_one_dataset:
         shard = split(data.split, train.labels, settings.workers, settings.seed, train.people)[worker]
         samples = samples.where((samples.parts == 0) & np.isin(samples.indices, shard))
 
@@ -88,7 +90,7 @@ def summarise(settings: Experiment, worker: int, min_count: int) -> Summary | No
 
     names = train.classes
     # An undeclared class has the name of a folder or a label, which may be that of a patient.
-    if data.name in OF_SITES and not data.classes:
+    if data.name in SITE_DATASETS and not data.classes:
         names, suppressed = (ALL_SAMPLES,), []
         samples = samples._replace(labels=np.zeros_like(samples.labels))
     # Such a total would include the small classes that a later request with `data.classes` suppresses.
@@ -99,19 +101,19 @@ def summarise(settings: Experiment, worker: int, min_count: int) -> Summary | No
     sizes, usual_size = _sizes(samples, min_count) if train.is_image else ((), None)
     classes = []
     for label, name in enumerate(names):
-        is_of_class = samples.labels == label
-        if not is_of_class.any():
+        in_class = samples.labels == label
+        if not in_class.any():
             classes.append(ClassSummary(name, is_suppressed=label in suppressed))
             continue
-        count = _rounded(int(is_of_class.sum()), step)
-        patients = _rounded(samples.count_patients(is_of_class), min_count)
-        moments = ((), ()) if features is None else _moments(features[is_of_class], samples.patients[is_of_class])
+        count = _round_down(int(in_class.sum()), step)
+        patients = _round_down(samples.count_patients(in_class), min_count)
+        moments = ((), ()) if features is None else _moments(features[in_class], samples.patients[in_class])
         classes.append(ClassSummary(name, count, patients, False, *moments))
 
     return Summary(
         min_count=min_count,
         classes=tuple(classes),
-        patients=_rounded(samples.count_patients(), step),
+        patients=_round_down(samples.count_patients(), step),
         names_patients=bool(samples.is_named.all()),
         is_rounded=is_rounded,
         left_out=_left_out(dataset.left_out, min_count),
@@ -121,11 +123,11 @@ def summarise(settings: Experiment, worker: int, min_count: int) -> Summary | No
     )
 
 
-def _rounded(count: int, step: int) -> int:
+def _round_down(count: int, step: int) -> int:
     return count - count % step
 
 
-def _samples_of(sources: Sequence[Source]) -> SiteSamples:
+def _collect_samples(sources: Sequence[Source]) -> SiteSamples:
     numbers: dict[Hashable, int] = {}
     patients = [patient for part, source in enumerate(sources) for patient in _patients(part, source)]
     return SiteSamples(
@@ -151,7 +153,7 @@ def _left_out(reasons: Mapping[str, tuple[int, str]], min_count: int) -> tuple[i
     counts: Counter[Omission] = Counter()
     for reason, (count, _) in reasons.items():
         counts[OMISSIONS.get(reason, Omission.OTHER)] += count
-    return tuple(_rounded(counts[omission], min_count) for omission in Omission)
+    return tuple(_round_down(counts[omission], min_count) for omission in Omission)
 
 
 def _sizes(samples: SiteSamples, min_count: int) -> tuple[tuple[int, ...], tuple[int, int] | None]:
@@ -160,13 +162,13 @@ def _sizes(samples: SiteSamples, min_count: int) -> tuple[tuple[int, ...], tuple
     sizes = np.array([by_part[part][index] for part, index in zip(samples.parts, samples.indices, strict=True)])
     bins = np.searchsorted(SIZE_EDGES, sizes.min(axis=1), side="right") - 1
     counts = tuple(
-        _rounded(int(is_in.sum()), min_count) if samples.count_patients(is_in) >= min_count else 0
+        _round_down(int(is_in.sum()), min_count) if samples.count_patients(is_in) >= min_count else 0
         for is_in in (bins == number for number in range(len(SIZE_EDGES)))
     )
 
     ((width, height), count) = Counter(map(tuple, sizes.tolist())).most_common(1)[0]
     is_shown = samples.count_patients((sizes == (width, height)).all(axis=1)) >= min_count
-    return counts, (width, height) if is_shown and count >= USUAL_SHARE * len(sizes) else None
+    return counts, (width, height) if is_shown and count >= USUAL_SIZE_FRACTION * len(sizes) else None
 
 
 def _images(samples: SiteSamples, image_size: int) -> Iterator[np.ndarray]:
@@ -176,7 +178,7 @@ def _images(samples: SiteSamples, image_size: int) -> Iterator[np.ndarray]:
         if not len(indices):
             continue
         source = original.resized(image_size)
-        size = batch_size_for(BATCH, source.sample_shape)
+        size = batch_size_for(BATCH_SIZE, source.sample_shape)
         for start in range(0, len(indices), size):
             batch = source.compact(indices[start : start + size])
             if batch.dtype != torch.uint8:

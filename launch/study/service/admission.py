@@ -31,7 +31,7 @@ from degan.utils.command_names import INVITED
 from launch.study import allowed, drafts, seat
 from launch.study.invitation import Invitation
 from launch.study.kinds import KINDS
-from launch.study.policy import Policy, data_sent, objections, sites_in_a_round
+from launch.study.policy import Policy, data_sent, policy_violations, sites_in_a_round
 from launch.study.service.folder import ApprovalRequest, ServiceFolder
 from launch.study.study_code import StudyCode
 from launch.study.submission import Submission
@@ -104,7 +104,9 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
         raise DeclinedError(f"its policy: {objection}")
 
     code = (
-        read_code(_attachment(site.folder.code(submission.code), submission.code, fetch)) if submission.code else None
+        read_code(_fetch_attachment(site.folder.code(submission.code), submission.code, fetch))
+        if submission.code
+        else None
     )
     submitted = _submitted_settings(site, submission, code)
     if submitted.data.name not in (*policy.data, "own"):
@@ -123,7 +125,7 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
         ) from None
 
     is_training = kind.objection is None
-    if is_training and (violations := list(objections(policy, experiment))):
+    if is_training and (violations := list(policy_violations(policy, experiment))):
         raise DeclinedError(f"its policy: {'; '.join(violations)}")
     if code is not None and (missing := missing_packages(code)):
         raise DeclinedError(f"the site lacks the package {', '.join(missing)}", "install it", may_pass=True)
@@ -134,9 +136,9 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
         return request
 
     if submission.weights:
-        _attachment(site.folder.weights(submission), submission.weights, fetch)
+        _fetch_attachment(site.folder.weights(submission), submission.weights, fetch)
     if submission.manifest:
-        _attachment(site.folder.weights(submission).with_name(drafts.MANIFEST), submission.manifest, fetch)
+        _fetch_attachment(site.folder.weights(submission).with_name(drafts.MANIFEST), submission.manifest, fetch)
     arguments = seat.worker_arguments(
         worker, file, site.folder.run(submission.number), overrides, code_value, experiment
     )
@@ -154,11 +156,11 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
 
 def _check_version(submission: Submission) -> None:
     installed = version_of("degan")
-    if _release(submission.version) > _release(installed) > () or submission.kind not in KINDS:
+    if _major_minor(submission.version) > _major_minor(installed) > () or submission.kind not in KINDS:
         raise DeclinedError(f"it needs degan {submission.version}, and the site has {installed}", "upgrade and restart")
 
 
-def _release(version: str | None) -> tuple[int, ...]:
+def _major_minor(version: str | None) -> tuple[int, ...]:
     """The major and minor version numbers."""
     return tuple(map(int, re.findall(r"\d+", version or "")[:2]))
 
@@ -174,12 +176,12 @@ def _submitted_settings(site: ServiceSite, submission: Submission, code: StudyCo
             fix = f"it was submitted with degan {submission.version}, and the site has {installed}"
         raise DeclinedError(f"the site cannot read its settings or code; {fix}", str(error)) from None
 
-    if keys := [key for key in allowed.forbidden(experiment) if not (key == "init_from" and weights)]:
+    if keys := [key for key in allowed.forbidden_keys(experiment) if not (key == "init_from" and weights)]:
         raise DeclinedError(f"no experiment may set {', '.join(keys)}")
     if (experiment.name, tuple(seats_of(experiment))) != (submission.name, submission.seats):
         raise DeclinedError("its settings have another name or other seats")
-    has_own_networks = isinstance(experiment.model or experiment.classifier, AnyOwn) or experiment.is_script
-    if code is None and (has_own_networks or experiment.mode.is_own or experiment.data.name == "own"):
+    has_custom_networks = isinstance(experiment.model or experiment.classifier, AnyOwn) or experiment.is_script
+    if code is None and (has_custom_networks or experiment.mode.is_own or experiment.data.name == "own"):
         raise DeclinedError("its settings need code, and none is attached")
     return experiment
 
@@ -193,7 +195,9 @@ def _overrides(
     )
     overrides = drafts.fixed_overrides(submission, drafts.relay_of(site.settings))
     overrides += seat.study_overrides(invited, site.secrets, site.root)
-    overrides += [one for one in site.overrides if _applies(one.partition("=")[0].strip(), submitted, site.settings)]
+    overrides += [
+        one for one in site.overrides if _override_applies(one.partition("=")[0].strip(), submitted, site.settings)
+    ]
     if submitted.has_epsilon and policy.budget is not None:
         overrides.append(seat.override("privacy.budget", policy.budget))
     overrides += _weights_override(site, submission)
@@ -208,7 +212,7 @@ def _weights_override(site: ServiceSite, submission: Submission) -> list[str]:
     return [seat.override("init_from", str(site.folder.weights(submission)))] if submission.weights else []
 
 
-def _applies(key: str, experiment: Experiment, invited: Experiment) -> bool:
+def _override_applies(key: str, experiment: Experiment, invited: Experiment) -> bool:
     """Whether the site's override of `key` applies to this experiment."""
     block = key.partition(".")[0]
     if key == "data.root":
@@ -227,15 +231,15 @@ def _applies(key: str, experiment: Experiment, invited: Experiment) -> bool:
 # --- attached files -------------------------------------------------------------------------------------
 
 
-def _attachment(path: Path, digest: str, fetch: Fetch) -> Path:
+def _fetch_attachment(path: Path, digest: str, fetch: Fetch) -> Path:
     """The site's copy of an attached file, which is fetched once."""
 
     def download(target: Path) -> None:
         hasher = hashlib.sha256()
         with open(target, "wb") as file:
-            for part in fetch(digest):
-                hasher.update(part)
-                file.write(part)
+            for chunk in fetch(digest):
+                hasher.update(chunk)
+                file.write(chunk)
         if hasher.hexdigest() != digest:
             raise DeclinedError("an attached file is missing or altered at the relay", may_pass=True)
 
@@ -251,8 +255,10 @@ def read_code(path: Path) -> StudyCode:
         code = msgspec.json.decode(path.read_bytes(), type=StudyCode)
     except msgspec.DecodeError:
         raise DeclinedError("its code is malformed") from None
-    is_plain = all(Path(name).name == name and name.isprintable() and name not in ("", "..") for name in code.files)
-    if not code.files or not is_plain or not re.fullmatch(r"(:[\w=,]+)?", code.names):
+    has_safe_names = all(
+        Path(name).name == name and name.isprintable() and name not in ("", "..") for name in code.files
+    )
+    if not code.files or not has_safe_names or not re.fullmatch(r"(:[\w=,]+)?", code.names):
         raise DeclinedError("its code names a path")
     return code
 
@@ -269,11 +275,13 @@ def _code_request(
 
 def missing_packages(code: StudyCode) -> list[str]:
     """The packages that the code imports unconditionally, and that are not installed."""
-    own = {Path(name).stem for name in code.files}
+    local_modules = {Path(name).stem for name in code.files}
     imported = {name for content in code.files.values() for name in _imports(ast.parse(content))}
     importlib.invalidate_caches()
     # For a top-level name, find_spec imports nothing.
-    return sorted(name for name in imported - own - sys.modules.keys() if importlib.util.find_spec(name) is None)
+    return sorted(
+        name for name in imported - local_modules - sys.modules.keys() if importlib.util.find_spec(name) is None
+    )
 
 
 def _imports(module: ast.Module) -> Iterator[str]:

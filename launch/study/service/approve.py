@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from degan.errors import UsageError
 from degan.utils.logs import Log
 from launch.study import invitation, policy, study_code
-from launch.study.relay_queue import OUT
+from launch.study.relay_queue import DROPPED_OUT
 from launch.study.service.admission import DeclinedError, read_code
 from launch.study.service.folder import ApprovalRequest, ExperimentRecord, ServiceFolder
 
-MIN_DIGEST = 12
+MIN_DIGEST_LENGTH = 12
 
 
 def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
@@ -36,26 +36,26 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
         _show(folder, target, records, log)
         return 0
 
-    number = _number_of(which, records)
+    number = _resolve_number(which, records)
     record = records[number]
     # A grid's experiments make the same request, so one answer applies to all of them.
     is_shared = record.request not in (None, ApprovalRequest())
-    alike = [other for other, one in records.items() if is_shared and one.request == record.request] or [number]
-    before = policy.read(folder.policy)
+    same_request = [other for other, one in records.items() if is_shared and one.request == record.request] or [number]
+    current = policy.read(folder.policy)
     if is_declined:
         if record.is_final:
             raise UsageError(f"experiment {number} is over at this site ({record.state}); there is nothing to decline")
-        policy.write(folder.policy, replace(before, declined=tuple(sorted({*before.declined, *alike}))))
-        log.log(f"declined: {_named(alike)}")
-    elif number in before.declined:
-        policy.write(folder.policy, replace(before, declined=tuple(one for one in before.declined if one != number)))
+        policy.write(folder.policy, replace(current, declined=tuple(sorted({*current.declined, *same_request}))))
+        log.log(f"declined: {_format_numbers(same_request)}")
+    elif number in current.declined:
+        policy.write(folder.policy, replace(current, declined=tuple(one for one in current.declined if one != number)))
         log.log(f"experiment {number} is no longer declined; repeat the command if it then waits for approval")
     elif (request := record.request) is not None:
-        code = tuple(dict.fromkeys(filter(None, (*before.code, request.digest))))
-        send = tuple(dict.fromkeys((*before.send, *request.kinds)))
-        approved = tuple(sorted({*before.approved, number})) if before.approve_each else before.approved
-        policy.write(folder.policy, replace(before, code=code, send=send, approved=approved))
-        log.log(f"approved: {_named([number] if before.approve_each else alike)}")
+        code = tuple(dict.fromkeys(filter(None, (*current.code, request.digest))))
+        send = tuple(dict.fromkeys((*current.send, *request.kinds)))
+        approved = tuple(sorted({*current.approved, number})) if current.approve_each else current.approved
+        policy.write(folder.policy, replace(current, code=code, send=send, approved=approved))
+        log.log(f"approved: {_format_numbers([number] if current.approve_each else same_request)}")
         for what in [f"the code {request.digest}"] * bool(request.digest) + list(request.kinds):
             log.log(f"{folder.policy} now allows {what}, also in later experiments")
     else:
@@ -63,17 +63,21 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
     return 0
 
 
-def _number_of(which: str, records: dict[int, ExperimentRecord]) -> int:
-    if which.isdecimal() and len(which) < MIN_DIGEST and int(which) in records:
+def _resolve_number(which: str, records: dict[int, ExperimentRecord]) -> int:
+    if which.isdecimal() and len(which) < MIN_DIGEST_LENGTH and int(which) in records:
         return int(which)
     waiting = {number: record.request for number, record in records.items() if record.request is not None}
     matches = [number for number, request in waiting.items() if request.digest.startswith(which.lower())]
-    if matches and len(which) >= MIN_DIGEST:
+    if matches and len(which) >= MIN_DIGEST_LENGTH:
         if any(waiting[number] != waiting[matches[0]] for number in matches):
-            raise UsageError(f"{which}: {_named(matches)} have this code, and send different data; name one by number")
+            raise UsageError(
+                f"{which}: {_format_numbers(matches)} have this code, and send different data; name one by number"
+            )
         return matches[0]
-    known = f"waiting: {_named(list(waiting))}" if waiting else "none is waiting"
-    raise UsageError(f"{which}: expected an experiment's number, or {MIN_DIGEST} or more digits of its digest; {known}")
+    known = f"waiting: {_format_numbers(list(waiting))}" if waiting else "none is waiting"
+    raise UsageError(
+        f"{which}: expected an experiment's number, or {MIN_DIGEST_LENGTH} or more digits of its digest; {known}"
+    )
 
 
 def _retry(folder: ServiceFolder, number: int, record: ExperimentRecord, log: Log) -> None:
@@ -82,7 +86,7 @@ def _retry(folder: ServiceFolder, number: int, record: ExperimentRecord, log: Lo
             f"experiment {number} is declined, and no approval changes that ({record.reason}); remove the cause, or "
             f"change {folder.policy}"
         )
-    if record.state not in OUT:
+    if record.state not in DROPPED_OUT:
         log.log(f"experiment {number} needs no approval: it is {record.state}")
         return
     try:
@@ -100,7 +104,7 @@ def _show(folder: ServiceFolder, target: str, records: dict[int, ExperimentRecor
         first, request = waiting[0]
         numbers = [number for number, other in waiting if other == request]
         waiting = [(number, other) for number, other in waiting if other != request]
-        log.show(f"Waiting: {_named(numbers)}. The settings are in {folder.settings(first)}.")
+        log.show(f"Waiting: {_format_numbers(numbers)}. The settings are in {folder.settings(first)}.")
         for name, what in request.kinds.items():
             log.show(f"It would also send `{name}`: {what}.")
         if request.digest:
@@ -124,5 +128,5 @@ def _show_code(folder: ServiceFolder, request: ApprovalRequest, log: Log) -> Non
     log.show(f"This code is saved in {copy}. It would run with your rights, and could read and send whatever you can.")
 
 
-def _named(numbers: list[int]) -> str:
+def _format_numbers(numbers: list[int]) -> str:
     return f"experiment{'s' * (len(numbers) > 1)} {', '.join(map(str, numbers))}"

@@ -14,10 +14,10 @@ from degan.errors import UsageError
 from degan.utils.logs import Log
 from launch.study import policy as policies
 from launch.study.policy import Policy
-from launch.study.relay_queue import MAX_REASON, RelayQueue, State
+from launch.study.relay_queue import MAX_REASON_LENGTH, RelayQueue, State
 from launch.study.service.admission import DeclinedError, ServiceSite, WorkerCommand, admit
 from launch.study.service.folder import ApprovalRequest, ExperimentRecord
-from launch.study.submission import InvalidRecordError, QueueIndex, Submission, verified, verified_submission
+from launch.study.submission import InvalidRecordError, QueueIndex, Submission, verify_record, verify_submission
 
 # The retry interval for problems that may be transient: a missing package, a full disk, a damaged record.
 RETRY_S = 30.0
@@ -70,11 +70,11 @@ class QueueInbox:
             self._retried_s = self._now()
             self._due |= self._to_retry
             self._to_retry.clear()
-        if self._read_index(relay) or is_retry or len(self._verified) + self._refused() < self.index.last:
+        if self._read_index(relay) or is_retry or len(self._verified) + self._count_unverified() < self.index.last:
             self._read_experiments(relay)
         if self._read_policy():
             self._due |= self.queue.keys()
-        self._take_retries()
+        self._process_retries()
 
         for number, submission in self.queue.items():
             record = self.records.setdefault(number, ExperimentRecord())
@@ -95,9 +95,9 @@ class QueueInbox:
         record = self.records[number]
 
         def fetch(digest: str) -> Iterator[bytes]:
-            for part in relay.file(digest):
+            for chunk in relay.file(digest):
                 self._keep_alive()
-                yield part
+                yield chunk
 
         def decide(state: State, reason: str = "", cause: str = "", request: ApprovalRequest | None = None) -> None:
             if not record.is_final:
@@ -125,13 +125,13 @@ class QueueInbox:
                     decide("accepted")
                 return outcome
             command = f"python -m launch approve {shlex.quote(str(self._site.folder.path))}"
-            decide("waiting", _asks_for(outcome), f"to read and approve it: {command}", outcome)
+            decide("waiting", _describe_request(outcome), f"to read and approve it: {command}", outcome)
         return None
 
     def note(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
         """Change an experiment's state, and log that. Only `reason` is published; `cause` is for the log."""
         record = self.records.setdefault(number, ExperimentRecord())
-        reason = reason[:MAX_REASON]
+        reason = reason[:MAX_REASON_LENGTH]
         if (record.state, record.reason) == (state, reason):
             return
         record.state = state
@@ -181,7 +181,7 @@ class QueueInbox:
             return False
         self._signed_index = signed
         try:
-            index = verified(signed, QueueIndex, self._site.invited.organiser_key, self.index.study)
+            index = verify_record(signed, QueueIndex, self._site.invited.organiser_key, self.index.study)
             if index.serial < self.index.serial:
                 raise InvalidRecordError("it is a replay of an older one")
         except InvalidRecordError as error:
@@ -191,7 +191,7 @@ class QueueInbox:
         self.index = index
         return True
 
-    def _refused(self) -> int:
+    def _count_unverified(self) -> int:
         return sum(number not in self._verified for number in self.records if number <= self.index.last)
 
     def _read_experiments(self, relay: RelayQueue) -> None:
@@ -203,7 +203,7 @@ class QueueInbox:
             try:
                 if (signed := relay.experiment(number)) is None:
                     raise InvalidRecordError("it is missing at the relay")
-                submission = verified_submission(signed, number, invited.organiser_key, invited.study_identity)
+                submission = verify_submission(signed, number, invited.organiser_key, invited.study_identity)
             except InvalidRecordError as error:
                 # Not final: the organiser's genuine record may still appear under this number.
                 if not self.records.get(number, ExperimentRecord()).is_final:
@@ -232,7 +232,7 @@ class QueueInbox:
             self.warn_once("policy", f"no experiment runs until the policy is valid: {error}")
         return True
 
-    def _take_retries(self) -> None:
+    def _process_retries(self) -> None:
         for number in self._site.folder.retries():
             if number in self.queue:
                 self._site.folder.retry(number).unlink(missing_ok=True)
@@ -243,7 +243,7 @@ class QueueInbox:
                     self._due.add(number)
 
 
-def _asks_for(request: ApprovalRequest) -> str:
-    asked = [f"the code {request.digest[:16]}"] * bool(request.digest)
-    asked += [f"sending {', '.join(request.kinds)}"] * bool(request.kinds)
-    return f"for approval of {' and of '.join(asked) or 'this experiment'}"
+def _describe_request(request: ApprovalRequest) -> str:
+    items = [f"the code {request.digest[:16]}"] * bool(request.digest)
+    items += [f"sending {', '.join(request.kinds)}"] * bool(request.kinds)
+    return f"for approval of {' and of '.join(items) or 'this experiment'}"

@@ -29,7 +29,7 @@ from degan.utils.atomic import write_atomically
 from degan.utils.console import ISOLATED
 from degan.utils.logs import Log
 from launch import processes
-from launch.study.relay_queue import PRESENCE_S, RelayQueue, SiteState
+from launch.study.relay_queue import PRESENCE_TTL_S, RelayQueue, SiteState
 from launch.study.service import run_keys, schedule
 from launch.study.service.admission import ServiceSite, WorkerCommand
 from launch.study.service.inbox import DISK_FULL, QueueInbox
@@ -39,14 +39,14 @@ from launch.study.submission import Submission
 # How long a waiting worker may be absent from the plan before it is stopped; the sites' views can briefly differ.
 GRACE_S = 10.0
 # How long a site may take to fetch and test a finished model before other experiments come first.
-FETCH_S = 600.0
+FETCH_TIMEOUT_S = 600.0
 # How long a stopped worker has to save.
-STOP_S = 600.0
+STOP_TIMEOUT_S = 600.0
 # How long the organiser's request for a final model stays valid.
-WANTED_S = 6 * 3600.0
+MODEL_REQUEST_TTL_S = 6 * 3600.0
 MAX_CRASHES = 3
 # With less free space, a worker's failure is attributed to a full disk.
-FULL_BYTES = 32 * 2**20
+MIN_FREE_BYTES = 32 * 2**20
 
 
 @dataclass
@@ -79,7 +79,7 @@ class RunningWorker:
 
 
 class Service:
-    """One site's service; call `turn` repeatedly, then `close`.
+    """One site's service; call `poll_once` repeatedly, then `close`.
 
     Args:
         service: its ID, by which it notices another service with the same invitation.
@@ -116,7 +116,7 @@ class Service:
         self._offered: dict[int, float] = {}
         self._trimmed: list[int] | None = None
 
-    def turn(self) -> None:
+    def poll_once(self) -> None:
         self._reap()
         try:
             self._exchange()
@@ -125,7 +125,7 @@ class Service:
                 self.run.is_disturbed = True
             self._connected_s = None
             self.inbox.warn_once("relay", f"the relay does not answer ({self._relay.explain(error)}); trying again")
-        self._starter.tend(self.run is not None)
+        self._starter.close_if_idle(self.run is not None)
         self.inbox.save()
 
     def stop_worker(self, is_forced: bool = False) -> None:
@@ -135,7 +135,7 @@ class Service:
             return
         if not run.process.pid:
             self._starter.close()
-        elif is_forced or self._now() - run.stopped_s > STOP_S:
+        elif is_forced or self._now() - run.stopped_s > STOP_TIMEOUT_S:
             processes.kill(run.process)
         elif run.stopped_s == math.inf:
             run.process.send_signal(signal.SIGUSR2)
@@ -166,7 +166,7 @@ class Service:
         planned = schedule.plan(list(self.inbox.queue.values()), self._states, self._online).get(self._seat)
         if self.run is not None:
             self._supervise(self.run, planned)
-        elif (wanted := self._wanted()) is not None:
+        elif (wanted := self._next_model_request()) is not None:
             self._start(self.inbox.queue[wanted], is_offer=True)
         elif planned is not None:
             self._start(self.inbox.queue[planned])
@@ -188,7 +188,7 @@ class Service:
             self.inbox.warn_once("relay", "")
             self._log.log("connected to the relay")
         # After a restart of the relay, the other sites need a moment to return.
-        is_settled = self._now() - self._connected_s > PRESENCE_S
+        is_settled = self._now() - self._connected_s > PRESENCE_TTL_S
         before = self._online
         self._online = {self._seat, *online, *(() if is_settled else before)}
         if self.run is not None and before - self._online:
@@ -200,20 +200,20 @@ class Service:
         return True
 
     def _announce(self) -> None:
-        if self._now() - self._announced_s > PRESENCE_S / 5:
+        if self._now() - self._announced_s > PRESENCE_TTL_S / 5:
             self._relay.announce(self._seat, self._service)
             self._announced_s = self._now()
 
     def _publish(self) -> None:
         busy = self.run.number if self.run is not None and self.run.is_busy else None
-        own = {
+        site_states = {
             number: SiteState(one.state, one.reason, number == busy, one.has_begun, one.needs, one.contributors)
             for number, one in self.inbox.records.items()
         }
-        if own != self._states.get(self._seat, {}):
+        if site_states != self._states.get(self._seat, {}):
             self.inbox.save()
-            self._relay.put_states(self._seat, own)
-            self._states[self._seat] = own
+            self._relay.put_states(self._seat, site_states)
+            self._states[self._seat] = site_states
 
     def _report_blocked(self) -> None:
         """Log, once, each accepted experiment that too few sites are left for."""
@@ -235,19 +235,21 @@ class Service:
         ended = [one for one in ended if not self._is_running_elsewhere(one)]
         ended = [one for one in ended if self.run is None or self.run.number != one.number]
         ended.sort(key=lambda one: -records[one.number].ended)
-        spared = {number: asked for number, asked in self.inbox.index.wanted.items() if _is_recent(asked)}
-        if (key := [len(spared), *(one.number for one in ended)]) != self._trimmed:
-            run_keys.trim(self._relay, ended, self._seat, spared)
+        requested = {
+            number: requested_at for number, requested_at in self.inbox.index.wanted.items() if _is_recent(requested_at)
+        }
+        if (key := [len(requested), *(one.number for one in ended)]) != self._trimmed:
+            run_keys.trim(self._relay, ended, self._seat, requested)
             self._trimmed = key
 
     # --- the worker ---------------------------------------------------------------------------
 
-    def _wanted(self) -> int | None:
+    def _next_model_request(self) -> int | None:
         """A finished experiment whose model the organiser has asked for."""
-        for number, asked in self.inbox.index.wanted.items():
+        for number, requested_at in self.inbox.index.wanted.items():
             is_finished = number in self.inbox.queue and self.inbox.records[number].state == "finished"
-            if is_finished and _is_recent(asked) and self._offered.get(number) != asked:
-                self._offered[number] = asked
+            if is_finished and _is_recent(requested_at) and self._offered.get(number) != requested_at:
+                self._offered[number] = requested_at
                 return number
         return None
 
@@ -287,9 +289,9 @@ class Service:
         """Whether the other sites have finished, and the relay has no result for this site to fetch."""
         if not schedule.is_finished(submission, self._states):
             return False
-        is_marked = run_keys.own_phase(self._relay, submission, worker)[1]
+        has_finish_mark = run_keys.worker_phase(self._relay, submission, worker)[1]
         is_busy = any(schedule.state_of(self._states, seat, submission.number).is_busy for seat in self._online)
-        return not (is_marked or run_keys.has_model(self._relay, submission, worker) or is_busy)
+        return not (has_finish_mark or run_keys.has_model(self._relay, submission, worker) or is_busy)
 
     def _conclude_missed(self, number: int) -> None:
         self.inbox.conclude(number, "missed", "it ended without this site, and the relay no longer has its model")
@@ -297,15 +299,15 @@ class Service:
     def _observe(self, run: RunningWorker) -> None:
         """Update whether the worker is past the rendezvous, and has the sites to go on."""
         submission = run.submission
-        phase, is_marked = run_keys.own_phase(self._relay, submission, run.worker)
+        phase, has_finish_mark = run_keys.worker_phase(self._relay, submission, run.worker)
         awaits_sum = self._read_sums(run)
         is_training = phase not in (None, "waiting", "ready") and not awaits_sum
         run.has_trained |= is_training
         # Without a lease, a worker that has trained is computing its verdict.
-        is_concluding = phase is None and (run.has_trained or is_marked)
+        is_concluding = phase is None and (run.has_trained or has_finish_mark)
         if schedule.is_finished(submission, self._states) and run_keys.has_model(self._relay, submission, run.worker):
             run.fetching_s = min(run.fetching_s, self._now())
-        is_fetching = run.fetching_s <= self._now() < run.fetching_s + FETCH_S
+        is_fetching = run.fetching_s <= self._now() < run.fetching_s + FETCH_TIMEOUT_S
         is_stuck = phase != "leaving" and not schedule.can_continue(submission, self._states, run.job.min_sites)
         is_working = is_training and not is_stuck or is_concluding
         run.is_busy = not run.is_offer and (not submission.needed or is_working or is_fetching)
@@ -325,7 +327,7 @@ class Service:
         if run.is_offer:
             is_in_plan = True
             run.fetching_s = min(run.fetching_s, self._now())
-            must_stop = self._now() - run.fetching_s > FETCH_S
+            must_stop = self._now() - run.fetching_s > FETCH_TIMEOUT_S
         else:
             is_in_plan = planned == run.number and (run.is_busy or not self._is_missed(run.submission, run.worker))
             must_stop = self.inbox.records[run.number].state != "running"
@@ -351,7 +353,7 @@ class Service:
         record.ended = time.time()
         if run.is_offer or record.state != "running":
             return
-        end = events.end_of_worker(folder / f"w{run.worker}")
+        end = events.worker_end_event(folder / f"w{run.worker}")
         if run.stopped_s < math.inf and not (code == 0 and end is not None and end.name == "finished"):
             inbox.note(run.number, "accepted", "paused")
             return
@@ -371,17 +373,17 @@ class Service:
         elif self._is_disk_full():
             inbox.conclude(run.number, "failed", DISK_FULL, f"make room; {retry}")
         elif (code < 0 or code == ISOLATED or run.is_disturbed) and record.crashes < MAX_CRASHES:
-            inbox.note(run.number, "accepted", f"resuming after an error ({processes.how_it_ended(code)})", cause)
+            inbox.note(run.number, "accepted", f"resuming after an error ({processes.describe_exit(code)})", cause)
         else:
-            reason = f"{processes.how_it_ended(code)}; the site's log has the cause"
+            reason = f"{processes.describe_exit(code)}; the site's log has the cause"
             inbox.conclude(run.number, "failed", reason, f"{cause}; {retry}")
 
     def _is_disk_full(self) -> bool:
         try:
-            return shutil.disk_usage(self._site.folder.path).free < FULL_BYTES
+            return shutil.disk_usage(self._site.folder.path).free < MIN_FREE_BYTES
         except OSError:
             return False
 
 
-def _is_recent(asked: float) -> bool:
-    return time.time() - asked < WANTED_S
+def _is_recent(requested_at: float) -> bool:
+    return time.time() - requested_at < MODEL_REQUEST_TTL_S

@@ -10,13 +10,13 @@ from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.keys import Keys
 
 # How many models per site the relay keeps: normally, and once its memory is half full.
-KEPT_MODELS = 8
+MAX_KEPT_MODELS = 8
 KEPT_MODELS_WHEN_FULL = 2
 # The small records from which the organiser's report is made.
-KEPT_ALWAYS = (":finished", ":news")
+ALWAYS_KEPT_SUFFIXES = (":finished", ":news")
 
 
-def own_phase(relay: RelayQueue, submission: Submission, worker: int) -> tuple[str | None, bool]:
+def worker_phase(relay: RelayQueue, submission: Submission, worker: int) -> tuple[str | None, bool]:
     """The phase in a worker's lease, or None without one; and whether the worker has marked the run as finished."""
     keys = Keys(submission.name)
     value, mark = relay.client.mget([keys.lease(worker), keys.finished(worker)])
@@ -26,8 +26,8 @@ def own_phase(relay: RelayQueue, submission: Submission, worker: int) -> tuple[s
 
 def has_model(relay: RelayQueue, submission: Submission, worker: int) -> bool:
     """Whether another worker's boards, which hold the result of a finished run, are still at the relay."""
-    own = f"degan:{submission.name}:{worker}:".encode()
-    return any(not key.startswith(own) for key in relay.client.keys(f"degan:{submission.name}:*:board*"))
+    worker_prefix = f"degan:{submission.name}:{worker}:".encode()
+    return any(not key.startswith(worker_prefix) for key in relay.client.keys(f"degan:{submission.name}:*:board*"))
 
 
 def trim(relay: RelayQueue, ended: Sequence[Submission], seat: str, spared: Mapping[int, object]) -> None:
@@ -39,13 +39,13 @@ def trim(relay: RelayQueue, ended: Sequence[Submission], seat: str, spared: Mapp
     """
     memory = relay.client.info("memory")
     is_full = 0 < int(memory.get("maxmemory", 0)) < 2 * int(memory.get("used_memory", 0))
-    newest = {one.number for one in ended[: KEPT_MODELS_WHEN_FULL if is_full else KEPT_MODELS]}
+    newest = {one.number for one in ended[: KEPT_MODELS_WHEN_FULL if is_full else MAX_KEPT_MODELS]}
     numbers = {f"degan:{one.name}:{one.seats.index(seat)}": one.number for one in ended}
 
     unused = []
     for key in (found.decode(errors="replace") for found in relay.client.keys("degan:*")):
         number = numbers.get(":".join(key.split(":")[:3]))
-        if number is not None and not key.endswith(KEPT_ALWAYS):
+        if number is not None and not key.endswith(ALWAYS_KEPT_SUFFIXES):
             is_model = ":board" in key or key.endswith(":incarnation")
             if not (is_model and (number in newest or number in spared)):
                 unused.append(key)

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from launch.study.relay_queue import OUT, SiteState, States
+from launch.study.relay_queue import DROPPED_OUT, SiteState, States
 from launch.study.submission import Submission
 
-WILLING = ("accepted", "running")
+AVAILABLE_STATES = ("accepted", "running")
 
 
 def state_of(states: States, seat: str, number: int) -> SiteState:
@@ -28,7 +28,7 @@ def is_finished(submission: Submission, states: States) -> bool:
 def required(submission: Submission, states: States) -> set[str]:
     """The training seats that the worker of a willing site cannot do without."""
     answers = [state_of(states, seat, submission.number) for seat in submission.seats]
-    named = {seat for answer in answers if answer.state in WILLING for seat in answer.needs}
+    named = {seat for answer in answers if answer.state in AVAILABLE_STATES for seat in answer.needs}
     return named & {*submission.seats[: submission.trainers]}
 
 
@@ -41,7 +41,9 @@ def has_quorum(submission: Submission, states: States, seats: Collection[str], l
 def can_continue(submission: Submission, states: States, least: int) -> bool:
     """Whether a training with `least` sites in a round can end without an operator's act. Offline sites may return."""
     expected = [
-        seat for seat in submission.seats if state_of(states, seat, submission.number).state in ("unseen", *WILLING)
+        seat
+        for seat in submission.seats
+        if state_of(states, seat, submission.number).state in ("unseen", *AVAILABLE_STATES)
     ]
     return is_finished(submission, states) or has_quorum(submission, states, expected, least)
 
@@ -50,7 +52,7 @@ def obstacle(submission: Submission, states: States) -> str:
     """Why too few sites are left to begin or resume an experiment; "" if enough are."""
     trainers = submission.seats[: submission.trainers] if submission.needed else submission.seats
     answers = {seat: state_of(states, seat, submission.number).state for seat in trainers}
-    out = [seat for seat in trainers if answers[seat] in OUT]
+    out = [seat for seat in trainers if answers[seat] in DROPPED_OUT]
     causes = ", ".join(f"{seat} {answers[seat]}" for seat in out)
     if len(trainers) - len(out) < (needed := max(1, submission.needed)):
         return f"needs {needed} of {len(trainers)} sites; {causes}"
@@ -75,7 +77,7 @@ def plan(queue: Sequence[Submission], states: States, online: Collection[str]) -
         free = [
             seat
             for seat in submission.seats
-            if seat in online and seat not in chosen and state_of(states, seat, number).state in WILLING
+            if seat in online and seat not in chosen and state_of(states, seat, number).state in AVAILABLE_STATES
         ]
         if not free:
             continue
@@ -92,5 +94,5 @@ def absent_workers(submission: Submission, states: States, online: Collection[st
     return [
         worker
         for worker, seat in enumerate(submission.seats)
-        if seat not in online or state_of(states, seat, submission.number).state not in ("unseen", *WILLING)
+        if seat not in online or state_of(states, seat, submission.number).state not in ("unseen", *AVAILABLE_STATES)
     ]

@@ -16,7 +16,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings.credentials import access_of
 from degan.settings.loading import FILE, PRIVATE
-from degan.settings.peers_wording import in_degans_words
+from degan.settings.peers_wording import degan_wording
 from degan.settings.security import USER
 from degan.storage.runs import lock, protection
 from degan.storage.runs.outgoing import disclosure
@@ -102,10 +102,10 @@ def serve(
             log.show(unit(invited, arguments).rstrip("\n"))
             return 0
 
-        with lock.held(folder.path, log.warn), in_degans_words(is_site=True):
+        with lock.held(folder.path, log.warn), degan_wording(is_site=True):
             service_id = folder.open(invited, secrets.token_hex(8))
             log.log_to(folder.path / LOG)
-            introduce(site, is_check, log)
+            init_policy(site, is_check, log)
             if is_check:
                 return _check(site, log)
 
@@ -113,7 +113,7 @@ def serve(
             assert run_key is not None, "an invitation has the run key"
             with contextlib.closing(RelayQueue(drafts.relay_of(site.settings), access, run_key)) as relay:
                 _run(Service(site, service_id, relay, WorkerStarter(), log), site, log)
-    invitation.check_valid(invited, Path(file))
+    invitation.check_not_expired(invited, Path(file))
     return 0
 
 
@@ -128,48 +128,50 @@ def open_site(
     """Yield the site, with its credentials in a temporary folder. Raises UsageError: its settings are invalid."""
     with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
         home = Path(temporary)
-        nodes.write_secrets(home, _files_of(invited))
+        nodes.write_secrets(home, _secret_files(invited))
         code = invited.code.unpack(home, "code") if invited.code else None
-        given = seat.study_overrides(invited, home, root)
+        study_overrides = seat.study_overrides(invited, home, root)
         try:
-            settings = degan.settings.load(home / FILE, given, code=code)
-            _check_own_settings(own)
-            with_own = degan.settings.load(home / FILE, [*given, *own], code=code) if not invited.code else settings
+            settings = degan.settings.load(home / FILE, study_overrides, code=code)
+            _check_site_overrides(own)
+            site_settings = (
+                degan.settings.load(home / FILE, [*study_overrides, *own], code=code) if not invited.code else settings
+            )
         except UsageError as error:
             raise UsageError(str(error).replace(str(home / FILE), file)) from None
         if not root:
-            seat.check_root(with_own)
+            seat.check_root(site_settings)
         elif not Path(root).expanduser().exists():
             raise UsageError(f"--root {root}: no such folder; name the folder with this site's data")
 
         inherited = [
             seat.override(key, value)
-            for key, value in allowed.of_site(settings).items()
+            for key, value in allowed.site_settings(settings).items()
             if key.startswith("data.") or key in ("device", "privacy.identities")
         ]
         yield ServiceSite(invited, settings, folder, home, root, [*inherited, *own])
 
 
-def _files_of(invited: invitation.Invitation) -> dict[str, str]:
+def _secret_files(invited: invitation.Invitation) -> dict[str, str]:
     return {**invited.files, USER: relay_queue.user_of(invited.site), FILE: invited.settings}
 
 
-def _check_own_settings(overrides: Sequence[str]) -> None:
-    own = {*PRIVATE, "data.batch_size"}
+def _check_site_overrides(overrides: Sequence[str]) -> None:
+    per_site = {*PRIVATE, "data.batch_size"}
     for key in (one.partition("=")[0].strip() for one in overrides):
         if key == "privacy.budget":
             raise UsageError("--set privacy.budget: a service takes it from its policy; set budget in policy.yaml")
-        is_own = any(key == name or key.startswith(f"{name}.") for name in own)
-        if not is_own or key in RESERVED or key.startswith("security."):
+        is_per_site = any(key == name or key.startswith(f"{name}.") for name in per_site)
+        if not is_per_site or key in RESERVED or key.startswith("security."):
             raise UsageError(f"--set {key}: the organiser's experiments decide this for all sites; leave it out")
 
 
-def introduce(site: ServiceSite, is_check: bool, log: Log) -> None:
+def init_policy(site: ServiceSite, is_check: bool, log: Log) -> None:
     """Write the initial policy if there is none, and log what the policy allows."""
     path = site.folder.policy
     if not path.exists():
         settings = site.settings.at_site(site.invited.worker)
-        policy.write(path, policy.of_invitation(settings))
+        policy.write(path, policy.initial_policy(settings))
         for line in [*disclosure(settings), *protection.statement(settings)]:
             log.log(line)
     own = policy.read(path)
@@ -191,10 +193,10 @@ def _check(site: ServiceSite, log: Log) -> int:
             log.log("The data was not read, because that needs the study's code or weights; `degan join --check` can.")
             return 0
         overrides = [*seat.study_overrides(invited, site.secrets, site.root), *site.overrides]
-        words = seat.worker_arguments(
+        args = seat.worker_arguments(
             invited.worker, site.secrets / FILE, site.secrets / "check", overrides, None, site.settings
         )
-        command = [sys.executable, "-m", "degan.worker", *words, "--dry-run"]
+        command = [sys.executable, "-m", "degan.worker", *args, "--dry-run"]
         return processes.start(
             command, None, None, environment=processes.environment_for_degan() | {INVITED: ""}
         ).wait()
@@ -205,8 +207,8 @@ def _check(site: ServiceSite, log: Log) -> int:
 def _run(service: Service, site: ServiceSite, log: Log) -> None:
     with Interrupts() as interrupts, removed_if_killed(site.secrets), contextlib.closing(service):
         while not interrupts.count and time.time() < site.invited.until:
-            seat.restore_secrets(site.secrets, _files_of(site.invited))
-            service.turn()
+            seat.restore_secrets(site.secrets, _secret_files(site.invited))
+            service.poll_once()
             has_work = any(record.state in ("accepted", "running") for record in service.inbox.records.values())
             time.sleep(ACTIVE_POLL_S if has_work or service.run else IDLE_POLL_S)
 
@@ -226,12 +228,14 @@ def unit(invited: invitation.Invitation, arguments: Sequence[str]) -> str:
         study=invited.study,
         user=getpass.getuser(),
         folder=str(Path.cwd()).replace("%", "%%"),
-        environment="".join(f"Environment={_quoted(one)}\n" for one in variables),
-        command=" ".join(_quoted(word.replace("$", "$$")) for word in [sys.executable, "-m", "degan", *arguments]),
+        environment="".join(f"Environment={_quote_for_systemd(one)}\n" for one in variables),
+        command=" ".join(
+            _quote_for_systemd(word.replace("$", "$$")) for word in [sys.executable, "-m", "degan", *arguments]
+        ),
     )
 
 
-def _quoted(word: str) -> str:
+def _quote_for_systemd(word: str) -> str:
     """Quote a word for a systemd unit file."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("\n", "\\n")
     return word if word and all(char.isalnum() or char in "/._-=:," for char in word) else f'"{escaped}"'

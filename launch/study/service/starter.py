@@ -14,7 +14,7 @@ from launch.local import forks
 from launch.study.service.admission import WorkerCommand
 
 # The fork server ends after this long without a worker, so that an idle site does not keep torch in memory.
-LINGER_S = 5.0
+IDLE_TIMEOUT_S = 5.0
 
 
 class WorkerStarter:
@@ -22,11 +22,11 @@ class WorkerStarter:
 
     def __init__(self) -> None:
         self._server: tuple[processes.Child, forks.Client] | None = None
-        self._used_s = 0.0
+        self._last_used_s = 0.0
 
     def start(self, job: WorkerCommand, output: Path) -> processes.Process:
         """Start a worker. The `pid` of a fork is 0 until the server has reported it. Raises OSError."""
-        self._used_s = time.monotonic()
+        self._last_used_s = time.monotonic()
         with open(output, "ab") as file:
             # A script relies on the interpreter's own exit, and only Linux ties a fork's life to its parent.
             if job.is_script or not sys.platform.startswith("linux"):
@@ -48,11 +48,11 @@ class WorkerStarter:
         call = forks.WorkerCall([json.dumps(job.environment), job.module, *job.arguments], output)
         return self._server[1].ask([[call]])[0]
 
-    def tend(self, has_worker: bool) -> None:
+    def close_if_idle(self, has_worker: bool) -> None:
         """Call regularly, to end a fork server that is no longer used."""
         if has_worker:
-            self._used_s = time.monotonic()
-        elif time.monotonic() - self._used_s > LINGER_S:
+            self._last_used_s = time.monotonic()
+        elif time.monotonic() - self._last_used_s > IDLE_TIMEOUT_S:
             self.close()
 
     def close(self) -> None:

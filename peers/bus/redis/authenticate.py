@@ -13,8 +13,8 @@ import msgspec
 
 from peers.bus.redis.cipher import Cipher
 from peers.bus.redis.keys import Keys
-from peers.bus.redis.mac import MARK, Macs, difference
-from peers.bus.redis.refusals import Refusals
+from peers.bus.redis.mac import MAC_PREFIX, Macs, describe_key_mismatch
+from peers.bus.redis.refusals import RejectionCounter
 from peers.errors import MessageError
 from peers.types import Buffer, Lease
 
@@ -40,10 +40,10 @@ class Authenticator:
         self._keys = keys
         self._macs: dict[str, Macs] = {}
         self._cipher: dict[str, Cipher] = {}
-        self.refusals = Refusals(log)
+        self.refusals = RejectionCounter(log)
         self.strangers: dict[int, str] = {}
         # The latest raw and decoded lease of each worker: most polls read the same value again.
-        self._opened: dict[int, tuple[Any, Lease]] = {}
+        self._lease_cache: dict[int, tuple[Any, Lease]] = {}
 
     def macs(self, key: str) -> Macs | None:
         """The MACs for one Redis key; None without a run key."""
@@ -61,41 +61,41 @@ class Authenticator:
             self._cipher[key] = Cipher(self._run_key, key)
         return self._cipher[key]
 
-    def mac_lease(self, lease: Lease) -> bytes:
+    def seal_lease(self, lease: Lease) -> bytes:
         """Serialise a lease. With a run key it is encrypted, because it contains the host name."""
         value = _encode_lease(lease)
         cipher = self.cipher(self._keys.lease(lease.worker))
-        return value if cipher is None else MARK + cipher.field("", value)
+        return value if cipher is None else MAC_PREFIX + cipher.field("", value)
 
     def open_lease(self, worker: int, value: Any) -> Lease | None:
         """Deserialise a lease; None if the value is invalid or fails authentication."""
-        if worker in self._opened and self._opened[worker][0] == value:
-            return self._opened[worker][1]
-        inner = None if value is None else self._decrypted(worker, value)
-        if value is not None and inner is None:
-            self.strangers[worker] = difference(self._run_key is not None, value)
+        if worker in self._lease_cache and self._lease_cache[worker][0] == value:
+            return self._lease_cache[worker][1]
+        plaintext = None if value is None else self._decrypt_lease(worker, value)
+        if value is not None and plaintext is None:
+            self.strangers[worker] = describe_key_mismatch(self._run_key is not None, value)
             self.refusals.note(worker, "mac", "its lease", 0)
             return None
         self.strangers.pop(worker, None)
         try:
-            lease = None if inner is None else _lease_decoder.decode(inner)
+            lease = None if plaintext is None else _lease_decoder.decode(plaintext)
         except (msgspec.MsgspecError, ValueError, RecursionError):
             return None
         if lease is None or lease.worker != worker:
             return None
-        self._opened[worker] = value, lease
+        self._lease_cache[worker] = value, lease
         return lease
 
-    def _decrypted(self, worker: int, value: bytes) -> bytes | None:
+    def _decrypt_lease(self, worker: int, value: bytes) -> bytes | None:
         """Decrypt a lease; None if its writer has a different run key, or only one side has a key."""
         key = self._keys.lease(worker)
         cipher, macs = self.cipher(key), self.macs(key)
         if cipher is None or macs is None:
-            return None if value.startswith(MARK) else value
-        if not value.startswith(MARK):
+            return None if value.startswith(MAC_PREFIX) else value
+        if not value.startswith(MAC_PREFIX):
             return None
         # Earlier versions wrote a MAC only. After an upgrade a worker must be able to replace its own dead lease.
-        return cipher.open_field("", value[len(MARK) :]) or macs.opened(value)
+        return cipher.open_field("", value[len(MAC_PREFIX) :]) or macs.verify_and_strip(value)
 
     def mac_value(self, key: str, value: bytes) -> bytes:
         """Add a MAC to a value that is not secret."""
@@ -120,13 +120,13 @@ class Authenticator:
             return fields
         decrypted = {}
         for name, value in fields.items():
-            inner = cipher.open_field(name, value)
-            if inner is None:
+            plaintext = cipher.open_field(name, value)
+            if plaintext is None:
                 self.refusals.note(peer, "mac", f"the field {name} of its state")
                 raise MessageError(
                     "mac",
                     f"the field {name} of worker {peer}'s state fails the MAC check; it was corrupted or written "
                     "without the run key",
                 )
-            decrypted[name] = inner
+            decrypted[name] = plaintext
         return decrypted

@@ -26,20 +26,20 @@ import redis
 from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.cipher import ReplayDetector
-from peers.bus.redis.client import BLOCK_S, REPLY_BYTES, answer_of, as_bus_errors, open_reading_link, read_fields
+from peers.bus.redis.client import BLOCK_S, REPLY_BYTES, as_bus_errors, open_reading_link, read_fields, read_reply
 from peers.bus.redis.resp import Connection, command
 from peers.types import Buffer, PostedRound, RoundQuery, StreamEntry
 from peers.wire.header import MAX_HEADER_BYTES
 
 # The offset of a round's end marker. Entry numbers are smaller.
-END = 1 << 15
-MAX_ENTRIES = END - 1
+END_MARKER = 1 << 15
+MAX_ENTRIES = END_MARKER - 1
 MAX_ROUND = 1 << 48
 # How many incomplete rounds the search for the latest complete one may skip.
-CHOICES = 16
+MAX_SKIPPED_ROUNDS = 16
 
 
-def in_round(round: int, entries: Iterable[tuple[bytes, Buffer]]) -> Iterator[tuple[int, bytes, Buffer]]:
+def number_entries(round: int, entries: Iterable[tuple[bytes, Buffer]]) -> Iterator[tuple[int, bytes, Buffer]]:
     """Yield the number, header and payload of each entry of a round, and then its end marker.
 
     Raises:
@@ -52,7 +52,7 @@ def in_round(round: int, entries: Iterable[tuple[bytes, Buffer]]) -> Iterator[tu
         if count > MAX_ENTRIES:
             raise ValueError(f"a round of a board may have at most {MAX_ENTRIES} entries; use larger chunks")
         yield count, header, payload
-    yield END + count, b"", b""
+    yield END_MARKER + count, b"", b""
 
 
 class RoundLimits(NamedTuple):
@@ -118,29 +118,29 @@ class BoardCursor:
             self.begin(sought.low)
 
     def take(
-        self, item_id: bytes, header: Buffer, payload: Buffer, count: Buffer, bounds: RoundLimits
+        self, item_id: bytes, header: Buffer, payload: Buffer, count: Buffer, limits: RoundLimits
     ) -> PostedRound | None:
         """Check and add the next entry, and return the round if this entry completes it.
 
         A round that exceeds the bounds is returned immediately, without entries.
         """
-        round, number = place_of(item_id)
+        round, number = parse_entry_id(item_id)
         opened: tuple[Buffer, Buffer] | str = (header, payload) if number else "malformed"
         if self._cipher is not None and number:
-            opened = self._watch.open(self._cipher, stamp(round, number), header, payload, count)
+            opened = self._watch.open(self._cipher, pack_entry_number(round, number), header, payload, count)
         if isinstance(opened, str):
             self._refusals.note(self.peer, opened, f"an entry of round {round} on its board")
-            return self._add(item_id, None, bounds)
+            return self._add(item_id, None, limits)
         header, payload = opened
         entry = StreamEntry(self.peer, self.sought.incarnation, number, True, bytes(header), payload)
-        posted = self._add(item_id, entry, bounds)
-        if posted is not None and posted.entries is not None and number < END:
+        posted = self._add(item_id, entry, limits)
+        if posted is not None and posted.entries is not None and number < END_MARKER:
             self._refusals.note(self.peer, "oversized", f"round {round} on its board")
         return posted
 
-    def _add(self, item_id: bytes, entry: StreamEntry | None, bounds: RoundLimits) -> PostedRound | None:
+    def _add(self, item_id: bytes, entry: StreamEntry | None, limits: RoundLimits) -> PostedRound | None:
         self.after = item_id
-        round, number = place_of(item_id)
+        round, number = parse_entry_id(item_id)
         high = self.sought.high
         if high is not None and round > high:
             return PostedRound(round, None)
@@ -149,13 +149,13 @@ class BoardCursor:
             self.entries = []
             self.round_bytes = 0
         entries = self.entries
-        if entries is None or entry is None or number not in (len(entries) + 1, END + len(entries)):
+        if entries is None or entry is None or number not in (len(entries) + 1, END_MARKER + len(entries)):
             self.entries = None
             return None
-        if number < END:
+        if number < END_MARKER:
             entries.append(entry)
             self.round_bytes += len(entry.header) + len(entry.payload)
-            if bounds.allow(entries, self.round_bytes):
+            if limits.allow(entries, self.round_bytes):
                 return None
             entries = []
         self.entries = None
@@ -167,16 +167,16 @@ def before(round: int) -> bytes:
     return b"%d-18446744073709551615" % (round - 1) if round else b"0-0"
 
 
-def stamp(round: int, number: int) -> int:
+def pack_entry_number(round: int, number: int) -> int:
     """Pack a round and an entry number into the 64-bit number that the cipher authenticates."""
     return (round << 16) + number
 
 
-def place_of(item_id: bytes) -> tuple[int, int]:
+def parse_entry_id(item_id: bytes) -> tuple[int, int]:
     """Parse an ID into round and entry number; the number is 0 if the ID is out of range. Raises ValueError."""
     round, _, number = item_id.partition(b"-")
-    found = int(round), int(number)
-    return found if found[0] < MAX_ROUND and found[1] < 2 * END else (found[0], 0)
+    parsed = int(round), int(number)
+    return parsed if parsed[0] < MAX_ROUND and parsed[1] < 2 * END_MARKER else (parsed[0], 0)
 
 
 def newest_round(sought: RoundQuery, last_id: Callable[[bytes, bytes], bytes | None]) -> int | None:
@@ -185,13 +185,13 @@ def newest_round(sought: RoundQuery, last_id: Callable[[bytes, bytes], bytes | N
     Args:
         last_id: returns the ID of the last entry between two IDs (the higher one first), or None.
     """
-    low, last = b"%d-%d" % (sought.low, END), b"+" if sought.high is None else b"%d" % sought.high
-    for _ in range(CHOICES):
+    low, last = b"%d-%d" % (sought.low, END_MARKER), b"+" if sought.high is None else b"%d" % sought.high
+    for _ in range(MAX_SKIPPED_ROUNDS):
         item_id = last_id(last, low)
         if item_id is None:
             return None
-        round, number = place_of(item_id)
-        if number >= END:
+        round, number = parse_entry_id(item_id)
+        if number >= END_MARKER:
             return round
         if round <= sought.low:
             return None
@@ -221,46 +221,46 @@ class BoardReader:
         self.received_bytes = 0
         self._lock = threading.Lock()
         self._link: Connection | None = None
-        self._boards: dict[bytes, BoardCursor] = {}
+        self._cursors: dict[bytes, BoardCursor] = {}
         # Whether a reply is pending, and its request if `expect` sent it.
-        self._is_asked = False
-        self._expected: Mapping[str, tuple[int, RoundQuery]] | None = None
+        self._is_reply_pending = False
+        self._prefetch_request: Mapping[str, tuple[int, RoundQuery]] | None = None
 
     def look(
         self,
         boards: Mapping[str, tuple[int, RoundQuery]],
         timeout_s: float,
-        bounds: RoundLimits,
+        limits: RoundLimits,
         reads_on: bool = True,
     ) -> dict[int, PostedRound]:
         """See `peers.bus.interface.Bus.look`.
 
         Args:
             boards: the peer and requested range, by the board's key.
-            bounds: a larger round is returned without entries.
+            limits: a larger round is returned without entries.
         """
         deadline = time.monotonic() + timeout_s
         with self._reading():
-            is_expected = boards == self._expected
-            link = self._prepare(boards, bounds, is_new=not is_expected)
+            is_prefetched = boards == self._prefetch_request
+            link = self._prepare(boards, limits, is_new=not is_prefetched)
             while True:
                 left_s = max(0.0, deadline - time.monotonic())
-                if not self._is_asked:
-                    self._ask(link, bounds, left_s)
-                rounds, has_news = self._read(link, bounds)
-                if rounds or not left_s and not (has_news and reads_on) and not is_expected:
+                if not self._is_reply_pending:
+                    self._send_xread(link, limits, left_s)
+                rounds, has_entries = self._read(link, limits)
+                if rounds or not left_s and not (has_entries and reads_on) and not is_prefetched:
                     return rounds
                 # The prefetch request may have timed out before the round was posted.
-                is_expected = False
+                is_prefetched = False
 
-    def expect(self, boards: Mapping[str, tuple[int, RoundQuery]], bounds: RoundLimits) -> None:
+    def expect(self, boards: Mapping[str, tuple[int, RoundQuery]], limits: RoundLimits) -> None:
         """See `peers.bus.interface.Bus.expect`. See `look` for the arguments."""
         if self._link is None:
             # Connecting takes longer than prefetching saves, and the server may be down.
             return
         with self._reading():
-            self._ask(self._prepare(boards, bounds, is_new=True), bounds, BLOCK_S)
-            self._expected = boards
+            self._send_xread(self._prepare(boards, limits, is_new=True), limits, BLOCK_S)
+            self._prefetch_request = boards
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
@@ -268,24 +268,24 @@ class BoardReader:
         with self._lock, as_bus_errors(self._client, self.name, self.close):
             yield
 
-    def _prepare(self, boards: Mapping[str, tuple[int, RoundQuery]], bounds: RoundLimits, is_new: bool) -> Connection:
+    def _prepare(self, boards: Mapping[str, tuple[int, RoundQuery]], limits: RoundLimits, is_new: bool) -> Connection:
         """Select these boards for reading, and return the connection.
 
         Args:
             is_new: whether a pending reply belongs to a different request.
         """
-        self._boards = {key.encode(): self._board(key, *one) for key, one in boards.items()}
-        self._expected = None
-        if is_new and self._is_asked:
+        self._cursors = {key.encode(): self._cursor_for(key, *one) for key, one in boards.items()}
+        self._prefetch_request = None
+        if is_new and self._is_reply_pending:
             self.close()
         if self._link is None:
-            self._link = open_reading_link(self._client, bounds.entry_bytes, self._busy)
-        if not self._is_asked:
+            self._link = open_reading_link(self._client, limits.entry_bytes, self._busy)
+        if not self._is_reply_pending:
             self._choose(self._link)
         return self._link
 
-    def _board(self, key: str, peer: int, sought: RoundQuery) -> BoardCursor:
-        board = self._boards.get(key.encode())
+    def _cursor_for(self, key: str, peer: int, sought: RoundQuery) -> BoardCursor:
+        board = self._cursors.get(key.encode())
         if board is None:
             return BoardCursor(key, peer, sought, self._authenticator, self._watch)
         board.seek(sought)
@@ -293,14 +293,14 @@ class BoardReader:
 
     def _choose(self, link: Connection) -> None:
         """Move each cursor that requests a range of rounds to the latest complete round in that range, if any."""
-        for key, board in self._boards.items():
+        for key, board in self._cursors.items():
 
             def last_id(high: bytes, low: bytes, key: bytes = key) -> bytes | None:
                 link.send_small(command(b"XREVRANGE", key, high, low, b"COUNT", b"1"))
-                answer = answer_of(link)
-                if not answer:
+                reply = read_reply(link)
+                if not reply:
                     return None
-                item_id, fields = answer[0]
+                item_id, fields = reply[0]
                 self.received_bytes += sum(map(len, read_fields(fields)[:2]))
                 return bytes(item_id)
 
@@ -308,37 +308,37 @@ class BoardReader:
             if round is not None and round != board.round:
                 board.begin(round)
 
-    def _ask(self, link: Connection, bounds: RoundLimits, timeout_s: float) -> None:
+    def _send_xread(self, link: Connection, limits: RoundLimits, timeout_s: float) -> None:
         """Send an XREAD that blocks for up to `timeout_s`."""
-        count = max(2, REPLY_BYTES // bounds.entry_bytes)
+        count = max(2, REPLY_BYTES // limits.entry_bytes)
         block = (b"BLOCK", b"%d" % max(1, int(1000 * min(timeout_s, BLOCK_S)))) if timeout_s > 0 else ()
-        cursors = [board.after for board in self._boards.values()]
-        link.send_small(command(b"XREAD", b"COUNT", b"%d" % count, *block, b"STREAMS", *self._boards, *cursors))
-        self._is_asked = True
+        cursors = [board.after for board in self._cursors.values()]
+        link.send_small(command(b"XREAD", b"COUNT", b"%d" % count, *block, b"STREAMS", *self._cursors, *cursors))
+        self._is_reply_pending = True
 
-    def _read(self, link: Connection, bounds: RoundLimits) -> tuple[dict[int, PostedRound], bool]:
+    def _read(self, link: Connection, limits: RoundLimits) -> tuple[dict[int, PostedRound], bool]:
         """Read one reply. Return each peer's latest completed round, and whether any entry arrived."""
         rounds: dict[int, PostedRound] = {}
-        answer = answer_of(link)
-        self._is_asked = False
-        for key, items in answer or ():
-            board = self._boards.get(bytes(key))
+        reply = read_reply(link)
+        self._is_reply_pending = False
+        for key, items in reply or ():
+            board = self._cursors.get(bytes(key))
             if board is None:
                 # This board was deselected after the request was sent.
                 continue
             for item_id, fields in items:
-                header, payload, count = read_fields(fields)
+                header, payload, nonce_counter = read_fields(fields)
                 self.received_bytes += len(header) + len(payload)
-                posted = board.take(bytes(item_id), header, payload, count, bounds)
+                posted = board.take(bytes(item_id), header, payload, nonce_counter, limits)
                 if posted is not None and (posted.entries is not None or board.peer not in rounds):
                     rounds[board.peer] = posted
                     if not _is_range(board.sought) or posted.entries is None:
                         break
-        return rounds, bool(answer)
+        return rounds, bool(reply)
 
     def close(self) -> None:
         """Close the connection. The next `look` reconnects."""
-        link, self._link, self._is_asked = self._link, None, False
+        link, self._link, self._is_reply_pending = self._link, None, False
         if link is not None:
             link.close()
 

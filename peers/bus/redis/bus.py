@@ -87,45 +87,45 @@ class RedisBus:
         self.may_take_over = may_take_over
         self._keys, access = Keys(run), access or Access()
         self._authenticator = Authenticator(run_key, self._keys, log)
-        own = RedisUrl.of(urls[worker])
+        own_url = RedisUrl.of(urls[worker])
         by_url: dict[str, list[int]] = {}
         for peer in (*peers, *later):
-            far = RedisUrl.of(urls[peer]).far
+            peer_url = RedisUrl.of(urls[peer]).far
             # A peer on this worker's own node is read through the local address too.
-            by_url.setdefault(own.near if far == own.far else far, []).append(peer)
-        at_once = [url for url, group in by_url.items() if not set(group) <= set(later)]
+            by_url.setdefault(own_url.near if peer_url == own_url.far else peer_url, []).append(peer)
+        startup_urls = [url for url, group in by_url.items() if not set(group) <= set(later)]
         self.servers = tuple(tuple(group) for group in by_url.values())
         deadline = time.monotonic() + connect_timeout_s
-        self._may_look = not access.is_used_for(own.far)
+        self._may_inspect = not access.is_used_for(own_url.far)
         # The name identifies this worker's connections in CLIENT LIST.
-        name = client_name(run, worker) if self._may_look else ""
+        name = client_name(run, worker) if self._may_inspect else ""
         (client,) = connect_all(
-            [own.near], connect_timeout_s, log, access, lambda url, client: admit(urls[worker], client, True), name
+            [own_url.near], connect_timeout_s, log, access, lambda url, client: admit(urls[worker], client, True), name
         )
         try:
             # Reads block, so each followed server gets a separate client, even this worker's own node.
             connected = connect_all(
-                at_once,
+                startup_urls,
                 max(0.0, deadline - time.monotonic()) if needs_all else 0.0,
                 log,
                 access,
-                lambda url, client: None if url == own.near else admit(url, client, False),
+                lambda url, client: None if url == own_url.near else admit(url, client, False),
                 name,
                 needs_all,
             )
-            there = dict(zip(at_once, connected, strict=True))
-            clients = [there.get(url) or make_client(url, access) for url in by_url]
+            connected_by_url = dict(zip(startup_urls, connected, strict=True))
+            clients = [connected_by_url.get(url) or make_client(url, access) for url in by_url]
         except BaseException:
             disconnect(client)
             raise
-        self._sightings = MisplacedWorkers(
+        self._misplaced = MisplacedWorkers(
             self._keys, worker, incarnation, {k: RedisUrl.of(url).place for k, url in enumerate(urls)}, run_key
         )
         # This worker's own node comes first.
-        self._nodes = {own.far: client}
-        self._nodes |= {url: client for url, client in zip(by_url, clients, strict=True) if url != own.near}
+        self._nodes = {own_url.far: client}
+        self._nodes |= {url: client for url, client in zip(by_url, clients, strict=True) if url != own_url.near}
 
-        self._node = OwnNode(client, str(RedisUrl.of(own.near)), worker, patience_s, full_patience_s, log)
+        self._node = OwnNode(client, str(RedisUrl.of(own_url.near)), worker, patience_s, full_patience_s, log)
         self._writer = Writer(self._node, self._keys, incarnation, self._authenticator)
         self.publish = self._writer.publish
         self.send = self._writer.send
@@ -153,18 +153,18 @@ class RedisBus:
         self._reader_of = {peer: self._readers[k] for k, group in enumerate(self.servers) for peer in group}
         # The client and node name for each worker whose finish mark and retained boards (`keep`) are readable.
         self._node_of = {peer: (reader.client, reader.name) for peer, reader in self._reader_of.items()}
-        for mate in (number for number, url in enumerate(urls) if RedisUrl.of(url).far == own.far):
-            self._node_of.setdefault(mate, (client, str(RedisUrl.of(own.near))))
-        self._boards = [
+        for colocated in (number for number, url in enumerate(urls) if RedisUrl.of(url).far == own_url.far):
+            self._node_of.setdefault(colocated, (client, str(RedisUrl.of(own_url.near))))
+        self._board_readers = [
             BoardReader(reader.client, reader.name, self._read_busy, self._authenticator) for reader in self._readers
         ]
-        self._boards_of = {peer: self._boards[k] for k, group in enumerate(self.servers) for peer in group}
-        self._bounds = RoundLimits(MAX_ENTRIES, REPLY_BYTES)
+        self._board_reader_of = {peer: self._board_readers[k] for k, group in enumerate(self.servers) for peer in group}
+        self._round_limits = RoundLimits(MAX_ENTRIES, REPLY_BYTES)
         # The host of each followed worker, from its newest lease.
         self._hosts: dict[int, str] = {}
         # Bytes received through redis-py: states, and the rounds of `fetch`.
         self._fetched_bytes = 0
-        self._counting = threading.Lock()
+        self._bytes_lock = threading.Lock()
 
     @property
     def here(self) -> Collection[int]:
@@ -181,7 +181,7 @@ class RedisBus:
     @property
     def received_bytes(self) -> int:
         read_bytes = sum(reader.received_bytes for reader in self._readers)
-        return self._fetched_bytes + read_bytes + sum(board.received_bytes for board in self._boards)
+        return self._fetched_bytes + read_bytes + sum(board.received_bytes for board in self._board_readers)
 
     @property
     def retries(self) -> int:
@@ -202,7 +202,7 @@ class RedisBus:
     def configure(
         self, max_entries: int, entry_bytes: int, least_entries: int | None = None, round_entries: int | None = None
     ) -> None:
-        self._bounds = RoundLimits(round_entries or MAX_ENTRIES, max(1, entry_bytes))
+        self._round_limits = RoundLimits(round_entries or MAX_ENTRIES, max(1, entry_bytes))
         self._writer.configure(max_entries, min(max_entries, least_entries or max_entries))
 
     def refused(self) -> dict[str, int]:
@@ -215,7 +215,7 @@ class RedisBus:
         return self._notices.present
 
     def sightings(self, missing: Collection[int]) -> list[str]:
-        return self._sightings.lines(self._nodes, self._may_look, missing)
+        return self._misplaced.lines(self._nodes, self._may_inspect, missing)
 
     def follow(self, peer: int, incarnation: str, after: int = 0) -> None:
         out = self._keys.out(peer, incarnation)
@@ -238,13 +238,13 @@ class RedisBus:
             with contextlib.suppress(BusError), as_bus_errors(client, name):
                 values.update(zip(keys, client.mget(list(keys.values())), strict=True))
 
-        notes = {}
+        marks = {}
         for worker, value in values.items():
             cipher = self._authenticator.cipher(self._keys.finished(worker)) if value else None
             # A mark written under an earlier run key fails to decrypt, and is ignored without counting as a rejection.
-            if note := value if cipher is None else cipher.open_field("", value):
-                notes[worker] = note
-        return notes
+            if mark := value if cipher is None else cipher.open_field("", value):
+                marks[worker] = mark
+        return marks
 
     def last(self, peer: int) -> str:
         client, name = self._node_of[peer]
@@ -253,32 +253,32 @@ class RedisBus:
         return str(value.decode(errors="replace").partition(" ")[0])
 
     def receive(self, server: int, timeout_s: float) -> list[StreamEntry]:
-        return self._readers[server].receive(timeout_s, self._bounds.entry_bytes)
+        return self._readers[server].receive(timeout_s, self._round_limits.entry_bytes)
 
     def read_again(self, entry: StreamEntry) -> None:
         self._reader_of[entry.sender].read_again(entry)
 
     def look(self, sought: Mapping[int, RoundQuery], timeout_s: float, reads_on: bool = True) -> dict[int, PostedRound]:
-        reader = self._boards_of[next(iter(sought))]
-        return reader.look(self._by_key(sought), timeout_s, self._bounds, reads_on)
+        reader = self._board_reader_of[next(iter(sought))]
+        return reader.look(self._by_key(sought), timeout_s, self._round_limits, reads_on)
 
     def expect(self, sought: Mapping[int, RoundQuery]) -> None:
-        self._boards_of[next(iter(sought))].expect(self._by_key(sought), self._bounds)
+        self._board_reader_of[next(iter(sought))].expect(self._by_key(sought), self._round_limits)
 
     def fetch(self, peer: int, sought: RoundQuery, most_bytes: int) -> PostedRound | None:
         key, (client, name) = self._keys.board(peer, sought.incarnation, sought.board), self._node_of[peer]
         board = BoardCursor(key, peer, sought, self._authenticator, ReplayDetector())
         with as_bus_errors(client, name):
-            posted = fetch(client, key, board, most_bytes, max(1, REPLY_BYTES // self._bounds.entry_bytes))
-        with self._counting:
+            posted = fetch(client, key, board, most_bytes, max(1, REPLY_BYTES // self._round_limits.entry_bytes))
+        with self._bytes_lock:
             self._fetched_bytes += board.round_bytes
         return posted
 
-    def _by_key(self, sought: Mapping[int, RoundQuery]) -> dict[str, tuple[int, RoundQuery]]:
-        return {self._keys.board(peer, one.incarnation, one.board): (peer, one) for peer, one in sought.items()}
+    def _by_key(self, queries: Mapping[int, RoundQuery]) -> dict[str, tuple[int, RoundQuery]]:
+        return {self._keys.board(peer, one.incarnation, one.board): (peer, one) for peer, one in queries.items()}
 
     def rest(self, server: int) -> None:
-        self._boards[server].close()
+        self._board_readers[server].close()
         self._readers[server].rest()
 
     def leases(self, server: int, peers: Collection[int] | None = None) -> Mapping[int, Lease | None]:
@@ -302,14 +302,14 @@ class RedisBus:
             values = reader.client.hmget(key, list(names))
         present = {name: value for name, value in zip(names, values, strict=True) if value is not None}
         fields = self._authenticator.open_fields(peer, key, present)
-        with self._counting:
+        with self._bytes_lock:
             self._fetched_bytes += sum(map(len, fields.values()))
         return fields
 
     def close(self) -> None:
         self._node.close()
         self._writer.hang_up()
-        for board in self._boards:
+        for board in self._board_readers:
             board.close()
         for reader in self._readers:
             reader.close()

@@ -27,7 +27,7 @@ from peers.types import Buffer
 
 NONCE_BYTES, TAG_BYTES = 12, 16
 # How many recent entries a `ReplayDetector` remembers.
-REMEMBERED = 4096
+REPLAY_WINDOW = 4096
 
 _NUMBER = struct.Struct(">Q")
 _NONCE = struct.Struct(">QI")
@@ -44,7 +44,7 @@ class Cipher:
 
     def __init__(self, run_key: bytes, name: str):
         self._cipher = AESGCM(hmac.digest(run_key, b"encrypt " + name.encode(), "sha256"))
-        self._counts = itertools.count()
+        self._nonce_counter = itertools.count()
 
     def entry(self, number: int, header: Buffer, payload: Buffer) -> tuple[bytes, bytes, bytes]:
         """Return the encrypted header and payload of a stream entry, and the nonce counter.
@@ -52,22 +52,22 @@ class Cipher:
         Args:
             number: the entry's number in its stream, below 2**64.
         """
-        count = next(self._counts)
-        place = _NUMBER.pack(number)
+        count = next(self._nonce_counter)
+        associated_data = _NUMBER.pack(number)
         return (
-            self._cipher.encrypt(_NONCE.pack(count, _HEADER), header, place),
-            self._cipher.encrypt(_NONCE.pack(count, _PAYLOAD), payload, place),
+            self._cipher.encrypt(_NONCE.pack(count, _HEADER), header, associated_data),
+            self._cipher.encrypt(_NONCE.pack(count, _PAYLOAD), payload, associated_data),
             _NUMBER.pack(count),
         )
 
     def open_entry(self, number: int, header: Buffer, payload: Buffer, count: Buffer) -> tuple[bytes, bytes] | None:
         """Decrypt an entry's header and payload; None if they were not encrypted for this stream and number."""
-        place = _NUMBER.pack(number)
+        associated_data = _NUMBER.pack(number)
         try:
             (counter,) = _NUMBER.unpack(count)
             return (
-                self._cipher.decrypt(_NONCE.pack(counter, _HEADER), header, place),
-                self._cipher.decrypt(_NONCE.pack(counter, _PAYLOAD), payload, place),
+                self._cipher.decrypt(_NONCE.pack(counter, _HEADER), header, associated_data),
+                self._cipher.decrypt(_NONCE.pack(counter, _PAYLOAD), payload, associated_data),
             )
         except (InvalidTag, struct.error, ValueError, TypeError):
             return None
@@ -95,12 +95,12 @@ class ReplayDetector:
         self, cipher: Cipher, number: int, header: Buffer, payload: Buffer, count: Buffer
     ) -> tuple[bytes, bytes] | str:
         """Return the decrypted header and payload, or the reason for rejection: `replayed` or `mac`."""
-        mark = bytes(payload[-TAG_BYTES:])
+        tag = bytes(payload[-TAG_BYTES:])
         opened = cipher.open_entry(number, header, payload, count)
         if opened is not None:
-            self._seen[mark] = cipher, number
-            if len(self._seen) > REMEMBERED:
+            self._seen[tag] = cipher, number
+            if len(self._seen) > REPLAY_WINDOW:
                 self._seen.popitem(last=False)
             return opened
-        place = self._seen.get(mark)
-        return "replayed" if place and place[0].open_entry(place[1], header, payload, count) else "mac"
+        origin = self._seen.get(tag)
+        return "replayed" if origin and origin[0].open_entry(origin[1], header, payload, count) else "mac"

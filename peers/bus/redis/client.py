@@ -20,10 +20,10 @@ from redis.retry import Retry
 from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.cipher import Cipher, ReplayDetector
-from peers.bus.redis.diagnosis import PARSE_ERRORS, Cause, bus_error, cause_of
-from peers.bus.redis.resp import Connection, ReplyError, bulks
+from peers.bus.redis.diagnosis import PARSE_ERRORS, Cause, bus_error, diagnose
+from peers.bus.redis.resp import Connection, ReplyError, encode_bulks
 from peers.bus.redis.tls import Access, TlsLink
-from peers.bus.redis.url import RedisUrl, no_url
+from peers.bus.redis.url import RedisUrl, invalid_url_error
 from peers.errors import BusError, NotReportedError, SetupError, UnreachableError
 from peers.types import Buffer, StreamEntry
 from peers.vectors.pool import POOL
@@ -34,8 +34,8 @@ SOCKET_TIMEOUT_S = BLOCK_S + 3.0
 # evicted from the CPU cache before the last ones arrive.
 REPLY_BYTES = 512 * 1024
 # Entries of at least this size are decrypted on the thread pool.
-POOLED_BYTES = 200 * 1024
-MAX_NUMBER = 2**64
+MIN_POOLED_BYTES = 200 * 1024
+MAX_SEQUENCE = 2**64
 # Stops redis-py from sending CLIENT SETINFO, which degan's ACL users do not need. The option's name depends on the
 # version of redis-py.
 _NO_CLIENT_INFO = (
@@ -43,7 +43,7 @@ _NO_CLIENT_INFO = (
 )
 
 # Log lines describe a longer timeout as unlimited.
-LONG_S = 1e6
+UNLIMITED_TIMEOUT_S = 1e6
 
 
 def connect(
@@ -92,13 +92,13 @@ def connect_all(
                 try:
                     client.ping()
                 except redis.RedisError as error:
-                    cause = causes[url] = cause_of(error, url, access)
+                    cause = causes[url] = diagnose(error, url, access)
                     if not cause.may_pass and needs_all:
                         raise UnreachableError(str(RedisUrl.of(url)), cause.seen, cause.fix, code=cause.code) from None
                     continue
                 except (ValueError, TypeError):
                     # redis-py reads some options of a URL only when it connects.
-                    raise no_url(url) from None
+                    raise invalid_url_error(url) from None
                 del waiting[url]
                 if name:
                     _set_client_name(client, name)
@@ -118,7 +118,7 @@ def connect_all(
                 url, cause = next(iter(causes.items()))
                 raise UnreachableError(str(RedisUrl.of(url)), cause.seen, cause.fix, timeout_s, cause.code) from None
             for url in causes.keys() - logged:
-                duration = f"for {timeout_s:g} s" if timeout_s < LONG_S else "until it does"
+                duration = f"for {timeout_s:g} s" if timeout_s < UNLIMITED_TIMEOUT_S else "until it does"
                 log(f"no Redis answers at {RedisUrl.of(url)} yet ({causes[url].seen}); trying {duration}")
                 logged.add(url)
             time.sleep(min(0.2, max(0.0, deadline - time.monotonic())))
@@ -151,7 +151,7 @@ def make_client(url: str, access: Access) -> redis.Redis:
             **access.options(url),
         )
     except (ValueError, TypeError):
-        raise no_url(url) from None
+        raise invalid_url_error(url) from None
 
 
 def disconnect(client: redis.Redis) -> None:
@@ -161,16 +161,16 @@ def disconnect(client: redis.Redis) -> None:
 
 
 @contextlib.contextmanager
-def as_bus_errors(client: redis.Redis, name: str, hang_up: Callable[[], None] = lambda: None) -> Iterator[None]:
+def as_bus_errors(client: redis.Redis, name: str, close_link: Callable[[], None] = lambda: None) -> Iterator[None]:
     """Convert failures of commands to the server `name` into BusError. The next command reconnects.
 
     Args:
-        hang_up: closes the connection, if it does not belong to the client's pool.
+        close_link: closes the connection, if it does not belong to the client's pool.
     """
     try:
         yield
     except (OSError, redis.RedisError, *PARSE_ERRORS) as error:
-        hang_up()
+        close_link()
         if not isinstance(error, PARSE_ERRORS):
             drop_idle_connections(client)
         raise bus_error(f"Redis at {name}", error) from None
@@ -181,7 +181,7 @@ def drop_idle_connections(client: redis.Redis) -> None:
     client.connection_pool.disconnect(inuse_connections=False)
 
 
-def server_of(url: str, access: Access | None = None) -> tuple[str, str]:
+def server_version(url: str, access: Access | None = None) -> tuple[str, str]:
     """Return the name and version of this worker's own server. Uses HELLO, which every ACL user may run.
 
     Raises:
@@ -190,8 +190,8 @@ def server_of(url: str, access: Access | None = None) -> tuple[str, str]:
     """
     client = connect(RedisUrl.of(url).near, 0.0, access=access)
     try:
-        words = [_word(word) for word in client.execute_command("HELLO")[:4]]  # type: ignore[no-untyped-call]
-        hello = dict(zip(words[::2], words[1::2], strict=True))
+        reply = [_to_str(word) for word in client.execute_command("HELLO")[:4]]  # type: ignore[no-untyped-call]
+        hello = dict(zip(reply[::2], reply[1::2], strict=True))
         return hello["server"], hello["version"]
     except (redis.RedisError, KeyError) as error:
         raise NotReportedError(f"Redis at {RedisUrl.of(url)} does not report its version: {error}") from None
@@ -199,7 +199,7 @@ def server_of(url: str, access: Access | None = None) -> tuple[str, str]:
         client.close()
 
 
-def _word(value: Any) -> str:
+def _to_str(value: Any) -> str:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
@@ -222,22 +222,22 @@ def open_link(client: redis.Redis, buffer_bytes: int, busy: BusyTimer | None = N
 
 def open_reading_link(client: redis.Redis, entry_bytes: int, busy: BusyTimer) -> Connection:
     """Like `open_link`, with a buffer sized for an XREAD reply whose entries have up to `entry_bytes` each."""
-    room = max(64 * 1024, min(2 * REPLY_BYTES, 8 * entry_bytes), entry_bytes + 64 * 1024)
-    return open_link(client, room, busy)
+    buffer_bytes = max(64 * 1024, min(2 * REPLY_BYTES, 8 * entry_bytes), entry_bytes + 64 * 1024)
+    return open_link(client, buffer_bytes, busy)
 
 
-def answer_of(link: Connection) -> Any:
+def read_reply(link: Connection) -> Any:
     """Read the next reply. Raises redis.ResponseError for an error reply."""
-    answer = link.read()
-    if isinstance(answer, ReplyError):
-        raise redis.ResponseError(str(answer))
-    return answer
+    reply = link.read()
+    if isinstance(reply, ReplyError):
+        raise redis.ResponseError(str(reply))
+    return reply
 
 
 _BUFFERS = (bytes, memoryview)
 
 
-def _text(value: Buffer) -> bytes:
+def _to_bytes(value: Buffer) -> bytes:
     """Convert a buffer to bytes. Rejects integers, which `bytes` would turn into that many zeros."""
     if not isinstance(value, _BUFFERS):
         raise TypeError(f"expected bytes, got {type(value).__name__}")
@@ -249,18 +249,18 @@ def read_fields(fields: list[Any]) -> tuple[Buffer, Buffer, Buffer]:
     if len(fields) == 4 and fields[0] == b"h" and fields[2] == b"d":
         header = fields[1]
         payload = fields[3]
-        count = b""
+        nonce_counter = b""
     else:
-        values = dict(zip(map(_text, fields[::2]), fields[1::2], strict=True))
+        values = dict(zip(map(_to_bytes, fields[::2]), fields[1::2], strict=True))
         header = values.get(b"h", b"")
         payload = values.get(b"d", b"")
-        count = values.get(b"s", b"")
+        nonce_counter = values.get(b"s", b"")
     if not isinstance(header, _BUFFERS) or not isinstance(payload, _BUFFERS):
         raise TypeError("the header and payload of an entry must be bytes")
-    return header, payload, count
+    return header, payload, nonce_counter
 
 
-def number_of(item_id: Any) -> int:
+def parse_sequence(item_id: Any) -> int:
     """Return the first part of a stream ID, which is the sender's sequence number."""
     return int(item_id.partition(b"-")[0])
 
@@ -287,7 +287,7 @@ class _FollowedStream:
 
     def move(self, item_id: bytes) -> None:
         self.cursor = b"$%d\r\n%b\r\n" % (len(item_id), item_id)
-        self.read = number_of(item_id)
+        self.read = parse_sequence(item_id)
 
     @property
     def name(self) -> str:
@@ -316,18 +316,18 @@ class OutboxReader:
         self._authenticator = authenticator
         self._watch = ReplayDetector()
         self._busy = busy
-        self._reading, self._changing = threading.Lock(), threading.Lock()
+        self._read_lock, self._streams_lock = threading.Lock(), threading.Lock()
         self._followed = threading.Event()
         # By key. `follow` replaces the dict, so its identity shows whether a pending reply is outdated.
         self._streams: dict[bytes, _FollowedStream] = {}
         self._link: Connection | None = None
         # The streams of the pending request, and the cached request without its cursors.
-        self._asked: dict[bytes, _FollowedStream] | None = None
+        self._pending_streams: dict[bytes, _FollowedStream] | None = None
         self._request: tuple[object, bytes] = (None, b"")
 
     def follow(self, peer: int, incarnation: str, after: int, out: str, direct: str) -> None:
         """Follow a peer's outbox after entry `after`, and its direct stream. Replaces the peer's earlier streams."""
-        with self._changing:
+        with self._streams_lock:
             others = {key: stream for key, stream in self._streams.items() if stream.peer != peer}
             for key, is_direct, first in ((out, False, after), (direct, True, 0)):
                 others[key.encode()] = _FollowedStream(
@@ -343,13 +343,13 @@ class OutboxReader:
             last = self.newest(key)
         except (redis.RedisError, BusError):
             return False
-        return bool(first) and (last == after or number_of(first[0][0]) <= after + 1 <= last)
+        return bool(first) and (last == after or parse_sequence(first[0][0]) <= after + 1 <= last)
 
     def newest(self, key: str) -> int:
         """Return the number of a stream's latest entry, or 0. Raises BusError."""
         with as_bus_errors(self.client, self.name):
             last = self.client.xrevrange(key, count=1)
-        return number_of(last[0][0]) if last else 0
+        return parse_sequence(last[0][0]) if last else 0
 
     def receive(self, timeout_s: float, entry_bytes: int) -> list[StreamEntry]:
         """Return the entries that are new since the last call; see `peers.bus.interface.Bus.receive`.
@@ -362,64 +362,64 @@ class OutboxReader:
             self._followed.clear()
             return []
         timeout_ms = max(1, int(min(timeout_s, BLOCK_S) * 1000))
-        with self._reading, as_bus_errors(self.client, self.name, self._hang_up):
+        with self._read_lock, as_bus_errors(self.client, self.name, self._close_link):
             streams = self._streams
-            if self._asked is not None and self._asked is not streams:
+            if self._pending_streams is not None and self._pending_streams is not streams:
                 # The followed streams have changed, so the pending reply is outdated.
-                self._hang_up()
+                self._close_link()
             link = self._link
-            if self._asked is None or link is None:
-                link = self._ask(streams, timeout_ms, entry_bytes)
-            answer = answer_of(link)
-            self._asked = None
-            if not answer:
+            if self._pending_streams is None or link is None:
+                link = self._send_xread(streams, timeout_ms, entry_bytes)
+            reply = read_reply(link)
+            self._pending_streams = None
+            if not reply:
                 return []
-            jobs = [(streams[_text(key)], _text(key), items) for key, items in answer]
-            if entry_bytes >= POOLED_BYTES and any(stream.cipher for stream, _, _ in jobs):
-                taken = POOL.map(lambda job: self._take(*job), jobs)
+            jobs = [(streams[_to_bytes(key)], _to_bytes(key), items) for key, items in reply]
+            if entry_bytes >= MIN_POOLED_BYTES and any(stream.cipher for stream, _, _ in jobs):
+                parsed = POOL.map(lambda job: self._parse_items(*job), jobs)
             else:
-                taken = [self._take(*job) for job in jobs]
+                parsed = [self._parse_items(*job) for job in jobs]
             # Advance the cursors only now, so that a partly malformed reply is discarded entirely.
-            for stream, _, after, item_id in taken:
+            for stream, _, after, item_id in parsed:
                 stream.after = after
                 if item_id:
                     stream.move(bytes(item_id))
-            entries = [entry for _, some, _, _ in taken for entry in some]
+            entries = [entry for _, some, _, _ in parsed for entry in some]
             self.received_bytes += sum(len(entry.header) + len(entry.payload) for entry in entries)
             try:
-                self._ask(self._streams, timeout_ms, entry_bytes)
+                self._send_xread(self._streams, timeout_ms, entry_bytes)
             except (OSError, redis.RedisError):
                 # Return the entries already received; the next call reconnects or raises.
-                self._hang_up()
+                self._close_link()
             return entries
 
     def read_again(self, entry: StreamEntry) -> None:
         """Move a stream's cursor before an entry; see `peers.bus.interface.Bus.read_again`."""
-        with self._reading:
+        with self._read_lock:
             # The pending reply belongs to a later cursor.
-            self._hang_up()
+            self._close_link()
             for stream in self._streams.values():
-                whose = stream.peer, stream.incarnation, stream.is_direct
-                if whose == (entry.sender, entry.incarnation, entry.is_direct):
+                stream_id = stream.peer, stream.incarnation, stream.is_direct
+                if stream_id == (entry.sender, entry.incarnation, entry.is_direct):
                     stream.after = entry.sequence - 1
                     stream.move(b"%d-0" % stream.after)
 
-    def _ask(self, streams: dict[bytes, _FollowedStream], timeout_ms: int, entry_bytes: int) -> Connection:
+    def _send_xread(self, streams: dict[bytes, _FollowedStream], timeout_ms: int, entry_bytes: int) -> Connection:
         """Send XREAD for the entries after the cursors, and return the connection."""
         if self._link is None:
             self._link = open_reading_link(self.client, entry_bytes, self._busy)
         # The request is the same each time, except for the cursors.
-        what = (streams, timeout_ms, entry_bytes)
-        if self._request[0] != what:
+        request_key = (streams, timeout_ms, entry_bytes)
+        if self._request[0] != request_key:
             # Each peer has two streams, but only its outbox has large entries.
             count = max(1, REPLY_BYTES // (entry_bytes * max(1, len(streams) // 2)))
-            words = (b"XREAD", b"COUNT", b"%d" % count, b"BLOCK", b"%d" % timeout_ms, b"STREAMS", *streams)
-            self._request = what, b"*%d\r\n" % (len(words) + len(streams)) + bulks(*words)
+            arguments = (b"XREAD", b"COUNT", b"%d" % count, b"BLOCK", b"%d" % timeout_ms, b"STREAMS", *streams)
+            self._request = request_key, b"*%d\r\n" % (len(arguments) + len(streams)) + encode_bulks(*arguments)
         self._link.send_small(self._request[1] + b"".join([stream.cursor for stream in streams.values()]))
-        self._asked = streams
+        self._pending_streams = streams
         return self._link
 
-    def _take(
+    def _parse_items(
         self, stream: _FollowedStream, key: bytes, items: list[Any]
     ) -> tuple[_FollowedStream, list[StreamEntry], int, Buffer]:
         """Return the stream, its accepted entries, the last accepted number, and the last ID received.
@@ -431,23 +431,23 @@ class OutboxReader:
         entries = []
         after = stream.after
         item_id = b""
-        before = stream.read
+        previous = stream.read
         peer, incarnation, is_direct, cipher = stream.peer, stream.incarnation, stream.is_direct, stream.cipher
         for item_id, fields in items:
-            number, _, rest = _text(item_id).partition(b"-")
+            number, _, rest = _to_bytes(item_id).partition(b"-")
             sequence = int(number)
-            if not 0 <= sequence < MAX_NUMBER:
+            if not 0 <= sequence < MAX_SEQUENCE:
                 raise ValueError("invalid stream ID")
-            header, payload, count = read_fields(fields)
-            if sequence != before + 1:
-                self._verify_gap(key, before, sequence)
-                if sequence == before and cipher is None and rest == b"0":
+            header, payload, nonce_counter = read_fields(fields)
+            if sequence != previous + 1:
+                self._verify_gap(key, previous, sequence)
+                if sequence == previous and cipher is None and rest == b"0":
                     # With a run key the entry is rejected below, and reading continues with the next one.
                     raise ValueError("duplicate sequence number in a stream")
-            before = sequence
+            previous = sequence
             if cipher is not None or rest != b"0":
-                is_next = rest == b"0" and sequence > after
-                opened = self._open(cipher, sequence, is_next, header, payload, count)
+                is_valid_id = rest == b"0" and sequence > after
+                opened = self._open(cipher, sequence, is_valid_id, header, payload, nonce_counter)
                 if isinstance(opened, str):
                     self._authenticator.refusals.note(peer, opened, f"entry {sequence} of {stream.name}")
                     continue
@@ -459,7 +459,7 @@ class OutboxReader:
             after = sequence
         return stream, entries, after, item_id
 
-    def _verify_gap(self, key: bytes, before: int, sequence: int) -> None:
+    def _verify_gap(self, key: bytes, previous: int, sequence: int) -> None:
         """Verify with the server that a gap in the sequence numbers is real, because no checksum covers them.
 
         A number corrupted in transit would make the reader skip entries, or wait forever.
@@ -468,32 +468,32 @@ class OutboxReader:
             ValueError: the number was corrupted.
             redis.RedisError: the server could not be queried.
         """
-        first = self.client.xrange(key, min=b"%d-0" % (before + 1), count=1)
-        if sequence < before or first and sequence > number_of(first[0][0]):
+        first = self.client.xrange(key, min=b"%d-0" % (previous + 1), count=1)
+        if sequence < previous or first and sequence > parse_sequence(first[0][0]):
             raise ValueError("the sequence number of an entry was corrupted in transit")
 
     def _open(
-        self, cipher: Cipher | None, number: int, is_next: bool, header: Buffer, payload: Buffer, count: Buffer
+        self, cipher: Cipher | None, number: int, is_valid_id: bool, header: Buffer, payload: Buffer, count: Buffer
     ) -> tuple[Buffer, Buffer] | str:
         """Return an entry's decrypted header and payload, or the reason for rejecting it.
 
         Args:
-            is_next: whether the ID is valid: a worker's IDs ascend and end with -0.
+            is_valid_id: whether the ID is valid: a worker's IDs ascend and end with -0.
         """
         if cipher is None:
             return "malformed"
         opened = self._watch.open(cipher, number, header, payload, count)
-        return opened if is_next or isinstance(opened, str) else "replayed"
+        return opened if is_valid_id or isinstance(opened, str) else "replayed"
 
-    def _hang_up(self) -> None:
-        link, self._link, self._asked = self._link, None, None
+    def _close_link(self) -> None:
+        link, self._link, self._pending_streams = self._link, None, None
         if link is not None:
             link.close()
 
     def rest(self) -> None:
         """Close every connection until the next call. A thread that is blocked on a reply gets an error."""
         self._followed.set()
-        self._hang_up()
+        self._close_link()
         self.client.connection_pool.disconnect()
 
     def close(self) -> None:

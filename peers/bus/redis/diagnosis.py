@@ -23,12 +23,12 @@ from peers.bus.redis.proxy import ProxyError, Route
 from peers.bus.redis.tls import Access, Tls
 from peers.bus.redis.url import RedisUrl
 from peers.errors import BusError
-from peers.wording import filled, fix_for, term
+from peers.wording import fill_template, fix_for, term
 
 MAX_CHARACTERS = 200
 # The connections that a worker keeps to its own node, and to each node that it reads. All count against maxclients.
 WRITING_CONNECTIONS, READING_CONNECTIONS = 3, 3
-_PIPELINE = "of pipeline caused error: "
+_PIPELINE_ERROR_MARKER = "of pipeline caused error: "
 # For versions of redis-py whose errors do not keep the code themselves.
 _CODES: dict[type, str] = {
     redis.exceptions.OutOfMemoryError: "OOM",
@@ -47,7 +47,7 @@ _CODES: dict[type, str] = {
 PARSE_ERRORS = (ValueError, TypeError, KeyError, IndexError, AttributeError)
 
 # The common prefix of the names of all study CAs.
-OUR_ISSUERS = "CN=degan "
+STUDY_CA_PREFIX = "CN=degan "
 
 PROBE_TIMEOUT_S = 1.0
 # Two line endings, so that an HTTP server replies too.
@@ -74,7 +74,7 @@ class Cause(NamedTuple):
     is_final: bool = False
     code: str = "unreachable"
 
-    def worded(self) -> Cause:
+    def with_wording(self) -> Cause:
         """Return this cause with its fix template filled in with the application's wording."""
         return self._replace(fix=fix_for(self.code, self.fix))
 
@@ -185,7 +185,7 @@ SERVER_ERRORS = {
 }
 
 _NO_TLS = Cause("it does not speak TLS there", "{start_with_tls}, or write redis:// in {urls}", code="no_tls")
-_OTHER_CA = "{new_files}, all of one CA"
+_OTHER_CA_FIX = "{new_files}, all of one CA"
 # Keyed by a regular expression over the error's type, errno name and text, including OpenSSL's alert name.
 CONNECTION_ERRORS = {
     "CERTIFICATE_REQUIRED": Cause(
@@ -193,9 +193,9 @@ CONNECTION_ERRORS = {
         "put a certificate and its key into {access}",
         code="no_certificate",
     ),
-    "UNKNOWN_CA": Cause("it does not know the CA of this worker's certificate", _OTHER_CA, code="other_ca"),
+    "UNKNOWN_CA": Cause("it does not know the CA of this worker's certificate", _OTHER_CA_FIX, code="other_ca"),
     "CERTIFICATE_EXPIRED": Cause("this worker's certificate has expired", "{new_files}", code="certificate_expired"),
-    "BAD_CERTIFICATE": Cause("it rejects this worker's certificate", _OTHER_CA, code="other_ca"),
+    "BAD_CERTIFICATE": Cause("it rejects this worker's certificate", _OTHER_CA_FIX, code="other_ca"),
     "WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE": _NO_TLS,
     r"\bgaierror|\bUnicode\w*Error": Cause(
         "the host name cannot be resolved",
@@ -229,7 +229,7 @@ CONNECTION_ERRORS = {
     ),
 }
 # Why a server's certificate is rejected, by OpenSSL's verification code.
-_CERTIFICATES = {
+_CERTIFICATE_ERRORS = {
     9: "it is not valid yet, so the clock of this host, or of the host that issued it, is wrong",
     10: "it has expired",
     62: "it was issued for a different host name than the one in {urls}",
@@ -251,7 +251,7 @@ def printable(text: str | bytes, most: int = 0) -> str:
 
 def quote(error: BaseException | str) -> str:
     """Return the server's error text, starting with its code, as one short printable line."""
-    text = str(error).rpartition(_PIPELINE)[2]
+    text = str(error).rpartition(_PIPELINE_ERROR_MARKER)[2]
     code = getattr(error, "status_code", None) or _CODES.get(type(error), "")
     if code and code != "ERR" and not text.startswith(code):
         text = f"{code} {text}"
@@ -260,8 +260,10 @@ def quote(error: BaseException | str) -> str:
 
 def known_cause(error: BaseException | str) -> Cause | None:
     """Return the cause of a server's error, or None if it is not in `SERVER_ERRORS`."""
-    words = quote(error)
-    return next((cause.worded() for pattern, cause in SERVER_ERRORS.items() if re.search(pattern, words)), None)
+    error_text = quote(error)
+    return next(
+        (cause.with_wording() for pattern, cause in SERVER_ERRORS.items() if re.search(pattern, error_text)), None
+    )
 
 
 def is_retryable(error: redis.RedisError) -> bool:
@@ -272,63 +274,63 @@ def is_retryable(error: redis.RedisError) -> bool:
     return isinstance(error, redis.ConnectionError | redis.TimeoutError)
 
 
-def explained(error: BaseException | str) -> str:
+def explain_error(error: BaseException | str) -> str:
     """Return the server's error text, followed by its cause and fix if they are known."""
     if isinstance(error, PARSE_ERRORS):
         return f"its reply is not valid Redis ({type(error).__name__})"
-    known, words = known_cause(error), quote(error)
-    return words if known is None else f"{words.rstrip('.')}: {known.seen}; {known.fix}"
+    known, error_text = known_cause(error), quote(error)
+    return error_text if known is None else f"{error_text.rstrip('.')}: {known.seen}; {known.fix}"
 
 
 def bus_error(what: str, error: BaseException) -> BusError:
     """Build the error for a failed command, with the code of its cause if that is known."""
     known = known_cause(error)
-    return BusError(f"{what}: {explained(error)}", known.code if known else None)
+    return BusError(f"{what}: {explain_error(error)}", known.code if known else None)
 
 
-def cause_of(error: BaseException, url: str, access: Access) -> Cause:
+def diagnose(error: BaseException, url: str, access: Access) -> Cause:
     """Diagnose a failed connection. Probes the port if the error does not show the cause."""
     known = known_cause(error)
     if known is not None:
         return known._replace(seen=f"{known.seen} ({printable(quote(error), 80).rstrip('.')})")
     if isinstance(error, redis.ResponseError | redis.AuthenticationError):
         return Cause(f"it refuses this worker ({quote(error)})", "check the server's log")
-    errors = _chain(error)
-    for one in errors:
-        if isinstance(one, ProxyError):
-            return Cause(one.seen, one.fix, one.may_pass)
-        if isinstance(one, ssl.SSLCertVerificationError):
-            if access.is_for_relay and (inspection := _inspection(RedisUrl.of(url), access)):
+    errors = _exception_chain(error)
+    for chained in errors:
+        if isinstance(chained, ProxyError):
+            return Cause(chained.seen, chained.fix, chained.may_pass)
+        if isinstance(chained, ssl.SSLCertVerificationError):
+            if access.is_for_relay and (inspection := _detect_tls_inspection(RedisUrl.of(url), access)):
                 return inspection
             tls = access.tls(url)
-            why = filled(_CERTIFICATES.get(one.verify_code, ""))
+            why = fill_template(_CERTIFICATE_ERRORS.get(chained.verify_code, ""))
             why = why or f"it was not issued by the CA in {tls.ca or tls.ca_folder or 'this system'}"
-            fix = fix_for("other_ca", _OTHER_CA)
+            fix = fix_for("other_ca", _OTHER_CA_FIX)
             if access.ca is None:
                 fix = f"for a provider's Redis, use its host name and add its CA: ?ssl_ca_certs=FILE; else {fix}"
-            return Cause(f"its certificate is refused: {why} ({one.verify_message})", fix, code="other_ca")
-    words = " ".join(map(_describe, errors))
+            return Cause(f"its certificate is refused: {why} ({chained.verify_message})", fix, code="other_ca")
+    error_text = " ".join(map(_describe, errors))
     for pattern, cause in CONNECTION_ERRORS.items():
-        if re.search(pattern, words):
-            return cause.worded()
-    if any(isinstance(one, ssl.SSLError) and not isinstance(one, ssl.SSLEOFError) for one in errors):
-        return Cause(f"the TLS handshake failed: {quote(error)}", fix_for("other_ca", _OTHER_CA), code="other_ca")
+        if re.search(pattern, error_text):
+            return cause.with_wording()
+    if any(isinstance(chained, ssl.SSLError) and not isinstance(chained, ssl.SSLEOFError) for chained in errors):
+        return Cause(f"the TLS handshake failed: {quote(error)}", fix_for("other_ca", _OTHER_CA_FIX), code="other_ca")
     if url.startswith("unix:"):
         return Cause(quote(error), "check that this socket belongs to a Redis", may_pass=True)
     fix = f"check that Redis listens on that port, or correct {term('urls')}"
     return _diagnose_port(RedisUrl.of(url)) or Cause(quote(errors[-1]), fix, may_pass=True)
 
 
-def _inspection(url: RedisUrl, access: Access) -> Cause | None:
+def _detect_tls_inspection(url: RedisUrl, access: Access) -> Cause | None:
     """Detect TLS inspection: a relay certificate that no study CA issued. Sends no application data."""
     from cryptography import x509
 
     context = Tls(certificate=access.certificate, key=access.key, verifies=False).context()
     host, port = url.place.host, url.place.port
 
-    def secure(plain: socket.socket) -> ssl.SSLSocket:
-        with plain:
-            return context.wrap_socket(plain, server_hostname=host)
+    def secure(raw_socket: socket.socket) -> ssl.SSLSocket:
+        with raw_socket:
+            return context.wrap_socket(raw_socket, server_hostname=host)
 
     try:
         # Use a separate Route, because an unverified connection must not decide which route is preferred.
@@ -338,7 +340,7 @@ def _inspection(url: RedisUrl, access: Access) -> Cause | None:
             issuer = x509.load_der_x509_certificate(link.getpeercert(binary_form=True) or b"").issuer.rfc4514_string()
     except (OSError, ValueError):
         return None
-    if issuer.startswith(OUR_ISSUERS):
+    if issuer.startswith(STUDY_CA_PREFIX):
         return None
     return Cause(
         f"its certificate is issued by {printable(issuer, 100)}, not by the study: a proxy or a firewall does TLS "
@@ -353,7 +355,7 @@ def _describe(error: BaseException) -> str:
     return f"{type(error).__name__} {errno.errorcode.get(number, '')} {error}"
 
 
-def _chain(error: BaseException) -> list[BaseException]:
+def _exception_chain(error: BaseException) -> list[BaseException]:
     """Return the error and its chain of causes."""
     chain: list[BaseException] = []
     current: BaseException | None = error
@@ -372,41 +374,42 @@ def _diagnose_port(url: RedisUrl) -> Cause | None:
         return Cause(seen, "check that Redis listens on that port and is not frozen", may_pass=True)
     for greeting, name in _GREETINGS:
         if reply.startswith(greeting):
-            return Cause(f"{name} answers there ({printable(reply, 60)})", filled("correct the port in {urls}"))
+            return Cause(f"{name} answers there ({printable(reply, 60)})", fill_template("correct the port in {urls}"))
     if reply.startswith(_TLS_RECORDS) or not reply and _speaks_tls(address):
         if url.is_tls:
             return None
-        return Cause("it expects TLS", filled("write rediss:// in {urls}, and name the files in {access}"))
+        return Cause("it expects TLS", fill_template("write rediss:// in {urls}, and name the files in {access}"))
     if url.is_tls and reply.startswith((b"+PONG", b"-NOAUTH")):
-        return _NO_TLS.worded()
+        return _NO_TLS.with_wording()
     if reply.startswith(b"-") and (known := known_cause(printable(reply[1:]))) is not None:
         return known._replace(seen=f"{known.seen} ({printable(reply[1:], 80)})")
     if reply and not reply.startswith((b"+", b"-")):
         return Cause(
-            f"the server that answers is not Redis ({printable(reply, 60)})", filled("correct the port in {urls}")
+            f"the server that answers is not Redis ({printable(reply, 60)})",
+            fill_template("correct the port in {urls}"),
         )
     return None
 
 
-def _probe_port(where: tuple[str, int]) -> bytes | None:
+def _probe_port(address: tuple[str, int]) -> bytes | None:
     """Return the first bytes of the port's reply to a PING, or None on a timeout."""
     try:
-        with socket.create_connection(where, PROBE_TIMEOUT_S) as plain:
+        with socket.create_connection(address, PROBE_TIMEOUT_S) as raw_socket:
             with contextlib.suppress(OSError):
-                plain.sendall(_PROBE)
-            return plain.recv(1024)
+                raw_socket.sendall(_PROBE)
+            return raw_socket.recv(1024)
     except TimeoutError:
         return None
     except OSError:
         return b""
 
 
-def _speaks_tls(where: tuple[str, int]) -> bool:
+def _speaks_tls(address: tuple[str, int]) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     try:
-        with socket.create_connection(where, PROBE_TIMEOUT_S) as plain, context.wrap_socket(plain):
+        with socket.create_connection(address, PROBE_TIMEOUT_S) as raw_socket, context.wrap_socket(raw_socket):
             return True
     except ssl.SSLEOFError:
         return False

@@ -10,17 +10,17 @@ from typing import Any
 
 import redis
 
-from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, RoundLimits, newest_round, place_of
+from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, RoundLimits, newest_round, parse_entry_id
 from peers.types import PostedRound
 
 
-def fetch(client: redis.Redis, key: str, board: BoardCursor, most_bytes: int, piece: int) -> PostedRound | None:
+def fetch(client: redis.Redis, key: str, board: BoardCursor, max_bytes: int, batch_size: int) -> PostedRound | None:
     """Return the latest complete round in the requested range, or None. See `peers.bus.interface.Bus.fetch`.
 
     Args:
         key: the board's Redis key.
         board: a fresh read state.
-        piece: how many entries to request at once.
+        batch_size: how many entries to request at once.
 
     Raises:
         redis.RedisError, OSError: the server does not answer.
@@ -35,15 +35,15 @@ def fetch(client: redis.Redis, key: str, board: BoardCursor, most_bytes: int, pi
     if round is None:
         return None
     board.begin(round)
-    bounds = RoundLimits(MAX_ENTRIES, most_bytes, most_bytes)
+    limits = RoundLimits(MAX_ENTRIES, max_bytes, max_bytes)
     first = 1
     while True:
-        items: Any = client.xrange(key, b"%d-%d" % (round, first), b"%d" % round, count=piece)
+        items: Any = client.xrange(key, b"%d-%d" % (round, first), b"%d" % round, count=batch_size)
         for item_id, fields in items:
-            header, payload, count = (fields.get(name, b"") for name in (b"h", b"d", b"s"))
-            posted = board.take(item_id, header, payload, count, bounds)
+            header, payload, nonce_counter = (fields.get(name, b"") for name in (b"h", b"d", b"s"))
+            posted = board.take(item_id, header, payload, nonce_counter, limits)
             if posted is not None or board.entries is None:
                 return posted
         if not items:
             return None
-        first = place_of(item_id)[1] + 1
+        first = parse_entry_id(item_id)[1] + 1

@@ -23,7 +23,7 @@ would block forever without an error.
 from __future__ import annotations
 
 # The TTL of a worker's keys in seconds, reset at each lease renewal.
-KEEP_S = 3600
+KEY_TTL_S = 3600
 
 
 class Keys:

@@ -15,7 +15,7 @@ from peers.types import Buffer
 MAC_BYTES = 16
 KEY_BYTES = 32
 # No MessagePack value begins with this byte, so it identifies values that have a MAC.
-MARK = b"\xc1"
+MAC_PREFIX = b"\xc1"
 
 _SIZE = struct.Struct(">Q")
 
@@ -31,28 +31,28 @@ class Macs:
     def __init__(self, run_key: bytes, name: str):
         if len(run_key) != KEY_BYTES:
             raise ValueError(f"a run key must have {KEY_BYTES} bytes, but has {len(run_key)}")
-        self._begun = hmac.new(run_key, _sized(name.encode()), "sha256")
+        self._base_hmac = hmac.new(run_key, _length_prefixed(name.encode()), "sha256")
 
     def with_mac(self, value: Buffer) -> bytes:
         """Return the value prefixed with its MAC."""
-        return b"".join((MARK, self._of(value), value))
+        return b"".join((MAC_PREFIX, self._compute_mac(value), value))
 
-    def opened(self, value: bytes) -> bytes | None:
+    def verify_and_strip(self, value: bytes) -> bytes | None:
         """Verify and strip the MAC; None if it is invalid."""
-        mac = value[len(MARK) : len(MARK) + MAC_BYTES]
-        inner = memoryview(value)[len(MARK) + MAC_BYTES :]
-        if not value.startswith(MARK) or not hmac.compare_digest(self._of(inner), mac):
+        mac = value[len(MAC_PREFIX) : len(MAC_PREFIX) + MAC_BYTES]
+        inner = memoryview(value)[len(MAC_PREFIX) + MAC_BYTES :]
+        if not value.startswith(MAC_PREFIX) or not hmac.compare_digest(self._compute_mac(inner), mac):
             return None
         return bytes(inner)
 
-    def _of(self, value: Buffer) -> bytes:
-        mac = self._begun.copy()
-        mac.update(_sized(b""))
+    def _compute_mac(self, value: Buffer) -> bytes:
+        mac = self._base_hmac.copy()
+        mac.update(_length_prefixed(b""))
         mac.update(value)
         return mac.digest()[:MAC_BYTES]
 
 
-def difference(has_key: bool, value: Buffer) -> str:
+def describe_key_mismatch(has_key: bool, value: Buffer) -> str:
     """Describe the run key mismatch with a worker whose lease `value` failed authentication.
 
     Args:
@@ -61,9 +61,11 @@ def difference(has_key: bool, value: Buffer) -> str:
     if not has_key:
         return "it has a run key and this worker has none"
     return (
-        "it has another run key than this worker" if value[:1] == MARK else "it has no run key and this worker has one"
+        "it has another run key than this worker"
+        if value[:1] == MAC_PREFIX
+        else "it has no run key and this worker has one"
     )
 
 
-def _sized(text: bytes) -> bytes:
+def _length_prefixed(text: bytes) -> bytes:
     return _SIZE.pack(len(text)) + text

@@ -15,10 +15,10 @@ from peers.bus.redis.diagnosis import printable
 from peers.types import Lease
 
 # Longer than the longest interval between two polls of the leases.
-NOTICE_S = 15
+NOTICE_TTL_S = 15
 MAX_CHARACTERS = 500
 # Far more than the time between two renewals of a lease.
-CLOCKS_APART_S = 600
+MAX_CLOCK_SKEW_S = 600
 
 
 class Notices:
@@ -38,7 +38,7 @@ class Notices:
         # The notices by peer. Replaced and never modified, because other threads read it.
         self.present: Mapping[int, str] = {}
         self._beats: dict[int, int] = {}
-        self._clocks_off: set[int] = set()
+        self._skewed_peers: set[int] = set()
 
     def note_refusal(self, peer: int, key: str, value: Any) -> None:
         """Log a peer's notice if it is new and passes authentication."""
@@ -59,11 +59,11 @@ class Notices:
         peer = lease.worker
         is_renewed = self._beats.get(peer, lease.beat) != lease.beat
         self._beats[peer] = lease.beat
-        if not is_renewed or peer in self._clocks_off or lease.phase == "leaving" or peer >= len(lease.heard):
+        if not is_renewed or peer in self._skewed_peers or lease.phase == "leaving" or peer >= len(lease.heard):
             return
         ahead_s = lease.heard[peer] - self._now()
-        if abs(ahead_s) > CLOCKS_APART_S:
-            self._clocks_off.add(peer)
+        if abs(ahead_s) > MAX_CLOCK_SKEW_S:
+            self._skewed_peers.add(peer)
             self._log(
                 f"the clock of worker {peer} is {abs(ahead_s) / 60:.0f} minutes "
                 f"{'ahead of' if ahead_s > 0 else 'behind'} this one; training continues, but correct the wrong "

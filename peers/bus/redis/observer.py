@@ -16,7 +16,7 @@ import redis
 
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.client import disconnect, make_client
-from peers.bus.redis.diagnosis import cause_of, explained
+from peers.bus.redis.diagnosis import diagnose, explain_error
 from peers.bus.redis.keys import Keys
 from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
@@ -24,8 +24,8 @@ from peers.errors import BusError, MessageError
 from peers.types import Lease
 
 # The TTL of a stop request. A worker checks for one at each lease renewal.
-REQUEST_S = 600
-MAX_AT_ONCE = 32
+STOP_REQUEST_TTL_S = 600
+MAX_THREADS = 32
 
 
 @dataclass(frozen=True)
@@ -74,21 +74,21 @@ class RunObserver:
     def look(self) -> list[NodeStatus]:
         """Return the status of all workers, in worker order."""
         statuses: dict[int, NodeStatus] = {}
-        with ThreadPoolExecutor(min(MAX_AT_ONCE, len(self._clients))) as pool:
-            for of_node in pool.map(self._look_at, self._clients):
-                statuses.update(of_node)
+        with ThreadPoolExecutor(min(MAX_THREADS, len(self._clients))) as pool:
+            for node_statuses in pool.map(self._poll_node, self._clients):
+                statuses.update(node_statuses)
         return [statuses[worker] for worker in sorted(statuses)]
 
-    def _look_at(self, url: str) -> dict[int, NodeStatus]:
+    def _poll_node(self, url: str) -> dict[int, NodeStatus]:
         client = self._clients[url]
         workers = self._workers[url]
         keys = self._keys
         try:
             info = client.info("memory")
-            kinds = keys.lease, keys.news, keys.report, keys.finished
-            values = [client.mget([key_of(worker) for worker in workers]) for key_of in kinds]
+            key_builders = keys.lease, keys.news, keys.report, keys.finished
+            values = [client.mget([key_of(worker) for worker in workers]) for key_of in key_builders]
         except redis.RedisError as error:
-            return dict.fromkeys(workers, NodeStatus(why=f"{RedisUrl.of(url)}: {self._explained(error, url)}"))
+            return dict.fromkeys(workers, NodeStatus(why=f"{RedisUrl.of(url)}: {self._explain_error(error, url)}"))
         memory = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
         statuses = {}
         for worker, lease, news, report, mark in zip(workers, *values, strict=True):
@@ -99,17 +99,17 @@ class RunObserver:
                 self._read(worker, keys.report(worker), report),
             )
             statuses[worker] = NodeStatus(
-                opened, latest_news, *memory, why, final_report, self._opened(keys.finished(worker), mark)
+                opened, latest_news, *memory, why, final_report, self._decrypt_mark(keys.finished(worker), mark)
             )
         return statuses
 
-    def _explained(self, error: redis.RedisError, url: str) -> str:
+    def _explain_error(self, error: redis.RedisError, url: str) -> str:
         if not self._access.is_for_relay:
-            return explained(error)
-        cause = cause_of(error, url, self._access)
+            return explain_error(error)
+        cause = diagnose(error, url, self._access)
         return f"{cause.seen}; {cause.fix}"
 
-    def _opened(self, key: str, mark: bytes | None) -> bytes:
+    def _decrypt_mark(self, key: str, mark: bytes | None) -> bytes:
         """Decrypt a finish mark. A mark written under an earlier run key counts as missing, not as a rejection."""
         cipher = self._authenticator.cipher(key)
         return (cipher.open_field("", mark) if mark and cipher is not None else mark) or b""
@@ -118,8 +118,8 @@ class RunObserver:
         if text is None:
             return {}
         with contextlib.suppress(MessageError, ValueError, RecursionError):
-            found = json.loads(self._authenticator.open_fields(worker, key, {"": text})[""])
-            return found if isinstance(found, dict) else {}
+            decoded = json.loads(self._authenticator.open_fields(worker, key, {"": text})[""])
+            return decoded if isinstance(decoded, dict) else {}
         return {}
 
     def ask_to_stop(self) -> list[int]:
@@ -132,18 +132,18 @@ class RunObserver:
         """
         leases = {worker: status.lease for worker, status in enumerate(self.look()) if status.lease is not None}
         asked = list[int]()
-        refused = ""
+        last_error = ""
         for url, workers in self._workers.items():
             for worker in leases.keys() & set(workers):
                 key = self._keys.stop(worker)
                 request = self._authenticator.mac_value(key, leases[worker].incarnation.encode())
                 try:
-                    self._clients[url].set(key, request, ex=REQUEST_S)
+                    self._clients[url].set(key, request, ex=STOP_REQUEST_TTL_S)
                     asked.append(worker)
                 except redis.RedisError as error:
-                    refused = f"{RedisUrl.of(url)}: {explained(error)}"
+                    last_error = f"{RedisUrl.of(url)}: {explain_error(error)}"
         if leases and not asked:
-            raise BusError(refused)
+            raise BusError(last_error)
         return sorted(asked)
 
     def close(self) -> None:

@@ -10,8 +10,8 @@ import redis
 
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.client import drop_idle_connections
-from peers.bus.redis.keys import KEEP_S, Keys
-from peers.bus.redis.notices import NOTICE_S
+from peers.bus.redis.keys import KEY_TTL_S, Keys
+from peers.bus.redis.notices import NOTICE_TTL_S
 from peers.bus.redis.own_node import OwnNode
 from peers.bus.redis.writer import Writer
 from peers.errors import DisagreementError, DuplicateError
@@ -19,7 +19,7 @@ from peers.types import Lease
 
 # How long the previous incarnation's entries remain for peers that still read them. Kept short, because every restart
 # adds another copy.
-LAST_INCARNATION_S = 60
+PREVIOUS_INCARNATION_TTL_S = 60
 
 
 class OwnLease:
@@ -56,11 +56,11 @@ class OwnLease:
         self._incarnation = incarnation
         self._peers = peers
         self._authenticator = authenticator
-        self._news = b""
+        self._status = b""
 
     def claim(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
         key = self._keys.lease(self._worker)
-        value = self._authenticator.mac_lease(lease)
+        value = self._authenticator.seal_lease(lease)
         ttl_ms = int(ttl_s * 1000)
 
         def take(pipeline: redis.client.Pipeline) -> Lease | None:
@@ -95,36 +95,36 @@ class OwnLease:
         me = self._worker
         key = self._keys.incarnation(self._worker)
         value: Any = self._node.client.get(key) or b""
-        last, *boards = value.decode(errors="replace").split(" ")
+        previous, *boards = value.decode(errors="replace").split(" ")
         pipeline = self._node.client.pipeline(transaction=False)
-        if last not in ("", self._incarnation):
-            direct = [keys.direct(me, last, peer) for peer in self._peers]
-            for name in (keys.state(me, last), keys.out(me, last), *direct, *boards):
-                pipeline.expire(name, max(LAST_INCARNATION_S, int(2 * ttl_s)))
+        if previous not in ("", self._incarnation):
+            direct = [keys.direct(me, previous, peer) for peer in self._peers]
+            for name in (keys.state(me, previous), keys.out(me, previous), *direct, *boards):
+                pipeline.expire(name, max(PREVIOUS_INCARNATION_TTL_S, int(2 * ttl_s)))
         pipeline.delete(keys.notice(me))
-        pipeline.set(key, self._writer.incarnation_value(), ex=KEEP_S)
+        pipeline.set(key, self._writer.incarnation_value(), ex=KEY_TTL_S)
         pipeline.execute()
 
     def renew(self, lease: Lease, ttl_s: float, may_restore: bool = True) -> str:
         key = self._keys.lease(self._worker)
-        news, stop = self._keys.news(self._worker), self._keys.stop(self._worker)
+        status_key, stop_key = self._keys.news(self._worker), self._keys.stop(self._worker)
         try:
-            value, request = self._node.client.mget([key, stop])
+            value, request = self._node.client.mget([key, stop_key])
             old = self._authenticator.open_lease(self._worker, value)
             if old is not None and old.incarnation != self._incarnation:
                 return "taken"
-            if request is not None and request == self._authenticator.mac_value(stop, self._incarnation.encode()):
+            if request is not None and request == self._authenticator.mac_value(stop_key, self._incarnation.encode()):
                 self.is_asked_to_stop = True
             if old is None:
                 if not may_restore:
                     self._writer.check_writable()
                     return "expired"
-                self._writer.check_all_kept()
+                self._writer.check_all_retained()
             pipeline = self._node.client.pipeline(transaction=False)
-            pipeline.set(key, self._authenticator.mac_lease(lease), px=int(ttl_s * 1000))
-            if self._news:
-                pipeline.set(news, self._authenticator.encrypt_field(news, "", self._news), ex=KEEP_S)
-            for name, seconds in self._writer.lifetimes().items():
+            pipeline.set(key, self._authenticator.seal_lease(lease), px=int(ttl_s * 1000))
+            if self._status:
+                pipeline.set(status_key, self._authenticator.encrypt_field(status_key, "", self._status), ex=KEY_TTL_S)
+            for name, seconds in self._writer.key_ttls_s().items():
                 pipeline.expire(name, seconds)
             pipeline.execute()
         except redis.RedisError as error:
@@ -133,13 +133,13 @@ class OwnLease:
         return "restored" if old is None else "held"
 
     def tell(self, news: bytes) -> None:
-        self._news = news
+        self._status = news
 
     def leave_notice(self, line: str, seconds: int | None = None) -> None:
         key = self._keys.notice(self._worker)
         with contextlib.suppress(redis.RedisError):
             self._node.client.set(
-                key, self._authenticator.encrypt_field(key, "", line.encode()), ex=seconds or NOTICE_S
+                key, self._authenticator.encrypt_field(key, "", line.encode()), ex=seconds or NOTICE_TTL_S
             )
 
     def withdraw_notice(self) -> None:

@@ -13,11 +13,11 @@ import redis
 
 from peers.bus.outage import Outage
 from peers.bus.redis.client import disconnect, drop_idle_connections
-from peers.bus.redis.diagnosis import bus_error, explained, is_retryable, known_cause, quote
+from peers.bus.redis.diagnosis import bus_error, explain_error, is_retryable, known_cause, quote
 from peers.errors import BusError, UnreachableError
 
 # The error codes for out of memory and out of disk space.
-FULL = ("OOM", "MISCONF")
+FULL_ERROR_CODES = ("OOM", "MISCONF")
 
 Answer = TypeVar("Answer")
 
@@ -77,20 +77,20 @@ class OwnNode:
             outage = self._outages.setdefault(what, Outage("own Redis", self.log))
         while True:
             try:
-                answer = action()
+                result = action()
                 if is_answered:
-                    outage.succeeds()
-                return answer
+                    outage.record_success()
+                return result
             except redis.RedisError as error:
                 # A full Redis may accept entries again after `make_room`.
-                is_full = quote(error).startswith(FULL)
+                is_full = quote(error).startswith(FULL_ERROR_CODES)
                 timeout_s = self._full_timeout_s if is_full else self._timeout_s
                 has_time = time.monotonic() - began < timeout_s and not self._closing.is_set()
                 if not has_time or not is_retryable(error):
                     raise self.failed(f"worker {self.worker} cannot {what} on its own Redis", error) from None
                 drop_idle_connections(self.client)
                 self.retries += 1
-                outage.fails(f"own Redis fails to {what} ({explained(error)}); trying for {timeout_s:g} s")
+                outage.fails(f"own Redis fails to {what} ({explain_error(error)}); trying for {timeout_s:g} s")
                 if is_full:
                     with contextlib.suppress(redis.RedisError):
                         self.make_room()
@@ -99,10 +99,10 @@ class OwnNode:
 
     def failed(self, what: str, error: redis.RedisError) -> BusError | UnreachableError:
         """Build the error for the user: an UnreachableError if retrying cannot help, otherwise a BusError."""
-        known = known_cause(error)
-        if known is not None and known.is_final:
+        cause = known_cause(error)
+        if cause is not None and cause.is_final:
             return UnreachableError(
-                self._address, f"{known.seen} ({quote(error).rstrip('.')})", known.fix, code=known.code
+                self._address, f"{cause.seen} ({quote(error).rstrip('.')})", cause.fix, code=cause.code
             )
         return bus_error(what, error)
 

@@ -21,9 +21,9 @@ from dataclasses import dataclass, field
 from urllib.parse import unquote_to_bytes, urlsplit
 
 # A proxy may query a directory service for the password, and DNS for the relay, before it replies.
-ANSWER_S = 15.0
+REPLY_TIMEOUT_S = 15.0
 MAX_HEADER_BYTES = 16 * 1024
-_FORM = "write HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
+_FORMAT_HINT = "write HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
 
 
 class ProxyError(OSError):
@@ -45,19 +45,19 @@ class Proxy:
     login: bytes = field(default=b"", repr=False)
 
     def __str__(self) -> str:
-        return _address(self.host, self.port)
+        return _format_address(self.host, self.port)
 
     @staticmethod
     def of(host: str, port: int, environment: Mapping[str, str]) -> Proxy | None:
         """Return the proxy for an address, or None. Raises ProxyError if `HTTPS_PROXY` is invalid."""
-        url = _variable("https_proxy", environment)
-        if not url or _is_exempt(host, port, _variable("no_proxy", environment)):
+        url = _getenv("https_proxy", environment)
+        if not url or _is_exempt(host, port, _getenv("no_proxy", environment)):
             return None
 
         scheme = re.match(r"([A-Za-z][A-Za-z0-9]{0,9})://", url)
         if scheme and scheme[1].lower() != "http":
             raise ProxyError(
-                f"there is no direct route, and HTTPS_PROXY uses the unsupported scheme {scheme[1]}", _FORM
+                f"there is no direct route, and HTTPS_PROXY uses the unsupported scheme {scheme[1]}", _FORMAT_HINT
             )
         # Users paste passwords without percent-encoding, so the login is split off before the URL is parsed.
         login, _, address = url[scheme.end() if scheme else 0 :].rpartition("@")
@@ -65,11 +65,11 @@ class Proxy:
             parts = urlsplit(f"//{address}")
             if parts.hostname:
                 return Proxy(parts.hostname, parts.port or 80, unquote_to_bytes(os.fsencode(login)))
-        raise ProxyError("there is no direct route, and HTTPS_PROXY is not the address of a proxy", _FORM)
+        raise ProxyError("there is no direct route, and HTTPS_PROXY is not the address of a proxy", _FORMAT_HINT)
 
     def tunnel(self, host: str, port: int, timeout_s: float | None) -> socket.socket:
         """Return a socket tunnelled to an address, with the timeout `timeout_s`. Raises ProxyError."""
-        target = _address(host, port)
+        target = _format_address(host, port)
         lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
         if self.login:
             login = self.login if b":" in self.login else self.login + b":"
@@ -80,7 +80,7 @@ class Proxy:
                 link = on_failure.enter_context(socket.create_connection((self.host, self.port), timeout_s))
                 link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                link.settimeout(ANSWER_S)
+                link.settimeout(REPLY_TIMEOUT_S)
                 link.sendall("\r\n".join([*lines, "", ""]).encode())
                 header = _read_header(link)
             except (OSError, UnicodeError) as error:
@@ -98,7 +98,7 @@ class Proxy:
             raise ProxyError(f"the proxy {self} does not answer in HTTP", "check HTTPS_PROXY")
         status = int(status_line[1])
         if status == 407:
-            raise ProxyError(*self._why_no_login(header), may_pass=False)
+            raise ProxyError(*self._explain_auth_failure(header), may_pass=False)
         if status >= 500:
             raise ProxyError(
                 f"the proxy {self} cannot reach {target}: HTTP {status}", "check that the relay is running"
@@ -110,7 +110,7 @@ class Proxy:
                 "ask its administrator to allow that address, or the study's organiser for a relay on port 443",
             )
 
-    def _why_no_login(self, header: bytes) -> tuple[str, str]:
+    def _explain_auth_failure(self, header: bytes) -> tuple[str, str]:
         schemes = {name.decode().lower() for name in re.findall(rb"(?im)^proxy-authenticate: *(\w{1,20})", header)}
         if schemes and "basic" not in schemes:
             return (
@@ -119,7 +119,7 @@ class Proxy:
                 "set HTTPS_PROXY to a local forwarder that logs in for you, such as px or cntlm",
             )
         what = "refuses the user or the password" if self.login else "requires a user and a password"
-        return f"the proxy {self} {what}: HTTP 407", _FORM
+        return f"the proxy {self} {what}: HTTP 407", _FORMAT_HINT
 
 
 class Route:
@@ -161,9 +161,9 @@ class Route:
             proxy = Proxy.of(self.host, self.port, os.environ)
             if proxy is None:
                 return None
-            plain = proxy.tunnel(self.host, self.port, timeout_s)
+            raw_socket = proxy.tunnel(self.host, self.port, timeout_s)
             try:
-                link = secure(plain)
+                link = secure(raw_socket)
             except OSError as error:
                 if _is_tls_error(error):
                     raise
@@ -176,12 +176,12 @@ class Route:
             return link
 
         errors: dict[object, OSError] = {}
-        for way in (tunnelled, direct) if self.proxy else (direct, tunnelled):
+        for open_route in (tunnelled, direct) if self.proxy else (direct, tunnelled):
             try:
-                if (link := way()) is not None:
+                if (link := open_route()) is not None:
                     return link
             except OSError as error:
-                errors[way] = error
+                errors[open_route] = error
         is_direct = self._was_direct or tunnelled not in errors or _is_tls_error(errors[direct])
         raise errors[direct if is_direct else tunnelled]
 
@@ -197,7 +197,7 @@ def _is_tls_error(error: OSError) -> bool:
     return isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
 
 
-def _variable(name: str, environment: Mapping[str, str]) -> str:
+def _getenv(name: str, environment: Mapping[str, str]) -> str:
     """Read an environment variable. As in curl, the lower-case name takes precedence."""
     return (environment.get(name) or environment.get(name.upper()) or "").strip()
 
@@ -215,7 +215,7 @@ def _is_exempt(host: str, port: int, no_proxy: str) -> bool:
     return False
 
 
-def _address(host: str, port: int) -> str:
+def _format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 

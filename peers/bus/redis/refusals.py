@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 
 
-class Refusals:
+class RejectionCounter:
     """Counts rejections by reason. Thread-safe.
 
     Args:
@@ -18,25 +18,25 @@ class Refusals:
         self._log = log
         self._lock = threading.Lock()
         self._counts: Counter[str] = Counter()
-        self._said: set[tuple[int, str]] = set()
+        self._logged: set[tuple[int, str]] = set()
 
-    def note(self, sender: int, reason: str, what: str, how_many: int = 1) -> None:
+    def note(self, sender: int, reason: str, what: str, increment: int = 1) -> None:
         """Record the rejection of a value that claims to be from `sender`.
 
         Args:
             reason: the counter: `mac`, `replayed`, `malformed` for an invalid entry, or `oversized` for a round that is
                 larger than any state.
             what: a description for the log, such as "entry 7 of its outbox".
-            how_many: the increment; 0 for a value that is polled repeatedly.
+            increment: the increment; 0 for a value that is polled repeatedly.
         """
         with self._lock:
-            if how_many:
-                self._counts[reason] += how_many
-            is_new = (sender, reason) not in self._said
-            self._said.add((sender, reason))
+            if increment:
+                self._counts[reason] += increment
+            is_new = (sender, reason) not in self._logged
+            self._logged.add((sender, reason))
         if is_new:
-            counted = f", and counted as {reason!r}" if how_many else ""
-            self._log(f"worker {sender}: {what} {_WHY[reason]}; refused (logged once{counted})")
+            counted = f", and counted as {reason!r}" if increment else ""
+            self._log(f"worker {sender}: {what} {_REASON_TEXTS[reason]}; refused (logged once{counted})")
 
     def counts(self) -> dict[str, int]:
         """Return the number of rejections so far, by reason."""
@@ -44,7 +44,7 @@ class Refusals:
             return dict(self._counts)
 
 
-_WHY = {
+_REASON_TEXTS = {
     "mac": "fails the MAC check: it was altered in transit, or written by someone without the run key",
     "replayed": "is a replay of an earlier one",
     "malformed": "has an invalid stream ID",

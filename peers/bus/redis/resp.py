@@ -24,14 +24,14 @@ MAX_BULK_BYTES = 64 * 1024 * 1024
 MAX_REPLY_BYTES = 4 * MAX_BULK_BYTES
 MAX_ITEMS = 1 << 20
 # The minimum memory overhead of an array item, which counts towards the size of a reply.
-ITEM_BYTES = 64
+ITEM_OVERHEAD_BYTES = 64
 MAX_DEPTH = 8
 MAX_LINE_BYTES = 64 * 1024
 # Linux accepts at most 1024 buffers in one call (IOV_MAX).
-MAX_PIECES = 1000
-KEPT_BUFFERS = 8
-WHOLE_BYTES = 8 * 1024
-ROOM_BYTES = 1024 * 1024
+IOV_LIMIT = 1000
+MAX_POOLED_BUFFERS = 8
+MIN_WAITALL_BYTES = 8 * 1024
+SEND_BUFFER_BYTES = 1024 * 1024
 
 # An alias that the argument `socket` does not shadow.
 _Socket = socket.socket
@@ -47,15 +47,15 @@ class ProtocolError(ConnectionError):
 
 def command(*arguments: Buffer) -> bytes:
     """Encode a command with small arguments as one byte string."""
-    return b"*%d\r\n" % len(arguments) + bulks(*arguments)
+    return b"*%d\r\n" % len(arguments) + encode_bulks(*arguments)
 
 
-def bulks(*arguments: Buffer) -> bytes:
+def encode_bulks(*arguments: Buffer) -> bytes:
     """Encode arguments as bulk strings."""
     return b"".join([b"$%d\r\n%b\r\n" % (len(argument), bytes(argument)) for argument in arguments])
 
 
-class Replies:
+class ReplyParser:
     """Parses a stream of replies.
 
     Bulk strings are returned as memoryviews, which stay valid as long as a reference is held; arrays as lists, nil as
@@ -77,8 +77,8 @@ class Replies:
         self._buffers: list[bytearray] = []
         self._buffer = bytearray()
         self._view = memoryview(self._buffer)
-        # The bytes from `_at` to `_end` are received but not yet parsed.
-        self._at = self._end = 0
+        # The bytes from `_offset` to `_end` are received but not yet parsed.
+        self._offset = self._end = 0
         self._left_bytes = 0
 
     def read(self) -> Any:
@@ -87,65 +87,65 @@ class Replies:
         Raises:
             ProtocolError, ConnectionError, OSError: nothing more can be read from this connection.
         """
-        if self._at == self._end:
-            self._move(self._buffer_bytes)
+        if self._offset == self._end:
+            self._switch_buffer(self._buffer_bytes)
             self._fill(1)
         self._left_bytes = MAX_REPLY_BYTES
         with self._busy:
-            return self._value(MAX_DEPTH)
+            return self._read_value(MAX_DEPTH)
 
     def expect(self, text: bytes) -> bool:
         """Consume `text` if exactly that comes next, and return whether it did. Raises the same errors as `read`."""
         while True:
-            here = min(len(text), self._end - self._at)
-            if self._buffer[self._at : self._at + here] != text[:here]:
+            available = min(len(text), self._end - self._offset)
+            if self._buffer[self._offset : self._offset + available] != text[:available]:
                 return False
-            if here == len(text):
-                self._at += here
+            if available == len(text):
+                self._offset += available
                 return True
-            self._fill(here + 1)
+            self._fill(available + 1)
 
-    def _value(self, depth: int) -> Any:
-        line = self._line()
+    def _read_value(self, depth: int) -> Any:
+        line = self._read_line()
         kind = line[:1]
         rest = line[1:]
         if kind == b"$":
             size = self._length(rest, MAX_BULK_BYTES)
             if size < 0:
                 return None
-            return self._bulk(size)
+            return self._read_bulk(size)
         if kind == b"*":
             size = self._length(rest, MAX_ITEMS)
             if not depth:
                 raise ProtocolError(f"arrays are nested more than {MAX_DEPTH} levels deep")
-            return None if size < 0 else self._items(size, depth)
+            return None if size < 0 else self._read_array(size, depth)
         if kind == b":":
             return self._length(rest, 2**63)
         if kind == b"+":
-            self._count(len(rest))
+            self._charge_bytes(len(rest))
             return rest
         if kind == b"-":
-            self._count(len(rest))
+            self._charge_bytes(len(rest))
             return ReplyError(rest.decode(errors="replace"))
         raise ProtocolError(f"expected a RESP2 reply, got {printable(line, 32)}")
 
-    def _items(self, size: int, depth: int) -> list[Any]:
-        self._count(ITEM_BYTES * size)
-        return [self._value(depth - 1) for _ in range(size)]
+    def _read_array(self, size: int, depth: int) -> list[Any]:
+        self._charge_bytes(ITEM_OVERHEAD_BYTES * size)
+        return [self._read_value(depth - 1) for _ in range(size)]
 
-    def _count(self, size: int) -> None:
+    def _charge_bytes(self, size: int) -> None:
         """Charge `size` bytes to this reply. Raises ProtocolError if that exceeds its limit."""
         self._left_bytes -= size
         if self._left_bytes < 0:
             raise ProtocolError(f"a reply is larger than the limit of {MAX_REPLY_BYTES} bytes")
 
-    def _bulk(self, size: int) -> memoryview:
-        self._count(size)
-        if self._end - self._at < size + 2:
+    def _read_bulk(self, size: int) -> memoryview:
+        self._charge_bytes(size)
+        if self._end - self._offset < size + 2:
             self._fill(size + 2)
-        start = self._at
-        self._at = start + size + 2
-        if self._buffer[start + size : self._at] != b"\r\n":
+        start = self._offset
+        self._offset = start + size + 2
+        if self._buffer[start + size : self._offset] != b"\r\n":
             raise ProtocolError("a bulk string does not end at its announced length")
         return self._view[start : start + size]
 
@@ -158,53 +158,53 @@ class Replies:
             raise ProtocolError(f"expected a number from -1 to {limit}, got {value}")
         return value
 
-    def _line(self) -> bytes:
+    def _read_line(self) -> bytes:
         searched = 0
         while True:
-            found = self._buffer.find(b"\r\n", self._at + searched, self._end)
-            if found >= 0:
-                line = bytes(self._view[self._at : found])
-                self._at = found + 2
+            line_end = self._buffer.find(b"\r\n", self._offset + searched, self._end)
+            if line_end >= 0:
+                line = bytes(self._view[self._offset : line_end])
+                self._offset = line_end + 2
                 return line
             # The last byte may be the CR of a CRLF.
-            count = self._end - self._at
+            count = self._end - self._offset
             searched = max(0, count - 1)
             if searched > MAX_LINE_BYTES:
                 raise ProtocolError(f"a line is longer than the limit of {MAX_LINE_BYTES} bytes")
             if self._end == len(self._buffer):
                 # Grow by a whole buffer; growing byte by byte would copy quadratically.
-                self._move(count + self._buffer_bytes)
+                self._switch_buffer(count + self._buffer_bytes)
             self._fill(count + 1)
 
     def _fill(self, size: int) -> None:
         """Block until `size` unparsed bytes are buffered."""
-        while self._end - self._at < size:
-            if self._at + size > len(self._buffer):
-                self._move(size)
-            received = self._receive_into(self._view[self._end :], size - (self._end - self._at))
+        while self._end - self._offset < size:
+            if self._offset + size > len(self._buffer):
+                self._switch_buffer(size)
+            received = self._receive_into(self._view[self._end :], size - (self._end - self._offset))
             if not received:
                 raise ConnectionError("the server has closed the connection")
             self._end += received
 
-    def _move(self, size: int) -> None:
+    def _switch_buffer(self, size: int) -> None:
         """Switch to a buffer of at least `size` bytes that has no views, and copy the unparsed bytes into it."""
-        count = self._end - self._at
+        count = self._end - self._offset
         old = self._buffer
         self._view.release()
-        fresh = self._free(size, old if count else None)
-        fresh[:count] = old[self._at : self._end]
+        fresh = self._acquire_buffer(size, old if count else None)
+        fresh[:count] = old[self._offset : self._end]
         self._buffer = fresh
         self._view = memoryview(fresh)
-        self._at = 0
+        self._offset = 0
         self._end = count
 
-    def _free(self, size: int, but: bytearray | None) -> bytearray:
+    def _acquire_buffer(self, size: int, exclude: bytearray | None) -> bytearray:
         for buffer in self._buffers:
-            if buffer is not but and len(buffer) >= size and _has_no_views(buffer):
+            if buffer is not exclude and len(buffer) >= size and _has_no_views(buffer):
                 return buffer
         buffer = bytearray(max(size, self._buffer_bytes))
         self._buffers.append(buffer)
-        del self._buffers[:-KEPT_BUFFERS]
+        del self._buffers[:-MAX_POOLED_BUFFERS]
         return buffer
 
 
@@ -228,10 +228,10 @@ def _use_kernel_timeout(connected: socket.socket) -> None:
         connected.settimeout(None)
 
 
-def _make_room(connected: socket.socket) -> None:
+def _enlarge_send_buffer(connected: socket.socket) -> None:
     """Enlarge the send buffer of a Unix socket. By default it holds less than one entry, so the sender would block."""
     if connected.family == socket.AF_UNIX:
-        connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, ROOM_BYTES)
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
 
 
 class Connection:
@@ -239,7 +239,7 @@ class Connection:
 
     Args:
         socket: connected, authenticated and with a timeout. Closed by `close`.
-        buffer_bytes, busy: as in `Replies`.
+        buffer_bytes, busy: as in `ReplyParser`.
     """
 
     def __init__(self, socket: socket.socket, buffer_bytes: int, busy: BusyTimer | None = None):
@@ -248,20 +248,20 @@ class Connection:
         if self._is_plain:
             self._timeout_ms = int(1000 * (socket.gettimeout() or 1))
             _use_kernel_timeout(socket)
-            _make_room(socket)
+            _enlarge_send_buffer(socket)
             self._poll = select.poll()
             self._poll.register(socket, select.POLLIN)
-        self._replies = Replies(self._receive_into, buffer_bytes, busy)
+        self._replies = ReplyParser(self._receive_into, buffer_bytes, busy)
         self.read, self.expect = self._replies.read, self._replies.expect
 
     def _receive_into(self, view: memoryview, needed: int) -> int:
         try:
-            if not self._is_plain or needed < WHOLE_BYTES:
+            if not self._is_plain or needed < MIN_WAITALL_BYTES:
                 return self._socket.recv_into(view)
             received = self._receive_now(view)
             if received < needed:
                 left = needed - received
-                self._await(left)
+                self._wait_for_bytes(left)
                 received += self._socket.recv_into(view[received:], left, socket.MSG_WAITALL)
             return received
         except BlockingIOError:
@@ -274,7 +274,7 @@ class Connection:
         except BlockingIOError:
             return 0
 
-    def _await(self, size: int) -> None:
+    def _wait_for_bytes(self, size: int) -> None:
         """Sleep until `size` bytes have arrived or the timeout expires.
 
         On a slow link every packet would otherwise wake this thread, and take the CPU and the GIL from the training
@@ -301,7 +301,7 @@ class Connection:
         first = 0
         while first < len(views):
             try:
-                sent = self._socket.sendmsg(views[first : first + MAX_PIECES])
+                sent = self._socket.sendmsg(views[first : first + IOV_LIMIT])
             except BlockingIOError:
                 raise TimeoutError("sending timed out") from None
             except (NotImplementedError, AttributeError):

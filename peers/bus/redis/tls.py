@@ -25,13 +25,15 @@ from peers.errors import SetupError
 
 # Smaller buffers are concatenated before sending, because TLS makes one record per send.
 SMALL_BYTES = 8 * 1024
-_FILES = {"ssl_ca_certs": "ca", "ssl_ca_path": "ca_folder", "ssl_certfile": "certificate", "ssl_keyfile": "key"}
-_YES = dict.fromkeys(("true", "yes", "1"), True)
+_FILE_OPTIONS = {"ssl_ca_certs": "ca", "ssl_ca_path": "ca_folder", "ssl_certfile": "certificate", "ssl_keyfile": "key"}
+_TRUE_VALUES = dict.fromkeys(("true", "yes", "1"), True)
 # For a client "optional" means "required".
-_REQUIRED = {f"{cert}{word}": word != "none" for cert in ("", "cert_") for word in ("required", "optional", "none")}
-_SWITCHES = {
-    "ssl_cert_reqs": ("verifies", _REQUIRED),
-    "ssl_check_hostname": ("checks_host", _YES | dict.fromkeys(("false", "no", "0"), False)),
+_CERT_REQS_VALUES = {
+    f"{cert}{word}": word != "none" for cert in ("", "cert_") for word in ("required", "optional", "none")
+}
+_BOOL_OPTIONS = {
+    "ssl_cert_reqs": ("verifies", _CERT_REQS_VALUES),
+    "ssl_check_hostname": ("checks_host", _TRUE_VALUES | dict.fromkeys(("false", "no", "0"), False)),
 }
 
 
@@ -55,15 +57,15 @@ class Tls(NamedTuple):
         """Parse the TLS options of a URL. Raises SetupError for an unknown option or value."""
         settings: dict[str, Any] = {}
         for name, value in url.tls_options.items():
-            if name in _FILES:
-                settings[_FILES[name]] = os.path.expanduser(value)
-            elif name in _SWITCHES:
-                attribute, values = _SWITCHES[name]
+            if name in _FILE_OPTIONS:
+                settings[_FILE_OPTIONS[name]] = os.path.expanduser(value)
+            elif name in _BOOL_OPTIONS:
+                attribute, values = _BOOL_OPTIONS[name]
                 if value.lower() not in values:
                     raise SetupError(f"the URL of {url}: {name} must be one of {', '.join(values)}")
                 settings[attribute] = values[value.lower()]
-            elif name != "ssl" or value.lower() not in _YES:
-                known = ", ".join(["ssl=true", *_SWITCHES, *_FILES])
+            elif name != "ssl" or value.lower() not in _TRUE_VALUES:
+                known = ", ".join(["ssl=true", *_BOOL_OPTIONS, *_FILE_OPTIONS])
                 raise SetupError(f"the URL of {url}: the option {name} is not supported; supported options: {known}")
         if "key" in settings and "certificate" not in settings:
             raise SetupError(f"the URL of {url}: ssl_keyfile needs ssl_certfile, the certificate of that key")
@@ -122,8 +124,8 @@ class Access:
         login = {} if self.password is None else {"username": self.user, "password": self.password}
         if not url.startswith("rediss:"):
             return login
-        kind = RelayConnection if self.is_for_relay else TlsConnection
-        return {**login, "connection_class": kind, "context": self.tls(url).context()}
+        connection_class = RelayConnection if self.is_for_relay else TlsConnection
+        return {**login, "connection_class": connection_class, "context": self.tls(url).context()}
 
     def tls(self, url: str) -> Tls:
         """Combine this object's CA and certificate files with the TLS options of a URL.
@@ -158,17 +160,17 @@ class TlsConnection(redis.Connection):
         return self._secure(self._connect_directly())
 
     def _connect_directly(self) -> socket.socket:
-        plain: socket.socket = super()._connect()  # type: ignore[no-untyped-call]
-        return plain
+        raw_socket: socket.socket = super()._connect()  # type: ignore[no-untyped-call]
+        return raw_socket
 
-    def _secure(self, plain: socket.socket) -> ssl.SSLSocket:
+    def _secure(self, raw_socket: socket.socket) -> ssl.SSLSocket:
         try:
-            return self._context.wrap_socket(plain, server_hostname=self.host)
+            return self._context.wrap_socket(raw_socket, server_hostname=self.host)
         except TimeoutError:
-            plain.close()
+            raw_socket.close()
             raise OSError("it does not answer in TLS") from None
         except OSError:
-            plain.close()
+            raw_socket.close()
             raise
 
 

@@ -77,24 +77,24 @@ class RedisUrl:
             parts = urlsplit(url)
             port = parts.port or PORT
         except ValueError:
-            raise no_url(url) from None
+            raise invalid_url_error(url) from None
         options = dict(parse_qsl(parts.query))
         has_login = "@" in parts.netloc
         if parts.scheme == "unix":
-            place = DatabaseAddress(unquote(parts.path), 0, _number(options.get("db", "")))
-            return RedisUrl(place, is_tls=False, has_login=has_login, far=url, near=url, tls_options={}, bare=url)
-        place = DatabaseAddress(parts.hostname or "localhost", port, _number(parts.path.strip("/")))
+            address = DatabaseAddress(unquote(parts.path), 0, _parse_database(options.get("db", "")))
+            return RedisUrl(address, is_tls=False, has_login=has_login, far=url, near=url, tls_options={}, bare=url)
+        address = DatabaseAddress(parts.hostname or "localhost", port, _parse_database(parts.path.strip("/")))
         is_tls = parts.scheme == "rediss"
         tls_options = {name: options.pop(name) for name in list(options) if is_tls and name.startswith("ssl")}
         far = near = url
         bare = _with_options(parts, options) if tls_options else url
         if socket := options.pop("socket", ""):
             far = _with_options(parts, options | tls_options)
-            near = _by_socket(parts, socket, options)
-        return RedisUrl(place, is_tls, has_login, far, near, tls_options, bare)
+            near = _unix_socket_url(parts, socket, options)
+        return RedisUrl(address, is_tls, has_login, far, near, tls_options, bare)
 
 
-def no_url(url: str) -> UnreachableError:
+def invalid_url_error(url: str) -> UnreachableError:
     """Build the error for an invalid URL, omitting any part that could be a password."""
     scheme, _, rest = url.partition("://")
     shown = f"{scheme}://{rest.rpartition('@')[2]}"
@@ -107,7 +107,7 @@ def _with_options(parts: SplitResult, options: dict[str, str]) -> str:
     return urlunsplit(parts._replace(query=urlencode(options)))
 
 
-def _by_socket(parts: SplitResult, socket: str, options: dict[str, str]) -> str:
+def _unix_socket_url(parts: SplitResult, socket: str, options: dict[str, str]) -> str:
     """Return the URL of the same database through a Unix socket."""
     database = parts.path.strip("/")
     if database:
@@ -116,5 +116,5 @@ def _by_socket(parts: SplitResult, socket: str, options: dict[str, str]) -> str:
     return f"unix://{login}{at}{quote(socket)}" + ("?" + urlencode(options) if options else "")
 
 
-def _number(database: str) -> int:
+def _parse_database(database: str) -> int:
     return int(database) if database.isdecimal() else 0

@@ -15,21 +15,21 @@ import redis
 
 from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
-from peers.bus.redis.board import in_round, stamp
-from peers.bus.redis.client import number_of, open_link
-from peers.bus.redis.keys import KEEP_S, Keys
+from peers.bus.redis.board import number_entries, pack_entry_number
+from peers.bus.redis.client import open_link, parse_sequence
+from peers.bus.redis.keys import KEY_TTL_S, Keys
 from peers.bus.redis.own_node import OwnNode
-from peers.bus.redis.resp import Connection, ReplyError, bulks
+from peers.bus.redis.resp import Connection, ReplyError, encode_bulks
 from peers.errors import LeaseExpiredError
 from peers.types import Buffer
 
 # How many bytes to buffer for one system call while more entries are being produced.
 SEND_BYTES = 1024 * 1024
 # The prefix of the error when Redis rejects a whole transaction.
-ABORTED = "EXECABORT Transaction discarded because of: "
+EXECABORT_PREFIX = "EXECABORT Transaction discarded because of: "
 
 # The stream ID, the number that the cipher authenticates, header, payload, and the stream's MAXLEN.
-Stamped = tuple[bytes, int, bytes, Buffer, int]
+NumberedEntry = tuple[bytes, int, bytes, Buffer, int]
 
 
 class Writer:
@@ -55,19 +55,19 @@ class Writer:
         self._incarnation = incarnation
         self._authenticator = authenticator
         # The connection for vectors, opened at the first append.
-        self._appender: Connection | None = None
-        self._max_entries = self._least_entries = 1024
+        self._link: Connection | None = None
+        self._max_entries = self._min_entries = 1024
         # By stream: the number of the latest entry written, and of the latest that Redis has acknowledged.
         self._sequences: dict[str, int] = {}
         self._kept: dict[str, int] = {}
         # By board: the entry count of each retained round, and the latest round.
-        self._counts: dict[str, dict[int, int]] = {}
+        self._round_entry_counts: dict[str, dict[int, int]] = {}
         self._posted: dict[str, int] = {}
         # By key: the TTL in seconds, for keys that must outlive the default.
-        self._lifetimes: dict[str, int] = {}
-        self._counting = threading.Lock()
+        self._custom_ttls_s: dict[str, int] = {}
+        self._bytes_lock = threading.Lock()
         # Numbers must reach Redis in order, whichever thread publishes.
-        self._appending = threading.Lock()
+        self._append_lock = threading.Lock()
         node.make_room = self.make_room
 
     @property
@@ -78,20 +78,20 @@ class Writer:
     def configure(self, max_entries: int, least_entries: int) -> None:
         """Set how many entries a stream retains normally, and when Redis is full."""
         self._max_entries = max_entries
-        self._least_entries = least_entries
+        self._min_entries = least_entries
 
-    def lifetimes(self) -> dict[str, int]:
+    def key_ttls_s(self) -> dict[str, int]:
         """Return the TTL in seconds of every key written so far."""
         names = self._keys.incarnation(self._worker), self._keys.state(self._worker, self._incarnation)
-        every = dict.fromkeys([*names, *self._sequences.copy(), *self._posted.copy()], KEEP_S)
-        return every | self._lifetimes
+        default_ttls_s = dict.fromkeys([*names, *self._sequences.copy(), *self._posted.copy()], KEY_TTL_S)
+        return default_ttls_s | self._custom_ttls_s
 
     def keep(self, board: str, seconds: float) -> None:
         names = self._keys.board(self._worker, self._incarnation, board), self._keys.incarnation(self._worker)
-        self._lifetimes = self._lifetimes | dict.fromkeys(names, max(KEEP_S, int(seconds)))
+        self._custom_ttls_s = self._custom_ttls_s | dict.fromkeys(names, max(KEY_TTL_S, int(seconds)))
         pipeline = self._node.client.pipeline(transaction=False)
         for name in names:
-            pipeline.expire(name, self._lifetimes[name])
+            pipeline.expire(name, self._custom_ttls_s[name])
         self._node.with_retries(pipeline.execute, "keep a board")
 
     def mark_finished(self, note: bytes, seconds: float) -> None:
@@ -101,12 +101,12 @@ class Writer:
             self._node.with_retries(lambda: client.delete(key), "delete its finish mark")
             return
         # The next incarnation expires the listed boards, so omit the boards that `keep` has retained.
-        listed = " ".join((self._incarnation, *(self._posted.keys() - self._lifetimes.keys())))
+        incarnation_value = " ".join((self._incarnation, *(self._posted.keys() - self._custom_ttls_s.keys())))
         value = bytes(self._authenticator.encrypt_field(key, "", note))
 
         def write() -> None:
-            client.set(self._keys.incarnation(self._worker), listed, ex=KEEP_S)
-            client.set(key, value, ex=max(KEEP_S, int(seconds)))
+            client.set(self._keys.incarnation(self._worker), incarnation_value, ex=KEY_TTL_S)
+            client.set(key, value, ex=max(KEY_TTL_S, int(seconds)))
 
         self._node.with_retries(write, "write its finish mark")
 
@@ -123,23 +123,23 @@ class Writer:
 
     def post(self, round: int, entries: Iterable[tuple[bytes, Buffer]], kept: int, board: str = "") -> None:
         key = self._keys.board(self._worker, self._incarnation, board)
-        with self._appending:
+        with self._append_lock:
             newest = self._posted.get(key)
             if newest is None:
                 # Register the board before writing to it, so that the next incarnation can find it.
                 name = self._keys.incarnation(self._worker)
                 value = self.incarnation_value(key)
-                self._node.with_retries(lambda: self._node.client.set(name, value, ex=KEEP_S), "publish")
+                self._node.with_retries(lambda: self._node.client.set(name, value, ex=KEY_TTL_S), "publish")
             if newest is None or round > newest:
-                counts = self._counts.setdefault(key, {})
+                counts = self._round_entry_counts.setdefault(key, {})
                 self._append(key, _round_entries(round, entries, kept, counts), is_new=newest is None, is_round=True)
                 self._posted[key] = self._kept[key] = round
 
     def clear(self, board: str = "") -> None:
         key = self._keys.board(self._worker, self._incarnation, board)
-        with self._appending:
+        with self._append_lock:
             # A board whose only post failed may still hold some entries.
-            if self._counts.pop(key, None) is not None:
+            if self._round_entry_counts.pop(key, None) is not None:
                 self._posted.pop(key, None)
                 self._kept.pop(key, None)
                 self._node.with_retries(lambda: self._node.client.delete(key), "delete a board")
@@ -147,17 +147,17 @@ class Writer:
     def _append_next(self, key: str, entries: Iterable[tuple[bytes, Buffer]]) -> None:
         """Append entries with the next numbers of a stream."""
 
-        def stamped() -> Iterator[Stamped]:
+        def stamped() -> Iterator[NumberedEntry]:
             for header, payload in entries:
                 number = self._sequences[key] = self._sequences[key] + 1
                 yield b"%d-0" % number, number, header, payload, self._max_entries
 
-        with self._appending:
+        with self._append_lock:
             is_new = self._sequences.setdefault(key, 0) == 0
             self._append(key, stamped(), is_new)
             self._kept[key] = self._sequences[key]
 
-    def _append(self, key: str, entries: Iterable[Stamped], is_new: bool, is_round: bool = False) -> None:
+    def _append(self, key: str, entries: Iterable[NumberedEntry], is_new: bool, is_round: bool = False) -> None:
         """Send pipelined XADDs with explicit IDs. Redis rejects an ID that the stream already has.
 
         Args:
@@ -167,21 +167,23 @@ class Writer:
         cipher = self._authenticator.cipher(key)
         batch = CommandBatch()
         try:
-            for item_id, number, header, payload, kept in entries:
-                with self._counting:
+            for item_id, number, header, payload, max_length in entries:
+                with self._bytes_lock:
                     self.sent_bytes += len(header) + len(payload)
-                count = None
+                nonce_counter = None
                 if cipher is not None:
-                    header, payload, count = cipher.entry(number, header, payload)
-                batch.add_entry(xadd(name, kept, cipher is not None), item_id, header, payload, count)
+                    header, payload, nonce_counter = cipher.entry(number, header, payload)
+                batch.add_entry(
+                    encode_xadd(name, max_length, cipher is not None), item_id, header, payload, nonce_counter
+                )
                 if batch.waiting_bytes >= SEND_BYTES:
                     self._node.with_retries(
                         lambda: self._deliver(key, batch, is_last=False), "publish", is_answered=False
                     )
             if is_new:
-                batch.add(b"*3\r\n" + bulks(b"EXPIRE", name, b"%d" % KEEP_S), b":1\r\n")
+                batch.add(b"*3\r\n" + encode_bulks(b"EXPIRE", name, b"%d" % KEY_TTL_S), b":1\r\n")
             if is_round and not batch.sent:
-                batch.unite()
+                batch.wrap_in_transaction()
             self._node.with_retries(lambda: self._deliver(key, batch, is_last=True), "publish")
         except BaseException:
             # Replies may still be pending.
@@ -190,27 +192,27 @@ class Writer:
 
     def _deliver(self, key: str, batch: CommandBatch, is_last: bool) -> None:
         """Send the unsent entries, and after the last one wait for the replies. Raises LeaseExpiredError."""
-        answers: list[Any] = []
+        replies: list[Any] = []
         with self.busy:
             try:
-                if self._appender is None:
+                if self._link is None:
                     batch.sent = 0
-                    self._check_kept(key)
-                    self._appender = open_link(self._node.client, 64 * 1024)
-                self._appender.send(batch.pieces[batch.sent :])
+                    self._check_retained(key)
+                    self._link = open_link(self._node.client, 64 * 1024)
+                self._link.send(batch.pieces[batch.sent :])
                 batch.sent = len(batch.pieces)
                 batch.waiting_bytes = 0
                 # Parse the replies individually only if they differ from the expected bytes.
-                if is_last and not self._appender.expect(b"".join(batch.answers)):
-                    answers = batch.results([self._appender.read() for _ in batch.answers])
+                if is_last and not self._link.expect(b"".join(batch.answers)):
+                    replies = batch.results([self._link.read() for _ in batch.answers])
             except OSError as error:
                 self.hang_up()
                 raise redis.ConnectionError(f"{type(error).__name__}: {error}") from None
         refused = None
-        for answer in answers:
-            if isinstance(answer, ReplyError) and "equal or smaller" not in str(answer):
-                refused = refused or str(answer)
-            elif refused and not isinstance(answer, ReplyError | int):
+        for reply in replies:
+            if isinstance(reply, ReplyError) and "equal or smaller" not in str(reply):
+                refused = refused or str(reply)
+            elif refused and not isinstance(reply, ReplyError | int):
                 # Redis rejected an earlier entry, and can never accept it now that it has a later ID.
                 raise LeaseExpiredError(
                     f"the Redis of worker {self._worker} accepted an entry after refusing an earlier one ({refused})"
@@ -226,25 +228,25 @@ class Writer:
 
     def hang_up(self) -> None:
         """Close the connection for vectors; the next append opens another."""
-        if self._appender is not None:
-            self._appender.close()
-            self._appender = None
+        if self._link is not None:
+            self._link.close()
+            self._link = None
 
-    def check_all_kept(self) -> None:
-        """Check that Redis still has the entries of every stream and board; see `_check_kept`."""
+    def check_all_retained(self) -> None:
+        """Check that Redis still has the entries of every stream and board; see `_check_retained`."""
         for key in self._kept.copy():
-            self._check_kept(key)
+            self._check_retained(key)
 
-    def _check_kept(self, key: str) -> None:
+    def _check_retained(self, key: str) -> None:
         """Check after an outage that Redis still has the published entries; a peer would wait forever for lost ones.
 
         Raises:
             LeaseExpiredError: Redis has lost them, so this worker must join again with a peer's state.
         """
-        kept = self._kept.get(key, 0)
-        newest = self._node.client.xrevrange(key, count=1) if kept else []
+        acknowledged = self._kept.get(key, 0)
+        newest = self._node.client.xrevrange(key, count=1) if acknowledged else []
         # The board may have been cleared meanwhile.
-        if key in self._kept and kept and (not newest or number_of(newest[0][0]) < kept):
+        if key in self._kept and acknowledged and (not newest or parse_sequence(newest[0][0]) < acknowledged):
             self.check_writable()
             raise LeaseExpiredError(
                 f"the Redis of worker {self._worker} has lost entries that this worker had published"
@@ -252,15 +254,15 @@ class Writer:
 
     def check_writable(self) -> None:
         """Raise the server's error if it is read-only: a replica may merely lag behind its primary."""
-        self._node.client.expire(self._keys.incarnation(self._worker), KEEP_S)
+        self._node.client.expire(self._keys.incarnation(self._worker), KEY_TTL_S)
 
     def make_room(self) -> None:
         """Free memory in a full Redis: keep only the entries that peers may still need, and none for replay."""
-        if self._max_entries == self._least_entries:
+        if self._max_entries == self._min_entries:
             return
-        least = self._least_entries
-        trimmed = sum(self._node.client.xtrim(name, least, approximate=False) for name in self._sequences.copy())
-        self._max_entries = least
+        min_entries = self._min_entries
+        trimmed = sum(self._node.client.xtrim(name, min_entries, approximate=False) for name in self._sequences.copy())
+        self._max_entries = min_entries
         self._node.log(f"own Redis is full: discarded {trimmed} older entries that were kept for restarted workers")
 
     def put_state(self, fields: Mapping[str, Buffer]) -> None:
@@ -270,11 +272,11 @@ class Writer:
             pipeline = self._node.client.pipeline(transaction=False)
             for name, value in fields.items():
                 pipeline.hset(key, name, self._authenticator.encrypt_field(key, name, value))
-            pipeline.expire(key, KEEP_S)
+            pipeline.expire(key, KEY_TTL_S)
             pipeline.execute()
 
         self._node.with_retries(put, "store its state")
-        with self._counting:
+        with self._bytes_lock:
             self.sent_bytes += sum(map(len, fields.values()))
 
     def delete_state(self, names: Sequence[str]) -> None:
@@ -284,30 +286,30 @@ class Writer:
 
 
 def _round_entries(
-    round: int, entries: Iterable[tuple[bytes, Buffer]], kept: int, counts: dict[int, int]
-) -> Iterator[Stamped]:
-    """Yield the entries of a board's round, each with the MAXLEN that retains the last `kept` rounds.
+    round: int, entries: Iterable[tuple[bytes, Buffer]], kept_rounds: int, counts: dict[int, int]
+) -> Iterator[NumberedEntry]:
+    """Yield the entries of a board's round, each with the MAXLEN that retains the last `kept_rounds` rounds.
 
     Args:
-        kept: this round and the `kept` - 1 round numbers before it are retained.
+        kept_rounds: this round and the `kept_rounds` - 1 round numbers before it are retained.
         counts: the board's entry count for each round, updated in place. MINID would make this unnecessary, but needs
             Redis 6.2.
     """
-    for old in [number for number in counts if number <= round - kept]:
+    for old in [number for number in counts if number <= round - kept_rounds]:
         del counts[old]
     counts[round] = 0
-    for number, header, payload in in_round(round, entries):
+    for number, header, payload in number_entries(round, entries):
         counts[round] += 1
-        yield b"%d-%d" % (round, number), stamp(round, number), header, payload, sum(counts.values())
+        yield b"%d-%d" % (round, number), pack_entry_number(round, number), header, payload, sum(counts.values())
 
 
-def xadd(name: bytes, kept: int, is_encrypted: bool) -> bytes:
+def encode_xadd(name: bytes, kept: int, is_encrypted: bool) -> bytes:
     """Encode the start of an XADD command, up to the ID.
 
     Args:
         kept: how many entries stay in the stream, this one included.
     """
-    return b"*%d\r\n" % (11 if is_encrypted else 9) + bulks(b"XADD", name, b"MAXLEN", b"%d" % kept)
+    return b"*%d\r\n" % (11 if is_encrypted else 9) + encode_bulks(b"XADD", name, b"MAXLEN", b"%d" % kept)
 
 
 class CommandBatch:
@@ -323,23 +325,23 @@ class CommandBatch:
         self.sent = self.waiting_bytes = 0
         self._is_transaction = False
 
-    def add_entry(self, begin: bytes, item_id: bytes, header: bytes, payload: Buffer, count: bytes | None) -> None:
+    def add_entry(self, prefix: bytes, item_id: bytes, header: bytes, payload: Buffer, count: bytes | None) -> None:
         """Add an entry of a stream.
 
         Args:
-            begin: the result of `xadd`.
+            prefix: the result of `encode_xadd`.
         """
-        id_text = bulks(item_id)
-        with_count = b"" if count is None else bulks(b"s", count)
+        id_text = encode_bulks(item_id)
+        with_count = b"" if count is None else encode_bulks(b"s", count)
         head = b"%b%b$1\r\nh\r\n$%d\r\n%b\r\n%b$1\r\nd\r\n$%d\r\n"
-        self.add(head % (begin, id_text, len(header), header, with_count, len(payload)), id_text, payload, b"\r\n")
+        self.add(head % (prefix, id_text, len(header), header, with_count, len(payload)), id_text, payload, b"\r\n")
 
     def add(self, head: bytes, answer: bytes, *rest: Buffer) -> None:
         self.pieces += (head, *rest)
         self.answers.append(answer)
         self.waiting_bytes += len(head) + sum(map(len, rest))
 
-    def unite(self) -> None:
+    def wrap_in_transaction(self) -> None:
         """Wrap all commands in one transaction, so that a blocked reader gets all entries in one reply."""
         count = len(self.answers)
         self.pieces = [b"*1\r\n$5\r\nMULTI\r\n", *self.pieces, b"*1\r\n$4\r\nEXEC\r\n"]
@@ -353,5 +355,5 @@ class CommandBatch:
             return answers
         if isinstance(last, list):
             return last
-        reason = ReplyError(str(last).removeprefix(ABORTED))
-        return [next((answer for answer in earlier if isinstance(answer, ReplyError)), reason)]
+        reason = ReplyError(str(last).removeprefix(EXECABORT_PREFIX))
+        return [next((reply for reply in earlier if isinstance(reply, ReplyError)), reason)]

@@ -162,7 +162,7 @@ def quick_classifier(monkeypatch):
         torch.manual_seed(0)
         return classifier.Classifier(source.sample_shape, len(source.classes)).eval()
 
-    monkeypatch.setattr(classifier, "obtain", untrained)
+    monkeypatch.setattr(classifier, "load_or_train", untrained)
 
 
 @pytest.mark.parametrize("ending", ["onnx", "pt", "safetensors"])

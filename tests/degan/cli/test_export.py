@@ -50,7 +50,9 @@ def test_a_network_that_torchscript_cannot_hold_goes_to_onnx(monkeypatch, capsys
 def test_a_file_with_other_answers_does_not_replace_the_old_one(monkeypatch, capsys, tmp_path):
     out = tmp_path / "generator.safetensors"
     out.write_text("old")
-    monkeypatch.setattr(formats, "_tensors", lambda network, inputs, file, _: file.write_text("new") * torch.ones(1))
+    monkeypatch.setattr(
+        formats, "_write_safetensors", lambda network, inputs, file, _: file.write_text("new") * torch.ones(1)
+    )
     assert "would differ from the network's outputs" in refused(capsys, out)
     assert out.read_text() == "old" and list(tmp_path.iterdir()) == [out]
 
@@ -71,7 +73,7 @@ def test_onnx_refuses_a_network_that_replaces_its_parameters(tmp_path):
             return super().forward(latents)
 
     with pytest.raises(UsageError, match="replaces its parameters in forward; use a file that ends with .pt"):
-        formats._onnx(Network(2, 2), {"latents": torch.ones(3, 2)}, tmp_path / "x.onnx", {})
+        formats._write_onnx(Network(2, 2), {"latents": torch.ones(3, 2)}, tmp_path / "x.onnx", {})
 
 
 def test_layers_that_share_a_tensor_are_exported(tmp_path):
@@ -79,7 +81,7 @@ def test_layers_that_share_a_tensor_are_exported(tmp_path):
     network[1].weight = network[0].weight
     latents = torch.ones(3, 2)
     assert torch.equal(
-        formats._tensors(network, {"latents": latents}, tmp_path / "x.safetensors", {}), network(latents)
+        formats._write_safetensors(network, {"latents": latents}, tmp_path / "x.safetensors", {}), network(latents)
     )
 
 
@@ -121,13 +123,13 @@ def test_an_export_names_its_classes_and_its_input(named, tmp_path, ending):
 
 def test_a_checkpoint_names_its_classes_without_its_run(named, tmp_path):
     shutil.copy(named / "w0/checkpoints/000001/model.safetensors", tmp_path)
-    assert named_classes.of_weights(tmp_path / "model.safetensors") == ("ödem", "ill")
+    assert named_classes.from_weights(tmp_path / "model.safetensors") == ("ödem", "ill")
     assert Saved.load(named, None).class_names == ("ödem", "ill")
 
 
 def test_a_stored_run_has_the_names_of_its_records(tmp_path):
     (tmp_path / "w0").mkdir()
     (tmp_path / "w0/data.json").write_text('{"classes": ["b", "a"]}')
-    assert named_classes.of_checkpoint({"classes": 2, "sample_shape": [2]}, tmp_path / "w0") == ("b", "a")
-    assert named_classes.of_checkpoint({"classes": 2, "sample_shape": []}, tmp_path / "w0") == ()
+    assert named_classes.from_checkpoint({"classes": 2, "sample_shape": [2]}, tmp_path / "w0") == ("b", "a")
+    assert named_classes.from_checkpoint({"classes": 2, "sample_shape": []}, tmp_path / "w0") == ()
     assert Saved.load(FOLDERS / "local", None).class_names == ()

@@ -9,7 +9,7 @@ import degan.settings
 from degan import user_code
 from degan.data import load, prepare
 from degan.errors import DataError, SettingsError, UsageError
-from degan.runtime.connect import agreement
+from degan.runtime.connect import agreed_values
 from degan.worker.setup import Setup
 from tests.support.pictures import everything, found_in, make, save, save_dicom
 
@@ -32,7 +32,7 @@ def settings(root, mode="local", **data):
 
 def agreed_at(root, **data):
     setup = Setup.build(settings(root, **data), 0)
-    return agreement(setup.settings, setup.learner, setup.facts)
+    return agreed_values(setup.settings, setup.learner, setup.facts)
 
 
 def site(root, values, *classes, suffix="png"):

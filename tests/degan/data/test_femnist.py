@@ -70,9 +70,9 @@ def test_the_parts_have_the_same_writers_or_others(tmp_path):
 
 def test_files_are_read_once_until_they_change(tmp_path, monkeypatch):
     make(tmp_path / "leaf")
-    first, read, samples = load(data(tmp_path / "leaf"), 28, "train"), [], femnist._samples
+    first, read, samples = load(data(tmp_path / "leaf"), 28, "train"), [], femnist._read_writers
     monkeypatch.setattr(
-        femnist, "_samples", lambda path: read.append(f"{path.parent.name}/{path.name}") or samples(path)
+        femnist, "_read_writers", lambda path: read.append(f"{path.parent.name}/{path.name}") or samples(path)
     )
     again = load(data(tmp_path / "leaf"), 28, "train")
     assert again.digest() == first.digest() and np.array_equal(again.people, first.people) and read == []

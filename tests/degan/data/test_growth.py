@@ -16,7 +16,7 @@ from degan import user_code
 from degan.data import load
 from degan.errors import UsageError
 from degan.storage.artifacts.learner_state import model_tensors
-from degan.storage.artifacts.rebuilding import settings_of
+from degan.storage.artifacts.rebuilding import load_settings
 from degan.worker import prepare
 from degan.worker.__main__ import main
 from degan.worker.setup import Setup
@@ -55,7 +55,7 @@ class Site:
         return code, self._capsys.readouterr().err
 
     def parts(self):
-        return [set(labels_of(settings_of(self.run).data, part)) for part in ("train", "test")]
+        return [set(labels_of(load_settings(self.run).data, part)) for part in ("train", "test")]
 
 
 @pytest.fixture
@@ -138,7 +138,7 @@ def test_a_custom_dataset_grows(site):
         user_code.give({"dataset": lambda root: [(noise(number), number % 2) for number in range(count)]})
         code, log = site.train(steps, data={"name": "own"})
         assert code == 0, log
-        return {image.tobytes() for image in everything(load(settings_of(site.run).data, 4, "test"))}
+        return {image.tobytes() for image in everything(load(load_settings(site.run).data, 4, "test"))}
 
     before = tested(30, 2)
     assert len(before) == 3 and before < tested(90, 4) == tested(90, 6)

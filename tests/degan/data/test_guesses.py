@@ -135,7 +135,7 @@ def test_proposed_patterns_match_exactly_the_given_files():
     for _ in range(30):
         paths = sorted({"/".join(random.choice(words, random.integers(1, 4))) + ".png" for _ in range(60)})
         chosen = [path for path in paths if random.random() < 0.5]
-        found = patterns.describe(chosen, [path for path in paths if path not in chosen])
+        found = patterns.infer_patterns(chosen, [path for path in paths if path not in chosen])
         assert [path for path in paths if any(patterns.matches(one, path) for one in found)] == chosen
 
 

@@ -18,7 +18,7 @@ from degan.data import load, prepare, sources
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
 from degan.errors import DataError
-from degan.metrics.evaluators import evaluator_of
+from degan.metrics.evaluators import create_evaluator
 from degan.settings.schema.data import Data
 from degan.settings.schema.models import MlpClassifier
 from degan.storage.artifacts.checkpoints import check_same_data
@@ -139,13 +139,15 @@ def test_own_data_may_differ_in_pictures_and_not_in_kind(tmp_path):
 @pytest.mark.parametrize("learner", ["pair", "classifier"])
 def test_a_folder_that_changes_during_the_run_stops_it_at_the_evaluation(tmp_path, monkeypatch, learner):
     """Another picture may move one from the training part to the part that is held out."""
-    monkeypatch.setattr("degan.metrics.classifier.obtain", lambda train: pytest.fail("is trained on changed data"))
+    monkeypatch.setattr(
+        "degan.metrics.classifier.load_or_train", lambda train: pytest.fail("is trained on changed data")
+    )
     root = make(tmp_path / "data", *NAMES)
     chosen = settings(root)
     if learner == "classifier":
         chosen = msgspec.structs.replace(chosen, classifier=MlpClassifier(image_size=4), model=None)
     source, found = load(chosen.data, 4, "train"), prepare(chosen.data)
-    evaluator = evaluator_of(chosen, train=source)
+    evaluator = create_evaluator(chosen, train=source)
     source.check_unchanged(found.digest)
     make(root, *[f"a/{number}.png" for number in range(10, 30)])
     with pytest.raises(DataError) as caught:

@@ -16,7 +16,7 @@ from degan.data.folder import reading, source
 from degan.data.sources import dataset
 from degan.errors import DataError
 from degan.settings.schema.data import Own
-from degan.storage.artifacts.rebuilding import settings_of
+from degan.storage.artifacts.rebuilding import load_settings
 from tests.degan.data.test_check import aged
 from tests.degan.data.test_formats import NIFTI, RAMP, in_both_parts, levels
 from tests.degan.data.test_growth import Site
@@ -364,7 +364,7 @@ def test_a_stored_run_reads_its_data_as_it_did(tmp_path, capsys, monkeypatch, ha
     aged(site.root)
     assert len(shown(site.root)) == 5 and found_in(site.root).digest != stored["digests"][-1]
     for steps in (4, 6):
-        samples = everything(load(settings_of(site.run).data, 4, "train"))
+        samples = everything(load(load_settings(site.run).data, 4, "train"))
         np.testing.assert_allclose(levels(samples)[:, 0], expected, atol=0.51)
         code, said = site.train(steps)
         assert code == 0 and "1 localiser" not in said and "2 localiser" in said
@@ -378,7 +378,7 @@ def test_a_new_run_keeps_its_rules_and_its_range_of_ct(tmp_path, capsys):
     assert site.train()[0] == 0
     save_dicom(site.root / "train/2.dcm", UNITS, **SLICE, **LUNG)
     assert site.train(4)[0] == 0
-    samples = levels(everything(load(settings_of(site.run).data, 4, "train")))[:, 0]
+    samples = levels(everything(load(load_settings(site.run).data, 4, "train")))[:, 0]
     np.testing.assert_allclose(samples, [scaled(-160, 239)[::-1, ::-1], scaled(-160, 239)], atol=0.51)
 
 
@@ -418,5 +418,5 @@ def test_a_stored_run_keeps_the_hounsfield_range_of_another_unit(tmp_path, capsy
 
     code, said = site.train(4)
     assert code == 0 and "scaled as Hounsfield units" in said
-    samples = everything(load(settings_of(site.run).data, 4, "train"))
+    samples = everything(load(load_settings(site.run).data, 4, "train"))
     np.testing.assert_allclose(levels(samples)[0, 0], scaled(-1024, 3071), atol=0.51)

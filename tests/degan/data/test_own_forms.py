@@ -15,8 +15,8 @@ from torch.utils.data import TensorDataset, random_split
 
 from config import UsageError
 from degan import user_code
-from degan.data.custom.forms import by_parts, datasets_of
-from degan.data.custom.source import of_datasets
+from degan.data.custom.forms import datasets_of, group_by_part
+from degan.data.custom.source import build_data_set
 from tests.support.pictures import everything, own_record, own_source
 
 COUNT = 12
@@ -171,7 +171,7 @@ class Named:
 
 
 def classes_of(labels, **names):
-    data_set = of_datasets([Named(labels, **names), Named(labels, **names)])
+    data_set = build_data_set([Named(labels, **names), Named(labels, **names)])
     return data_set.read("train").classes, data_set.read("train").labels.tolist()
 
 
@@ -190,7 +190,7 @@ def test_one_hot_labels_tell_the_number_of_classes():
 
 
 def test_names_as_labels_are_numbered_in_their_order_over_both_parts():
-    data_set = of_datasets([Named(["dog", np.str_("cat")]), Named([b"ant", "dog"])])
+    data_set = build_data_set([Named(["dog", np.str_("cat")]), Named([b"ant", "dog"])])
     assert data_set.read("train").classes == ("ant", "cat", "dog")
     assert (data_set.read("train").labels.tolist(), data_set.read("test").labels.tolist()) == ([2, 1], [0, 2])
     assert classes_of(["dog", "cat"], classes=["dog", "cat"]) == (("dog", "cat"), [0, 1])
@@ -198,7 +198,7 @@ def test_names_as_labels_are_numbered_in_their_order_over_both_parts():
 
 def test_without_labels_there_is_one_class():
     assert classes_of([None, None]) == (("0",), [0, 0])
-    data_set = of_datasets([Named([1, 0]), Named([None, None])])
+    data_set = build_data_set([Named([1, 0]), Named([None, None])])
     assert "the test samples have no labels, so all are treated as class 0" in data_set.record("own").warnings
 
 
@@ -218,7 +218,7 @@ def test_without_labels_there_is_one_class():
 )
 def test_names_of_classes_of_any_type(classes):
     named = Named([1, 0], classes=classes)
-    assert of_datasets([named, Named([0])]).read("train").classes == ("cat", "dog")
+    assert build_data_set([named, Named([0])]).read("train").classes == ("cat", "dog")
 
 
 def test_a_split_keeps_the_names_of_its_dataset():
@@ -290,5 +290,5 @@ def test_a_list_that_is_given_again_is_looked_at_again():
 @pytest.mark.parametrize("column", ["x", "pixel_values"])
 @pytest.mark.parametrize("other", ["test", "validation", "valid", "val"])
 def test_each_key_of_an_npz_belongs_to_one_split(column, other):
-    splits = by_parts({f"{column}_train": 1, "y_train": 2, f"x_{other}": 3, f"y_{other}": 4})
+    splits = group_by_part({f"{column}_train": 1, "y_train": 2, f"x_{other}": 3, f"y_{other}": 4})
     assert splits == {"train": {column: 1, "y": 2}, other: {"x": 3, "y": 4}}

@@ -7,7 +7,7 @@ import pytest
 import torch
 from PIL import Image, ImageCms
 
-from degan.data.custom.source import of_datasets
+from degan.data.custom.source import build_data_set
 from degan.errors import DataError
 from tests.support.pictures import everything, found_in, taken
 
@@ -56,7 +56,7 @@ STORED = {
 
 def own(*samples) -> np.ndarray:
     """The samples as the networks see them, behind two others that are held out."""
-    return everything(of_datasets([list(samples), list(samples[:1])]).read("train"))
+    return everything(build_data_set([list(samples), list(samples[:1])]).read("train"))
 
 
 @pytest.mark.parametrize("name", STORED)
@@ -81,7 +81,7 @@ def test_a_folder_and_a_dataset_of_all_modes_are_the_same(tmp_path):
             picture.save(tmp_path / part / "a" / f"{number:02}.{suffix}")
         files.append(tmp_path / "train" / "a" / f"{number:02}.{suffix}")
     pictures = [Image.open(file) for file in files]
-    data_set = of_datasets([pictures, pictures])
+    data_set = build_data_set([pictures, pictures])
     assert (everything(data_set.read("train")) == taken(tmp_path, size=SIDE)).all()
     assert (data_set.record("own").channels, data_set.record("own").scales) == (3, found_in(tmp_path).scales)
 
@@ -145,7 +145,7 @@ EXPECTED = RGB.transpose(2, 0, 1) / 127.5 - 1
     ],
 )
 def test_arrays_have_their_channels_last_or_first_and_a_usual_range(array, expected, values):
-    data_set = of_datasets([[array], [array]])
+    data_set = build_data_set([[array], [array]])
     assert np.abs(everything(data_set.read("train"))[0] - expected).max() < 0.01 * max(1, np.abs(expected).max())
     assert data_set.record("own").values.startswith(values)
 
@@ -156,7 +156,7 @@ def test_transparent_arrays_lie_on_white_whatever_their_type():
 
 
 def test_the_range_is_that_of_both_parts():
-    data_set = of_datasets([[WIDE[..., None] // 20], [WIDE[..., None]]])
+    data_set = build_data_set([[WIDE[..., None] // 20], [WIDE[..., None]]])
     assert data_set.record("own").values == "integers, 0 to 4095 becomes -1 to 1"
     assert everything(data_set.read("train")).max() < -0.8
 
@@ -178,7 +178,7 @@ def test_the_range_is_that_of_both_parts():
 )
 def test_what_is_no_sample_or_could_be_two_is_refused(given, line):
     with pytest.raises(DataError, match=line):
-        of_datasets([[given], [given]])
+        build_data_set([[given], [given]])
 
 
 @pytest.mark.parametrize(
@@ -191,13 +191,13 @@ def test_what_is_no_sample_or_could_be_two_is_refused(given, line):
     ],
 )
 def test_odd_values_are_told(arrays, line):
-    found, _ = of_datasets([arrays, arrays]).record("own").warnings
+    found, _ = build_data_set([arrays, arrays]).record("own").warnings
     assert found.startswith(line)
 
 
 def test_a_transform_that_changes_the_kind_of_the_values_later_is_one_line():
     pictures = [Image.fromarray(GREY), Image.fromarray(GREY)]
-    source = of_datasets([pictures, pictures]).read("train")
+    source = build_data_set([pictures, pictures]).read("train")
     for later, line in ((RGB, "sample 1 .*colour"), (WIDE, "sample 1 .*integers")):
         pictures[1] = Image.fromarray(later)
         with pytest.raises(DataError, match=line):

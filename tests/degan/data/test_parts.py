@@ -15,7 +15,7 @@ from PIL import Image
 
 from degan.data import load, prepare
 from degan.data.base import ImageSource, PointSource, resize, to_floats
-from degan.data.folder.check import sampled
+from degan.data.folder.check import sampled_digest
 from degan.settings.schema.data import Data
 
 
@@ -219,18 +219,18 @@ def test_a_folders_digest_sees_the_content_of_uncompressed_pictures(tmp_path, su
 
 def test_a_stream_of_128_kib_counts_whole():
     whole = bytearray(128 * 1024)
-    digest, ends = sampled(io.BytesIO(whole))
+    digest, ends = sampled_digest(io.BytesIO(whole))
     assert len(ends) == 64 * 1024
     for at in range(0, len(whole), 1021):
         whole[at] = 1
-        assert sampled(io.BytesIO(whole))[0] != digest
+        assert sampled_digest(io.BytesIO(whole))[0] != digest
         whole[at] = 0
 
 
 @pytest.mark.parametrize("size", [0, 1, 2**15, 2**15 + 1, 2**16 - 1, 2**16 + 1, 2**17 + 1, 10**6])
 def test_the_ends_of_a_stream_come_once(size):
     content = bytes(np.random.default_rng(size).integers(0, 256, size, dtype=np.uint8))
-    _, ends = sampled(io.BytesIO(content))
+    _, ends = sampled_digest(io.BytesIO(content))
     assert ends == (content if size <= 2**16 else content[: 2**15] + content[-(2**15) :])
 
 

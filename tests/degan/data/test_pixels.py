@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
-from degan.data.pixels import FLOATS, INTEGERS, scale_of
+from degan.data.pixels import FLOATS, INTEGERS, choose_scale
 from degan.data.sources import load
 from degan.errors import DataError
 from tests.support.pictures import folder_of, found_in, make, save, taken
@@ -82,7 +82,7 @@ def test_the_scale_is_that_of_all_pictures_of_both_parts(tmp_path):
     ],
 )
 def test_the_rule(kind, low, high, expected):
-    scale = scale_of(kind, low, high)
+    scale = choose_scale(kind, low, high)
     assert (scale.low, scale.high) == expected
 
 

@@ -8,7 +8,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from degan.data import class_counts, split
-from degan.data.splits import _ration
+from degan.data.splits import _allocate
 from degan.errors import DataError
 from degan.settings.schema.data import All, Classes, Dirichlet, Fegan, Iid, Mixed, People, Sample, Shards
 
@@ -177,18 +177,18 @@ def test_with_fegan_worker_0_has_at_most_7500_samples():
 def test_a_class_that_runs_out_is_rationed():
     # Workers get their whole request; else 1 each and the rest in proportion; else 1 each for the largest requests.
     wanted = np.array([0, 9, 3, 1])
-    assert _ration(wanted, 13).tolist() == [0, 9, 3, 1]
+    assert _allocate(wanted, 13).tolist() == [0, 9, 3, 1]
     # 3 go out first, 5 are left for requests of 8, 2 and 0 more: 4 and 1.
-    assert _ration(wanted, 8).tolist() == [0, 5, 2, 1]
+    assert _allocate(wanted, 8).tolist() == [0, 5, 2, 1]
     # 4 are left for 8 and 2 more: 3.2 and 0.8, of which 0.8 is rounded up.
-    assert _ration(wanted, 7).tolist() == [0, 4, 2, 1]
-    assert _ration(wanted, 3).tolist() == [0, 1, 1, 1]
-    assert _ration(wanted, 2).tolist() == [0, 1, 1, 0]
+    assert _allocate(wanted, 7).tolist() == [0, 4, 2, 1]
+    assert _allocate(wanted, 3).tolist() == [0, 1, 1, 1]
+    assert _allocate(wanted, 2).tolist() == [0, 1, 1, 0]
 
 
 @given(st.lists(st.integers(0, 10**9), min_size=1, max_size=12).map(np.array), st.integers(1, 10**6))
 def test_a_ration_is_whole_and_never_more_than_wanted(wanted, supply):
-    given_out = _ration(wanted, supply)
+    given_out = _allocate(wanted, supply)
     assert given_out.sum() == min(supply, wanted.sum())
     assert np.all((given_out >= 0) & (given_out <= wanted))
     if np.count_nonzero(wanted) <= supply:

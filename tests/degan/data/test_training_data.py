@@ -203,7 +203,7 @@ def test_a_worker_measures_with_all_that_it_was_given(monkeypatch, digits, tmp_p
     """The evaluator loads the test part and does not load the training part again."""
     pixels, _ = digits
     learnt, loaded = [], []
-    monkeypatch.setattr("degan.metrics.classifier.obtain", lambda source: learnt.append(source) or Brightness())
+    monkeypatch.setattr("degan.metrics.classifier.load_or_train", lambda source: learnt.append(source) or Brightness())
     monkeypatch.setattr("degan.metrics.evaluate.load", lambda *words: loaded.append(words[2]) or load(*words))
     one = build(1)
     metrics = one.evaluator.evaluate(lambda count: torch.zeros(count, 1, 8, 8))
@@ -236,7 +236,7 @@ class Brightness(torch.nn.Module):
 def asked(monkeypatch):
     """The data for which the classifier of the metrics was requested."""
     sources = []
-    monkeypatch.setattr(classifier, "obtain", sources.append)
+    monkeypatch.setattr(classifier, "load_or_train", sources.append)
     return sources
 
 

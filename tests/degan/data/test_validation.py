@@ -13,7 +13,7 @@ from degan import user_code
 from degan.data.sources import dataset
 from degan.errors import SettingsError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
-from degan.storage.artifacts.rebuilding import settings_of
+from degan.storage.artifacts.rebuilding import load_settings
 from tests.degan.data.test_growth import Site
 from tests.support.pictures import everything, folder_of, make
 
@@ -85,12 +85,12 @@ def test_a_resume_with_more_images_validates_on_nothing_that_was_trained_on(tmp_
     site = Site(tmp_path, capsys)
     site.add(range(20, 40))
     assert site.train(data={"validation": 0.25})[0] == 0
-    before = parts_of(settings_of(site.run).data)
+    before = parts_of(load_settings(site.run).data)
     site.add(range(40, 140))
     assert parts_of(folder_of(site.root, validation=0.25))[1] & before[0], "a new run would validate on such images"
 
     assert site.train(4, data={"validation": 0.25})[0] == 0
-    after = parts_of(settings_of(site.run).data)
+    after = parts_of(load_settings(site.run).data)
     assert all(old < new for old, new in zip(before, after, strict=True))
 
 

@@ -10,10 +10,10 @@ from typing import Any
 import config
 from degan.data.sources import load
 from degan.research.arena import world
-from degan.research.arena.conditions import Change, Conditions, Range
+from degan.research.arena.conditions import Conditions, Range, TraceChange
 from degan.research.arena.world.workers import World
 from degan.runtime.on_graph.runner import GraphRunner
-from degan.runtime.on_rounds.runner import RoundsRunner, peers_of
+from degan.runtime.on_rounds.runner import RoundsRunner, followed_peers
 from degan.settings.graph import graph_of
 from degan.settings.schema.experiment import Experiment
 from tests.degan.library.teams import SAMPLES, WORKERS, settings_of, stream
@@ -43,15 +43,15 @@ def simulate(settings: Experiment, fault: str, victim: int = VICTIM) -> None:
     """A run in the arena, in which a step takes 0.01 s."""
     at_s = 0.01 * AT - 0.015
     lease_s = settings.bus.lease_s
-    late = (Change(at_s + 0.01, victim, {"delay": 1e6}), Change(at_s + 0.1, victim, {"delay": 0}))
-    away = Change(at_s, victim, {"up": 0})
+    late = (TraceChange(at_s + 0.01, victim, {"delay": 1e6}), TraceChange(at_s + 0.1, victim, {"delay": 0}))
+    away = TraceChange(at_s, victim, {"up": 0})
     is_in_rounds = not hasattr(settings.mode, "graph")
     trace = {
         "late": late if is_in_rounds else (),
         "void": late if is_in_rounds else (),
         "death": (away,),
-        "return": (away, Change(at_s + lease_s + 0.04, victim, {"up": 1})),
-        "empty": (Change(0, victim, {"up": 0}),),
+        "return": (away, TraceChange(at_s + lease_s + 0.04, victim, {"up": 1})),
+        "empty": (TraceChange(0, victim, {"up": 0}),),
     }[fault]
     conditions = Conditions(Range(100, 100), Range(math.inf, math.inf), Range(0, 0), trace=trace)
     world.play(World(settings, load(settings.data, settings.image_size, "train"), conditions))
@@ -70,12 +70,12 @@ class Fleet:
         self._is_in_rounds = not hasattr(settings.mode, "graph")
         self.last = ENDLESS if fault == "return" else AT + more
         self._is_held, self._is_past = threading.Event(), threading.Event()
-        self._waiting = {0} if self._is_in_rounds else set(graph_of(settings).ever(victim))
+        self._waiting = {0} if self._is_in_rounds else set(graph_of(settings).all_neighbours(victim))
 
     def _runner(self, worker: int, incarnation: str) -> GraphRunner | RoundsRunner:
         settings, learner = self._settings, new_classifier(self._settings)
         if self._is_in_rounds:
-            bus = self._hub.bus(worker, peers_of(settings, worker), f"{incarnation}{worker}")
+            bus = self._hub.bus(worker, followed_peers(settings, worker), f"{incarnation}{worker}")
             facts = {"samples": int(SAMPLES[worker]), "histogram": [int(SAMPLES[worker])]}
             runner = new_runner(settings, learner, bus, facts)
         else:

@@ -14,7 +14,7 @@ import torch
 import config
 from degan.data.base import Batch
 from degan.runtime.on_graph.runner import GraphRunner
-from degan.runtime.on_rounds.runner import RoundsRunner, peers_of
+from degan.runtime.on_rounds.runner import RoundsRunner, followed_peers
 from degan.settings.graph import graph_of
 from degan.settings.schema.experiment import Experiment
 from degan.training.gan_pair import GanPair
@@ -102,7 +102,7 @@ class Team:
             graph = graph_of(settings)
             bus = memory_bus(self.hub, graph, worker)
             return new_runner(settings, learner, bus, graph=graph)
-        bus = self.hub.bus(worker, peers_of(settings, worker), f"a{worker}")
+        bus = self.hub.bus(worker, followed_peers(settings, worker), f"a{worker}")
         peer_info = {"samples": int(SAMPLES[worker]), "histogram": [int(SAMPLES[worker])]}
         return new_runner(settings, learner, bus, peer_info)
 

@@ -19,13 +19,13 @@ import degan
 from degan.algorithms import OnGraph
 from degan.data.sources import load
 from degan.research.arena import world
-from degan.research.arena.conditions import Change, Conditions
+from degan.research.arena.conditions import Conditions, TraceChange
 from degan.research.arena.world.workers import World
 from degan.runtime.on_end.bundles import Bundles
 from degan.runtime.stand_in import StandIn
-from degan.settings.algorithms import in_library
+from degan.settings.algorithms import library_names
 from degan.storage.artifacts.checkpoints import read
-from peers.neighbours.weighing import Weighing
+from peers.neighbours.weighing import StateMixer
 from tests.degan.library.faults import AT, ENDLESS, VICTIM, Fleet, experiment, simulate
 from tests.degan.library.teams import WORKERS, settings_of
 from tests.support import ends
@@ -44,8 +44,8 @@ OTHERS = list(range(VICTIM))
 
 
 def test_every_algorithm_states_an_invariant_and_is_tested_here():
-    assert sorted([*IN_ROUNDS, *ON_GRAPHS, *AT_THE_END, *OF_THEIR_OWN]) == in_library()
-    assert all("Invariant: " in importlib.import_module(f"degan.library.{name}").__doc__ for name in in_library())
+    assert sorted([*IN_ROUNDS, *ON_GRAPHS, *AT_THE_END, *OF_THEIR_OWN]) == library_names()
+    assert all("Invariant: " in importlib.import_module(f"degan.library.{name}").__doc__ for name in library_names())
 
 
 def cases(names):
@@ -220,7 +220,7 @@ def noted_exchanges(monkeypatch, fault):
 
     The state of a neighbour is late for worker 0, and in a void step none reaches it. The others get all of theirs.
     """
-    found, exchange, weigh = defaultdict(dict), OnGraph.exchange, Weighing.weigh
+    found, exchange, weigh = defaultdict(dict), OnGraph.exchange, StateMixer.weigh
 
     def noted(one, **vectors):
         received = exchange(one, **vectors)
@@ -237,7 +237,7 @@ def noted_exchanges(monkeypatch, fault):
         return weigh(weighing, round, states, *others)
 
     monkeypatch.setattr(OnGraph, "exchange", noted)
-    monkeypatch.setattr(Weighing, "weigh", with_losses)
+    monkeypatch.setattr(StateMixer, "weigh", with_losses)
     return found
 
 
@@ -272,7 +272,7 @@ def test_graphs_keep_their_invariant(name, fault, place, monkeypatch):
 @pytest.mark.parametrize(("name", "fault", "place"), list(cases(OF_THEIR_OWN)))
 def test_push_sum_keeps_its_mass_and_sparseloco_its_common_step(name, fault, place, monkeypatch):
     kind, steps, heard = class_of(name), defaultdict(dict), {}
-    step, exchange, weigh = kind.step, OnGraph.exchange, Weighing.weigh
+    step, exchange, weigh = kind.step, OnGraph.exchange, StateMixer.weigh
 
     def noted_exchange(one, each=None, **vectors):
         received = exchange(one, each, **vectors)
@@ -292,7 +292,7 @@ def test_push_sum_keeps_its_mass_and_sparseloco_its_common_step(name, fault, pla
 
     monkeypatch.setattr(kind, "step", noted_step)
     monkeypatch.setattr(OnGraph, "exchange", noted_exchange)
-    monkeypatch.setattr(Weighing, "weigh", with_losses)
+    monkeypatch.setattr(StateMixer, "weigh", with_losses)
     play(place, name, fault, 8, local_steps=1)
     complete = 2 if name == "push_sum" else WORKERS
     assert any(len(received) < complete for of_step in steps.values() for *_, received, _ in of_step.values())
@@ -397,7 +397,7 @@ def test_the_end_is_made_of_those_that_came(name, fault, place, monkeypatch, tmp
         quorum=quorum,
     )
     if place == "arena":
-        slow = Conditions(trace=(Change(0, VICTIM, {"speed": 1e-3}),))
+        slow = Conditions(trace=(TraceChange(0, VICTIM, {"speed": 1e-3}),))
         if fault == "late":
             world.play(World(settings, load(settings.data, 8, "train"), slow))
         elif fault == "return":

@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from degan.settings.algorithms import in_library
+from degan.settings.algorithms import library_names
 from tests.degan.library.teams import Team, settings_of
 
 
 # `tests/degan/modes/test_on_end.py` trains with the ones that speak only at the end.
-@pytest.mark.parametrize("name", [name for name in in_library() if name not in ("parallel_sgd", "mixture")])
+@pytest.mark.parametrize("name", [name for name in library_names() if name not in ("parallel_sgd", "mixture")])
 def test_every_algorithm_trains_a_gan(name):
     settings = settings_of(name, "gan", steps=3, local_steps=2, optimiser={"algorithm": "adam"})
     team = Team(settings)

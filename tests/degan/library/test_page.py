@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import yaml
 
-from degan.settings.algorithms import in_library
+from degan.settings.algorithms import library_names
 from tests.degan.library.teams import settings_of
 
 ROOT = Path(__file__).parents[3]
@@ -18,10 +18,10 @@ ROWS = dict(re.findall(r"^\| `(\w+)` \|(.*)$", (ROOT / "docs/library.md").read_t
 
 
 def test_the_page_has_every_algorithm():
-    assert sorted(ROWS) == in_library()
+    assert sorted(ROWS) == library_names()
 
 
-@pytest.mark.parametrize("name", in_library())
+@pytest.mark.parametrize("name", library_names())
 def test_the_defaults_on_the_page_are_those_of_the_settings(name):
     mode = settings_of(name, "gan").mode
     shown = re.findall(r"`([\w.]+): ([^`]+)`", ROWS[name])

@@ -16,7 +16,7 @@ from degan.data.movielens import RatingSource
 from degan.errors import WeightsError
 from degan.metrics import task_evaluator
 from degan.metrics.evaluate import Evaluator
-from degan.metrics.evaluators import evaluator_of
+from degan.metrics.evaluators import create_evaluator
 from degan.metrics.metric import Metric, score
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.run import Run
@@ -125,7 +125,7 @@ def test_the_error_of_predicted_ratings_by_hand(monkeypatch):
     ratings = RatingSource(np.array([[0, 1], [1, 0], [1, 1]]), np.array([0, 5, 9]), (2, 2))
     give(monkeypatch, ratings)
     settings = config.build(plain("classifier[matrix_factorisation].factors", 3))
-    evaluator = evaluator_of(settings)
+    evaluator = create_evaluator(settings)
     # The predictions are 1.5, 3 and 4.
     rmse, loss = evaluator.evaluate(lambda cells: 4 * cells[:, 1] - 2.5 * (1 - cells[:, 0]) + 3 * (1 - cells[:, 1]))
     assert (loss.name, loss.value) == ("loss", pytest.approx(2 / 3))
@@ -133,10 +133,10 @@ def test_the_error_of_predicted_ratings_by_hand(monkeypatch):
 
 
 def test_the_learner_decides_which_evaluator_is_used(tmp_path):
-    assert isinstance(evaluator_of(experiment()), TaskEvaluator)
-    assert isinstance(evaluator_of(of_gan()), Evaluator)
+    assert isinstance(create_evaluator(experiment()), TaskEvaluator)
+    assert isinstance(create_evaluator(of_gan()), Evaluator)
     with pytest.raises(WeightsError, match="trains a classifier"):
-        evaluator_of(experiment(), tmp_path / "weights")
+        create_evaluator(experiment(), tmp_path / "weights")
 
 
 @pytest.mark.parametrize(

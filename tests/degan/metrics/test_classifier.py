@@ -77,7 +77,7 @@ def test_the_learnt_classes_hold_for_samples_that_it_has_not_seen():
 
 
 def test_the_rate_rises_over_a_fifth_and_falls_to_nothing():
-    rates = [classifiers._schedule(progress) for progress in (0, 0.1, 0.2, 0.6, 1)]
+    rates = [classifiers._lr_multiplier(progress) for progress in (0, 0.1, 0.2, 0.6, 1)]
     assert rates == pytest.approx([0, 0.5, 1, 0.5, 0])
 
 
@@ -147,6 +147,6 @@ def test_another_pixel_label_name_or_shape_is_another_classifier():
         ImageSource(pixels.reshape(40, 4, 4, 4), labels, "ab"),
         ImageSource(pixels[:-1], labels[:-1], "ab"),
     ]
-    assert len({classifiers._key(source) for source in sources}) == len(sources)
+    assert len({classifiers._cache_key(source) for source in sources}) == len(sources)
     again = ImageSource(pixels.copy(), labels.tolist(), ("a", "b"))
-    assert classifiers._key(again) == classifiers._key(sources[0])
+    assert classifiers._cache_key(again) == classifiers._cache_key(sources[0])

@@ -78,7 +78,7 @@ class Planted:
             for part, pixels in self.parts.items()
         }
         patch.setattr("degan.metrics.evaluate.load", self.load)
-        patch.setattr("degan.metrics.classifier.obtain", self.obtain)
+        patch.setattr("degan.metrics.classifier.load_or_train", self.obtain)
         # A stand-in for the module that loads torchvision's models.
         patch.setitem(
             sys.modules, "degan.metrics.inception", SimpleNamespace(InceptionFeatures=lambda *words: FeatureNetwork(1))

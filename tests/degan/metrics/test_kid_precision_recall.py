@@ -21,7 +21,7 @@ def far(one, other):
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
-    monkeypatch.setattr("degan.metrics.kid_precision_recall.ROWS", 7)
+    monkeypatch.setattr("degan.metrics.kid_precision_recall.BLOCK_ROWS", 7)
 
 
 def test_all_by_hand():
@@ -54,7 +54,7 @@ def test_equal_far_and_collapsed_samples():
 def test_the_evaluator_has_them_where_they_are_asked_for(monkeypatch):
     # One epoch is enough for features.
     monkeypatch.setattr(classifier, "_EPOCHS", (1, 1))
-    monkeypatch.setattr(classifier, "obtain", classifier.train_classifier)
+    monkeypatch.setattr(classifier, "load_or_train", classifier.train_classifier)
     words = ["run.evaluate_samples=64", "run.metrics=[kid, precision_recall, density_cover]"]
     settings = config.load("smoke", words)
     random = torch.Generator().manual_seed(1)

@@ -148,9 +148,9 @@ def test_it_is_cached_and_the_callers_random_state_is_untouched(digits, trained,
     np.random.seed(77)
     threads, state, numpys = torch.get_num_threads(), torch.get_rng_state(), np.random.get_state()[1].copy()
     with torch.no_grad():
-        first = classifiers.obtain(digits[0])
+        first = classifiers.load_or_train(digits[0])
     monkeypatch.setattr(classifiers, "train_classifier", lambda train: pytest.fail("trained twice"))
-    again = classifiers.obtain(digits[0])
+    again = classifiers.load_or_train(digits[0])
     assert not first.training and not again.training
     assert not any(parameter.requires_grad for one in (first, again) for parameter in one.parameters())
     assert torch.equal(torch.get_rng_state(), state)
@@ -166,7 +166,7 @@ def test_it_is_cached_and_the_callers_random_state_is_untouched(digits, trained,
 @pytest.mark.parametrize("damage", ["cut", "flipped", "foreign"])
 def test_a_damaged_cache_file_is_trained_again(cache, damage, caplog):
     train = ImageSource(np.random.default_rng(0).integers(0, 256, (40, 1, 8, 8)), np.arange(40) % 2, ["a", "b"])
-    classifiers.obtain(train)
+    classifiers.load_or_train(train)
     (path,) = cache.glob("*.safetensors")
     whole = path.read_bytes()
     if damage == "cut":
@@ -175,7 +175,7 @@ def test_a_damaged_cache_file_is_trained_again(cache, damage, caplog):
         path.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
     else:
         save_file({"x": torch.zeros(1)}, path)
-    classifiers.obtain(train)
+    classifiers.load_or_train(train)
     assert "training the classifier again" in caplog.text
     assert path.read_bytes() == whole
 
@@ -183,16 +183,16 @@ def test_a_damaged_cache_file_is_trained_again(cache, damage, caplog):
 def test_other_data_has_another_classifier(cache):
     pixels = np.random.default_rng(0).integers(0, 256, (40, 1, 8, 8), dtype=np.uint8)
     for labels in (np.arange(40) % 2, np.arange(40) % 4 // 2):
-        classifiers.obtain(ImageSource(pixels, labels, ["a", "b"]))
-    classifiers.obtain(ImageSource(pixels, np.arange(40) % 2, ["a", "b", "c"]))
+        classifiers.load_or_train(ImageSource(pixels, labels, ["a", "b"]))
+    classifiers.load_or_train(ImageSource(pixels, np.arange(40) % 2, ["a", "b", "c"]))
     assert len(list(cache.glob("*.safetensors"))) == 3
 
 
 def test_large_images_and_few_samples(cache):
     source = ImageSource(np.zeros((5, 3, 64, 64), np.uint8), [0, 1, 0, 1, 0], ["a", "b"])
-    assert classifiers.obtain(source).features(source.take([0, 1])).shape == (2, 64)
+    assert classifiers.load_or_train(source).features(source.take([0, 1])).shape == (2, 64)
     with pytest.raises(DataError, match="two training samples.* 1;"):
-        classifiers.obtain(ImageSource(np.zeros((1, 3, 8, 8), np.uint8), [0], ["a"]))
+        classifiers.load_or_train(ImageSource(np.zeros((1, 3, 8, 8), np.uint8), [0], ["a"]))
 
 
 def ask(folder: str, number: int) -> None:
@@ -202,7 +202,7 @@ def ask(folder: str, number: int) -> None:
     train = load(Data(name="gaussian-ring"), 28, "train")
     logging.info("ready")
     wait_for(go.exists, "the word to go")
-    logging.info("sum %r", sum(float(p.double().sum()) for p in classifiers.obtain(train).parameters()))
+    logging.info("sum %r", sum(float(p.double().sum()) for p in classifiers.load_or_train(train).parameters()))
 
 
 @pytest.mark.slow
@@ -225,7 +225,7 @@ def test_a_cache_that_cannot_be_used_names_the_setting(tmp_path, monkeypatch, di
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "file"))
     with pytest.raises(CacheError, match="set DEGAN_CACHE"):
-        classifiers.obtain(digits[0])
+        classifiers.load_or_train(digits[0])
 
 
 def test_a_lock_that_is_held_for_too_long_is_an_error(tmp_path):
@@ -300,7 +300,7 @@ def test_real_samples_score_near_the_floor_and_cover_everything(ring, ring_cache
     # The evaluator has trained the network of the training part, which is in the cache under that part's name.
     monkeypatch.setenv("DEGAN_CACHE", ring_cache)
     monkeypatch.setattr(classifiers, "train_classifier", lambda train: pytest.fail("of other data"))
-    feature_network = classifiers.obtain(train)
+    feature_network = classifiers.load_or_train(train)
     everything, whole_test = (
         feature_network.features(source.take(np.arange(len(source)))).numpy() for source in (train, test)
     )
@@ -376,4 +376,4 @@ def test_missing_data_is_the_data_floors_error(cache, tmp_path):
 @pytest.mark.skipif("DEGAN_TEST_DATA" not in os.environ, reason="DEGAN_TEST_DATA names no folder with MNIST")
 def test_the_classifier_is_good_at_mnist(cache):
     data = Data(name="mnist", root=os.environ["DEGAN_TEST_DATA"])
-    assert classifiers.obtain(load(data, 32, "train")).accuracy(load(data, 32, "test")) >= 0.98
+    assert classifiers.load_or_train(load(data, 32, "train")).accuracy(load(data, 32, "test")) >= 0.98

@@ -11,7 +11,7 @@ from degan.cli import evaluation
 from degan.data.base import ImageSource
 from degan.metrics import classifier as classifiers
 from degan.metrics import measures
-from degan.metrics.evaluate import PER_FEATURE, Evaluator
+from degan.metrics.evaluate import MIN_SAMPLES_PER_FEATURE, Evaluator
 from degan.metrics.kid_precision_recall import cover, density, kid, precision
 from degan.metrics.metric import Metric
 from degan.metrics.task_evaluator import TaskEvaluator
@@ -73,7 +73,7 @@ def test_the_classifier_of_the_metrics_learns_sorted_data():
 @pytest.mark.parametrize("seed", range(8))
 def test_a_sample_that_is_there_many_times_is_near_its_equals(monkeypatch, seed):
     # Blocks of other sizes give other roundings.
-    monkeypatch.setattr("degan.metrics.kid_precision_recall.ROWS", 7)
+    monkeypatch.setattr("degan.metrics.kid_precision_recall.BLOCK_ROWS", 7)
     random = np.random.default_rng(seed)
     once = random.normal(size=(60, 17)).astype(np.float32) * np.float32(9.7)
     real = random.permutation(np.repeat(once, 8, axis=0))
@@ -86,7 +86,9 @@ def test_a_sample_that_is_there_many_times_is_near_its_equals(monkeypatch, seed)
 # --- few test samples -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("tests", "few"), [(2 * PER_FEATURE, False), (2 * PER_FEATURE - 1, True)])
+@pytest.mark.parametrize(
+    ("tests", "few"), [(2 * MIN_SAMPLES_PER_FEATURE, False), (2 * MIN_SAMPLES_PER_FEATURE - 1, True)]
+)
 def test_few_test_samples_are_among_the_metrics(plant, tests, few):
     found = plant(test=pictures(1, [tests, 0, 0, 0], 0.5)).measure(FAKE)
     for network in ("classifier", "inception"):
@@ -97,9 +99,9 @@ def test_few_test_samples_are_among_the_metrics(plant, tests, few):
 def test_the_remark_stands_beside_each_distance(capsys):
     values = {"fid64_classifier": 12.5, "fid64_classifier_floor": 9.0, "tv64_labels": 0.5}
     metrics = [Metric(name, value, 0.0) for name, value in values.items()]
-    evaluation._show("w0", 0, 20, metrics, is_json=False)
+    evaluation._print_metrics("w0", 0, 20, metrics, is_json=False)
     assert "means little" not in capsys.readouterr().out
-    evaluation._show("w0", 0, 20, [*metrics, Metric("test_samples_classifier", 20.0, 0.0)], is_json=False)
+    evaluation._print_metrics("w0", 0, 20, [*metrics, Metric("test_samples_classifier", 20.0, 0.0)], is_json=False)
     fid, floor, rest = capsys.readouterr().out.splitlines()
     assert fid.endswith("12.5  (means little with only 20 test samples)") and floor.endswith("20 test samples)")
     assert rest.endswith("0.5")

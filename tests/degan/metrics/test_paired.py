@@ -9,12 +9,12 @@ from sklearn.metrics import roc_auc_score
 
 from benchmarks import intervals
 from degan.metrics import paired
-from degan.metrics.comparison import of_accuracies
+from degan.metrics.comparison import compare_accuracies
 from degan.metrics.rows import WholeSet
 
 
 def compare(alone, together, patients=None):
-    return of_accuracies(alone, together, np.arange(alone.shape[1]) if patients is None else patients)
+    return compare_accuracies(alone, together, np.arange(alone.shape[1]) if patients is None else patients)
 
 
 def answers(gained: int, lost: int, same: int) -> tuple[np.ndarray, np.ndarray]:
@@ -75,7 +75,7 @@ def test_the_interval_of_values_per_case_is_that_of_a_paired_t_test_of_the_patie
     alone = random.normal(50, 20, (200, 1)) + random.normal(0, 1, (200, 3))
     together = alone + random.normal(0.3, 1, (200, 1)) + random.normal(0, 0.1, (200, 3))
     expected = ttest_rel(together.mean(1), alone.mean(1)).confidence_interval()
-    found = paired.of_means(alone.reshape(1, -1), together.reshape(1, -1), np.arange(600) // 3)
+    found = paired.mean_difference_interval(alone.reshape(1, -1), together.reshape(1, -1), np.arange(600) // 3)
     assert found[:2] == pytest.approx(tuple(expected), abs=0.006)
 
 
@@ -92,7 +92,7 @@ def test_the_interval_of_an_auroc_is_that_of_a_paired_bootstrap_of_the_patients(
         return together - alone
 
     expected = bootstrap((np.arange(150),), difference, n_resamples=150, method="percentile", rng=0).confidence_interval
-    found = paired.of_wholes(*aurocs(trial), trial.patients)
+    found = paired.bootstrap_difference_interval(*aurocs(trial), trial.patients)
     assert found[:2] == pytest.approx(tuple(expected), abs=0.2 * (expected.high - expected.low)) and not found.doubt
 
 
@@ -106,12 +106,15 @@ def test_without_a_true_difference_one_verdict_in_twenty_claims_one(metric, pati
 def test_too_few_events_are_unclear_however_large_the_difference():
     labels = np.arange(100) < 3
     trial = intervals.Trial(np.arange(100), labels, np.stack([-1.0 * labels, 1.0 * labels]))
-    found = paired.of_wholes(*aurocs(trial), trial.patients)
+    found = paired.bootstrap_difference_interval(*aurocs(trial), trial.patients)
     assert found.low <= 0 < found.high and "event" in found.doubt
 
 
 @pytest.mark.parametrize("values", [(1.0, 1.0), (0.0, 0.0), (0.2, 0.9)])
 def test_no_interval_is_without_width(values):
     constants = [WholeSet(value, lambda places, value=value: value) for value in values]
-    for found in (paired.of_wholes(*constants, np.arange(40)), paired.of_means(*np.full((40, 1, 2), values).T)):
+    for found in (
+        paired.bootstrap_difference_interval(*constants, np.arange(40)),
+        paired.mean_difference_interval(*np.full((40, 1, 2), values).T),
+    ):
         assert found.high - found.low > 0.05

@@ -275,7 +275,7 @@ def test_a_set_that_does_not_fit_gives_a_mean_of_batches_and_says_so(monkeypatch
 
     assert isinstance(statistics(task(pooled_dice, unequal, 2, threshold))["dice"], BatchMean)
     assert "mean of batches" in caplog.text and "one value for each case" in caplog.text
-    monkeypatch.setattr(whole_part, "_SHARE_OF_MEMORY", 0)
+    monkeypatch.setattr(whole_part, "_MEMORY_FRACTION", 0)
     setup = task(pooled_dice, equal, 2, threshold)
     assert setup.learner.measure(setup.evaluator.evaluate)[0].details["mean_of_batches"]
 
@@ -289,7 +289,7 @@ def test_outputs_of_one_size_are_joined_although_the_inputs_differ():
 
 def test_values_of_single_cases_are_not_kept_as_rows(monkeypatch):
     monkeypatch.setattr(whole_part, "SMALL_BYTES", 0)
-    monkeypatch.setattr(whole_part, "_SHARE_OF_MEMORY", 0)
+    monkeypatch.setattr(whole_part, "_MEMORY_FRACTION", 0)
     test, sizes = scans([6] * 40), []
 
     def metrics(outputs, masks):

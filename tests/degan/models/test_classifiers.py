@@ -126,13 +126,13 @@ def test_a_fused_network_answers_alike_without_its_batchnorm_layers(depth):
         for values_of, low, high in ((layer.running_mean, -1, 1), (layer.running_var, 0.5, 2), (layer.bias, -1, 1)):
             nn.init.uniform_(values_of, low, high)
     images, count = torch.randn(4, 1, 16, 16), len(norms(network, nn.BatchNorm2d))
-    fused = classifiers.fused(network)
+    fused = classifiers.fuse_batch_norm(network)
     torch.testing.assert_close(fused(images), network(images), rtol=1e-4, atol=1e-5)
     assert not norms(fused, nn.BatchNorm2d) and len(norms(network, nn.BatchNorm2d)) == count > 5
 
 
 def test_the_groups_divide_the_maps():
-    assert [classifiers._norm("group", maps).num_groups for maps in (3, 4, 12, 16, 64)] == [1, 4, 4, 8, 8]
+    assert [classifiers._make_norm("group", maps).num_groups for maps in (3, 4, 12, 16, 64)] == [1, 4, 4, 8, 8]
 
 
 def test_an_mlp_looks_at_images_and_at_points():

@@ -5,7 +5,7 @@ import pytest
 from scipy.special import softmax
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 
-from degan.models.discriminant import head_of, size_of, sums_of
+from degan.models.discriminant import size_of, solve_head, sums_of
 
 FEATURES = 12
 
@@ -18,7 +18,7 @@ def samples(counts, offset=0.0):
 
 
 def logits(rows, sums, classes, shrinkage=0.1):
-    weight, bias = head_of(sums, classes, FEATURES, shrinkage)
+    weight, bias = solve_head(sums, classes, FEATURES, shrinkage)
     return rows @ weight.T + bias
 
 

@@ -136,7 +136,7 @@ def test_a_scheduler_runs_as_in_the_plain_loop_also_after_a_checkpoint_or_a_join
 
 def test_a_schedule_outlasts_a_reset_is_each_workers_own_and_is_scaled_by_the_settings():
     setup = set_up(scheduled(SCHEDULES[0][0]), {"optimiser": {"lr_scale": 0.1}})
-    fresh = setup.learner.put_aside()
+    fresh = setup.learner.stash_state()
     setup.learner.reset_optimisers()
     tasks.train(setup, 4).learner.reset_optimisers()
     assert tasks.train(setup, 2).learner.rate == pytest.approx(0.1 * 0.05 / 4)

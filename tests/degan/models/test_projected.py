@@ -96,7 +96,7 @@ def test_the_features_are_those_of_torchvisions_resnet(weights):
 
 def test_kept_and_shared_features_give_the_gradient_of_plain_passes(monkeypatch):
     quick, plain = (pair_of(experiment(conditional=True)) for _ in range(2))
-    monkeypatch.setattr(plain, "_projected", lambda real, fake: (real, fake))
+    monkeypatch.setattr(plain, "_project", lambda real, fake: (real, fake))
     for order in ([0, 1, 2, 3], [2, 0, 3, 1]):
         batch = Batch(*(part[order] for part in batch_of(quick)))
         one, other = (pair.gradients((0, pair.size), batch)[0] for pair in (quick, plain))

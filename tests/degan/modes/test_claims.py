@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from degan.runtime.on_rounds.peer_fields import answer_extras, mean_losses, plain_peer_info, whole
+from degan.runtime.on_rounds.peer_fields import answer_extras, mean_losses, read_count, valid_peer_info
 from peers.errors import MessageError
 
 LARGEST = 2**48 - 1
@@ -23,24 +23,24 @@ def announcement(**fields: object) -> SimpleNamespace:
 
 
 def test_a_count_is_taken_or_refused_by_its_name():
-    assert [whole({"steps": value, "more": 7}, "steps") for value in (0, 1, LARGEST)] == [0, 1, LARGEST]
+    assert [read_count({"steps": value, "more": 7}, "steps") for value in (0, 1, LARGEST)] == [0, 1, LARGEST]
     for fields in ({"more": 7}, *({"steps": value} for value in NO_COUNTS)):
         with pytest.raises(MessageError, match="field steps"):
-            whole(fields, "steps")
+            read_count(fields, "steps")
 
 
 def test_only_possible_claims_of_a_worker_are_kept():
     fine = {"samples": LARGEST, "histogram": [0, LARGEST]}
-    assert plain_peer_info(fine | {"more": 1}) == fine and plain_peer_info({}) == {}
-    assert plain_peer_info({"histogram": []}) == {"histogram": []}
-    assert plain_peer_info({"histogram": [1] * 2**16}) == {"histogram": [1] * 2**16}
+    assert valid_peer_info(fine | {"more": 1}) == fine and valid_peer_info({}) == {}
+    assert valid_peer_info({"histogram": []}) == {"histogram": []}
+    assert valid_peer_info({"histogram": [1] * 2**16}) == {"histogram": [1] * 2**16}
     for peer_info in (
         *({"samples": value} for value in NO_COUNTS),
         *({"histogram": [1, value]} for value in NO_COUNTS),
     ):
-        assert plain_peer_info(peer_info) == {}
+        assert valid_peer_info(peer_info) == {}
     for histogram in ([1] * (2**16 + 1), (1, 2), "12", {"0": 1}, None):
-        assert plain_peer_info({"samples": 3, "histogram": histogram}) == {"samples": 3}
+        assert valid_peer_info({"samples": 3, "histogram": histogram}) == {"samples": 3}
 
 
 def test_the_losses_of_those_that_answered_are_averaged_where_they_have_both():

@@ -85,9 +85,9 @@ def test_a_node_is_that_of_all_its_workers_whatever_their_logins():
     settings = settings_of(peers=peers, data={"name": "digits"})
     needs = Requirements(outbox_bytes=1000, state_bytes=200, step_bytes=30, vector_bytes=400)
     for url in peers[:3]:
-        visit = wire.visit_of(settings, url, needs, True, Access(), None)
+        visit = wire.node_requirements(settings, url, needs, True, Access(), None)
         assert (visit.workers, visit.needed_bytes, visit.step_bytes) == ((0, 1, 2), 3 * 1200, 90)
-    assert wire.visit_of(settings, peers[3], needs, False, Access(), None).workers == (3,)
+    assert wire.node_requirements(settings, peers[3], needs, False, Access(), None).workers == (3,)
 
 
 def test_a_number_of_peers_has_no_addresses(opened):
@@ -113,11 +113,11 @@ def test_scripted_faults_around_publishing_are_put_before_the_door(opened, monke
 def test_an_attack_is_for_its_worker_and_is_logged(monkeypatch):
     lines: list[str] = []
     monkeypatch.setenv("DEGAN_FAULTS", "w2:attack:scale, w0@step1:kill")
-    assert wire.attack_on(SimpleNamespace(worker=1), lines.append) is None and lines == []
-    assert wire.attack_on(SimpleNamespace(worker=2), lines.append) is not None
+    assert wire.injected_attack(SimpleNamespace(worker=1), lines.append) is None and lines == []
+    assert wire.injected_attack(SimpleNamespace(worker=2), lines.append) is not None
     assert lines == ["this worker is byzantine: scale, as DEGAN_FAULTS asks"]
     monkeypatch.delenv("DEGAN_FAULTS")
-    assert wire.attack_on(SimpleNamespace(worker=2), lines.append) is None
+    assert wire.injected_attack(SimpleNamespace(worker=2), lines.append) is None
 
 
 def test_all_that_a_folder_has_is_shown(tmp_path):
@@ -162,5 +162,5 @@ def test_a_name_stands_for_its_runner(opened):
 def test_the_connections_of_all_workers_to_a_node_count(peers, followed, expected):
     """So each worker comes to the same result, whichever is started first."""
     settings = settings_of(peers=[f"redis://{host}" for host in peers])
-    visit = wire.visit_of(settings, "redis://a", Requirements(), True, Access(), None, followed)
+    visit = wire.node_requirements(settings, "redis://a", Requirements(), True, Access(), None, followed)
     assert visit.connections == expected

@@ -12,7 +12,7 @@ import torch
 
 import config
 from degan.runtime.on_rounds import selection
-from degan.runtime.on_rounds.peer_fields import plain_peer_info
+from degan.runtime.on_rounds.peer_fields import valid_peer_info
 from degan.runtime.on_rounds.runner import stragglers
 from degan.training.gan_pair import GanPair
 from peers.chaos.attacks import Attack
@@ -308,8 +308,8 @@ def test_a_leader_that_went_on_alone_takes_the_model_of_the_others():
 
 
 def test_the_claims_of_a_worker_are_checked():
-    assert plain_peer_info({"samples": 5, "histogram": [1, 2], "more": "x"}) == {"samples": 5, "histogram": [1, 2]}
+    assert valid_peer_info({"samples": 5, "histogram": [1, 2], "more": "x"}) == {"samples": 5, "histogram": [1, 2]}
     for odd in (True, -1, "5", 1.5, 2**60, None, [3]):
-        assert plain_peer_info({"samples": odd}) == {}
-        assert plain_peer_info({"samples": 1, "histogram": [1, odd]}) == {"samples": 1}
-    assert plain_peer_info({"histogram": "1,2"}) == plain_peer_info({"histogram": [0] * 100_000}) == {}
+        assert valid_peer_info({"samples": odd}) == {}
+        assert valid_peer_info({"samples": 1, "histogram": [1, odd]}) == {"samples": 1}
+    assert valid_peer_info({"histogram": "1,2"}) == valid_peer_info({"histogram": [0] * 100_000}) == {}

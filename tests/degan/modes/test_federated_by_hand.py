@@ -72,10 +72,10 @@ class ByHand:
         self.workers = [PlainGan(settings, SHAPE, worker) for worker in range(settings.workers)]
         self.data = [stream(worker) for worker in range(settings.workers)]
         self.leader = PlainGan(settings, SHAPE, 0)
-        self.model = self.rounded(self.leader.weights())
+        self.model = self.join_and_round(self.leader.weights())
         self.moments, self.steps, self.losses = None, 0, []
 
-    def rounded(self, values):
+    def join_and_round(self, values):
         return values.to(self.half).float() if self.half else values
 
     def round(self, cohort, answering=None, local_steps=None, leader=0):
@@ -98,14 +98,14 @@ class ByHand:
             self.losses[-1][worker] = [sum(row) / count for row in zip(*losses, strict=True)]
             moments = [(gan.g_adam.first, gan.g_adam.second), (gan.d_adam.first, gan.d_adam.second)]
             # The leader's own answer is not sent.
-            found[worker] = (gan.weights() if worker == leader else self.rounded(gan.weights())), moments
+            found[worker] = (gan.weights() if worker == leader else self.join_and_round(gan.weights())), moments
         used = {worker: found[worker] for worker in (cohort if answering is None else answering)}
         if not used:
             return
         weights = self.weigh(list(used))
         away = torch.stack([used[w][0] - self.model for w in used])
         reduced = self.model + self.rule(away) if self.rule else sum(weights[w] * used[w][0] for w in used)
-        self.model = self.rounded(reduced)
+        self.model = self.join_and_round(reduced)
         self.moments = [
             [[sum(weights[w] * used[w][1][net][kind][k] for w in used) for k in range(6)] for kind in range(2)]
             for net in range(2)

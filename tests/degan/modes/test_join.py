@@ -94,7 +94,7 @@ def test_a_joiner_does_not_go_on_from_an_older_term_than_that_of_the_leases(pair
     announce(first, [9])
     start, tried = Start("join", 0, {0: "life-0"}, 0, 7, 4), []
     second.start(start, 0)
-    second.roster.until(lambda: second.messages.all_of("round_start"), lambda: "the old term")
+    second.roster.until(lambda: second.messages.messages_by_sender("round_start"), lambda: "the old term")
     later = threading.Timer(0.2, announce, (first, [8], 4))
     later.start()
 

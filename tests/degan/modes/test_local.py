@@ -10,7 +10,7 @@ import torch
 
 import config
 from degan.runtime.alone import AloneRunner
-from degan.training.guard import LARGEST, MAX_IN_A_ROW, NonFiniteGuard, is_usable
+from degan.training.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
 from tests.degan.training.test_step import experiment, new_pair, reals
 from tests.support.learner_views import counters_of, fill, tensors_of
 
@@ -115,12 +115,12 @@ def test_statistics_are_kept_apart_and_set_back_each_in_its_place():
 @pytest.mark.parametrize(
     ("values", "found"),
     [
-        ([LARGEST / 1.001], True),
-        ([-LARGEST / 1.001, 0.0], True),
+        ([MAX_MAGNITUDE / 1.001], True),
+        ([-MAX_MAGNITUDE / 1.001, 0.0], True),
         # Each value can be squared, and their norm is larger than the limit.
-        ([LARGEST / 1.001] * 4, True),
-        ([LARGEST * 1.001], False),
-        ([0.0, -LARGEST * 1.001], False),
+        ([MAX_MAGNITUDE / 1.001] * 4, True),
+        ([MAX_MAGNITUDE * 1.001], False),
+        ([0.0, -MAX_MAGNITUDE * 1.001], False),
         ([[0.0, 1.0], [np.nan, 1.0]], False),
         ([[0.0, 1.0], [2.0, 1.0]], True),
         ([3e38] * 4, False),
@@ -132,7 +132,7 @@ def test_a_gradient_can_be_used_where_each_value_can_be_squared(values, found):
     assert is_usable(array) is found
     assert guard.allows(array) is found and guard.counts == ({} if found else {"own_not_finite": 1})
     guard.counts.clear()
-    assert guard.allows_together(array) is found and guard.counts == ({} if found else {"not_finite": 1})
+    assert guard.allows_combined(array) is found and guard.counts == ({} if found else {"not_finite": 1})
 
 
 def test_a_gradient_whose_statistics_are_not_sound_does_not_count():
@@ -144,15 +144,15 @@ def test_a_gradient_whose_statistics_are_not_sound_does_not_count():
 def test_a_hundred_in_a_row_are_borne_and_every_hundredth_is_logged():
     lines, bad, good = [], np.full(2, np.nan, np.float32), np.zeros(2, np.float32)
     guard = NonFiniteGuard(Scripted().pair, lines.append)
-    assert MAX_IN_A_ROW == 100
+    assert MAX_CONSECUTIVE_SKIPS == 100
     for _ in range(99):
         guard.allows(bad)
     assert [line[line.index("(") :] for line in lines] == ["(1 so far)"]
     guard.allows(bad)
     assert [line[line.index("(") :] for line in lines] == ["(1 so far)", "(100 so far)"]
     # The gradients of an exchange neither begin the count anew nor add to it.
-    guard.allows_together(good)
-    guard.allows_together(bad)
+    guard.allows_combined(good)
+    guard.allows_combined(bad)
     with pytest.raises(config.UsageError, match="gradients of 101 steps in a row"):
         guard.allows(bad)
     assert guard.allows(good) and not guard.allows(bad)

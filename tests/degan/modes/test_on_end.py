@@ -17,7 +17,7 @@ from degan.research.privacy.releases import noise_of
 from degan.runtime.alone import AloneRunner
 from degan.runtime.dispatch import needs
 from degan.runtime.final_model import StopRequestedError
-from degan.settings.algorithms import of_class
+from degan.settings.algorithms import class_settings
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.recordings import BUNDLES, Recording
@@ -179,7 +179,7 @@ def tail():
 
     def settings(algorithm, **mode):
         user_code.give({}, classes={algorithm.__name__: algorithm})
-        return experiment(2, {"name": algorithm.__name__.lower(), **mode}, own=of_class(algorithm))
+        return experiment(2, {"name": algorithm.__name__.lower(), **mode}, own=class_settings(algorithm))
 
     yield settings
     user_code.give({})

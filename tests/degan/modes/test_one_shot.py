@@ -13,7 +13,7 @@ from degan.cli.attack import main as attack
 from degan.research.one_shot.bundle import FOLDER, workers_in
 from degan.research.one_shot.makers import Inverter
 from degan.runtime.dispatch import needs
-from degan.runtime.on_end.bundles import RECORD
+from degan.runtime.on_end.bundles import RECORD_FILE
 from degan.storage.runs.lines import read_lines, read_object
 from tests.support.distilled import experiment
 from tests.support.ends import Killed, live
@@ -103,7 +103,7 @@ def test_a_worker_that_dies_while_it_teaches_is_not_awaited_for_ever(tmp_path):
 
     modes = live(experiment(3, deadline_s=60), tmp_path, change=kill)
     assert modes[0].stats()["wait_s"] < 60
-    record = read_object(tmp_path / "w0" / FOLDER / RECORD)
+    record = read_object(tmp_path / "w0" / FOLDER / RECORD_FILE)
     assert (record["workers"], record["late"]) == ([0, 2], [1])
 
 
@@ -119,7 +119,7 @@ def test_bundles_that_cannot_be_used_are_left_out_and_counted(tmp_path):
         mode.bundles.own = own
 
     modes = live(experiment(3), tmp_path, change=spoil)
-    assert read_object(tmp_path / "w0" / FOLDER / RECORD)["workers"] == [0, 1]
+    assert read_object(tmp_path / "w0" / FOLDER / RECORD_FILE)["workers"] == [0, 1]
     assert modes[0].stats()["dropped"] == {"not_finite": 1}
     assert [row["who"] for row in files(tmp_path)["rows"]][:3] == [
         "teacher 0",

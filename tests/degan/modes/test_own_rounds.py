@@ -8,7 +8,7 @@ import pytest
 
 from degan.algorithms import OnRounds, Weight
 from degan.errors import UsageError
-from degan.runtime.on_rounds.runner import kinds_of
+from degan.runtime.on_rounds.runner import message_kinds
 from degan.runtime.rehearsal import rehearse
 from tests.support.algorithms import experiment_of
 from tests.support.fleets import close, in_threads, memory_buses
@@ -93,4 +93,4 @@ def test_a_swapped_network_that_does_not_exist_is_named():
     settings = own(Misspelt)
     pair = new_pair(settings, 0)
     with pytest.raises(UsageError, match="there is no network 'discriminater'; this run has generator, discriminator"):
-        kinds_of(settings, pair, rehearse(settings, pair))
+        message_kinds(settings, pair, rehearse(settings, pair))

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from degan.runtime.connect import agreement, fingerprint
+from degan.runtime.connect import agreed_values, fingerprint
 from degan.training.gan_pair import GanPair
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
 from tests.degan.modes.test_partial_exchange_mode import RATES, SHAPE, close, experiment
@@ -99,7 +99,7 @@ def test_every_header_has_the_fingerprint_of_the_agreed_settings(run_of):
         first, _ = run.begun()
         step(first, 1)
         first.state()
-        marks.append(fingerprint(agreement(run.settings, first.context.learner, {})))
+        marks.append(fingerprint(agreed_values(run.settings, first.context.learner, {})))
         headers = [header for _, header, _ in run.hub.streams[0, first.bus.incarnation, -1].entries]
         assert headers and all(marks[-1] in header for header in headers)
     assert marks[0] == marks[1] != marks[2] and len(marks[0]) == 8 and any(marks[0])

@@ -8,7 +8,7 @@ import threading
 import numpy as np
 import pytest
 
-from degan.runtime.on_rounds.layout import kinds_of, states_of
+from degan.runtime.on_rounds.layout import message_kinds, state_kinds
 from degan.runtime.on_rounds.link import Link, Traffic
 from degan.runtime.on_rounds.runner import deadline_of
 from degan.runtime.on_rounds.swaps import WANT, Swaps
@@ -34,7 +34,7 @@ class Receiver:
         settings, self.lines = experiment(3, swap_every=1), []
         self.pair = new_pair(settings, 1)
         found = rehearse(settings, self.pair)
-        kinds, states = kinds_of(settings, self.pair, found), states_of(settings, self.pair, found)
+        kinds, states = message_kinds(settings, self.pair, found), state_kinds(settings, self.pair, found)
         self.layout = RoundLayout(bytes(8), kinds, frozenset({WANT}), states)
         leadership, log = Leadership([0, 1, 2]), self.lines.append
         self.rounds = LeaderRounds(memory_buses(3)[1], self.layout, leadership, deadline_of(settings), Options(), log)

@@ -14,7 +14,7 @@ from degan.cli import export
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.models import class_statistics
-from degan.models.class_mixture import ClassMixture, drawn_classes
+from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import ConditionalGenerator
 from degan.runtime.split_step import SplitStep
 from degan.storage.artifacts.checkpoints import Checkpoints
@@ -56,7 +56,7 @@ def with_batch_norm(classes=4):
     generator = ConditionalGenerator(nn.Sequential(nn.BatchNorm1d(2, momentum=None)), 2, classes)
     with torch.no_grad():
         generator.places.weight[:] = 10 * torch.arange(classes)[:, None]
-    class_statistics.track(generator, classes)
+    class_statistics.track_class_mix(generator, classes)
     return generator
 
 
@@ -83,26 +83,26 @@ def test_each_class_is_drawn_as_its_site_has_trained_it():
     mean = averaged([trained_on(with_batch_norm(), labels) for labels in ([0, 1], [2, 3, 3, 3])])
     # In training, class 2 is a quarter of its batches: sqrt(3) deviations below their mean, less the latents' own.
     expected = pytest.approx([-0.98, 0.98, -1.69, 0.56], abs=0.06)
-    assert class_means(class_statistics.calibrated(mean, 2), range(4)) == expected
+    assert class_means(class_statistics.calibrated_copy(mean, 2), range(4)) == expected
     assert class_means(mean.eval(), range(4)) != expected
 
 
 def test_calibrating_leaves_the_generator_and_a_frozen_layer_alone():
     generator = trained_on(with_batch_norm(), [0, 1])
     before = copy.deepcopy(generator.state_dict())
-    class_statistics.calibrated(generator, 2)
+    class_statistics.calibrated_copy(generator, 2)
     assert all(map(torch.equal, before.values(), generator.state_dict().values())) and generator.training
 
     generator.network[0].eval()
     latents = torch.randn(4, 2)
-    assert torch.equal(class_statistics.calibrated(generator, 2)(latents), generator.eval()(latents))
+    assert torch.equal(class_statistics.calibrated_copy(generator, 2)(latents), generator.eval()(latents))
 
 
 def test_each_class_is_drawn_with_the_mean_image_of_its_sites():
     grey = nn.Sequential(nn.Linear(2, 3 * 8 * 8), nn.Unflatten(1, (3, 8, 8)))
     nn.init.zeros_(grey[0].weight), nn.init.zeros_(grey[0].bias)
     generator = ConditionalGenerator(grey, 2, 3)
-    class_statistics.track(generator, 3)
+    class_statistics.track_class_mix(generator, 3)
     class_statistics.track_means(generator, (3, 8, 8), 3)
 
     sites = []
@@ -113,7 +113,7 @@ def test_each_class_is_drawn_with_the_mean_image_of_its_sites():
         sites[-1](torch.randn(4, 2), torch.tensor(labels))
         class_statistics.record_means(sites[-1], means, torch.tensor([True, True, False]), torch.tensor(labels))
 
-    drawn = class_statistics.calibrated(averaged(sites), 2)(torch.randn(3, 2)).mean(dim=(2, 3))
+    drawn = class_statistics.calibrated_copy(averaged(sites), 2)(torch.randn(3, 2)).mean(dim=(2, 3))
     assert torch.allclose(drawn, torch.tensor([[0, 0, 0.6], [0.15, 0.45, 0], [0, 0, 0]]), atol=1e-5)
 
 
@@ -126,7 +126,7 @@ def test_a_mixture_draws_a_class_from_its_holders_in_their_proportions():
     torch.manual_seed(0)
     # Class 1 is half of a quarter of all samples at one site, and a quarter of three quarters at the other.
     assert class_means(mixture, range(3)) == pytest.approx([0, 0.6, 1], abs=0.05)
-    assert drawn_classes(mixture, 4) == [0, 1, 2] and drawn_classes(members[0], 4) == [0, 1]
+    assert trained_classes(mixture, 4) == [0, 1, 2] and trained_classes(members[0], 4) == [0, 1]
 
 
 @pytest.mark.parametrize("images", [1, 2, 200])

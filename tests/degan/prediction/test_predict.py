@@ -19,7 +19,7 @@ import degan
 from degan.cli import predict
 from degan.errors import UsageError
 from degan.prediction import run as running
-from degan.prediction.output import as_text
+from degan.prediction.output import escape_cell
 from degan.storage.runs import sites
 from tests.degan.prediction.conftest import CLASSES, as_in_training, noise, trained
 from tests.golden.__main__ import FOLDERS
@@ -188,7 +188,7 @@ def test_a_model_says_which_classes_it_has_never_seen(photos, predicted, tmp_pat
 def test_cells_stay_text(predicted, tmp_path):
     kept = ["cat", "3", "-1", "may", "1.png", "T-shirt/top", "HER2+", "ödem", "a b"]
     marked = ["=1+1", "+", "-ve", "@A1", "007", "1e3", "1.50", "1-2", "3/4", "10%", "TRUE", "MARCH1", "'a", " =A1"]
-    assert list(map(as_text, kept + marked)) == kept + [f"'{name}" for name in marked]
+    assert list(map(escape_cell, kept + marked)) == kept + [f"'{name}" for name in marked]
 
     np.savez(tmp_path / "data.npz", images=noise(0, 30, 8, 8), labels=np.arange(30) % 3)
     run = trained(tmp_path / "run", tmp_path / "data.npz", classes=["=a;b", "file", 'c,"d"'])

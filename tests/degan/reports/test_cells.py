@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import config
-from degan.reports.run_page import parts_of
+from degan.reports.run_page import render_sections
 from degan.storage.runs.folder import read_run
 from launch.status import table
 from tests.degan.reports.reading import fields_of, html_of, text_of
@@ -47,16 +47,16 @@ def test_a_cell_that_has_noted_nothing_has_its_place(run):
 def test_a_run_without_cells_has_no_such_section(run):
     for worker in range(CELLS):
         write_lines(run / f"w{worker}" / "stats.jsonl", [stats_line(worker, step) for step in STEPS])
-    assert not parts_of(read_run(run))["cells"]
+    assert not render_sections(read_run(run))["cells"]
 
 
 def test_the_columns_of_a_cell():
     row = row_of(score=1.25, g_parent=[3, 12], g_rate=2e-4, d_rate=1e-4)
-    shown = dict(cells(row, table.LIVE))
+    shown = dict(cells(row, table.LIVE_COLUMNS))
     assert {title: shown[title] for title in ("mixture", "parent", "G rate", "D rate")} == {
         "mixture": "1.25",
         "parent": "w3, 12",
         "G rate": "2e-4",
         "D rate": "1e-4",
     }
-    assert dict(cells(row, table.FINAL))["mixture"] == "1.25"
+    assert dict(cells(row, table.FINAL_COLUMNS))["mixture"] == "1.25"

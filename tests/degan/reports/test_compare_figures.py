@@ -11,7 +11,7 @@ from degan.cli import compare, report
 from degan.reports.compare_data import groups, read
 from degan.reports.compare_tables import as_json, as_markdown, runs_table
 from degan.storage.runs import facts
-from degan.storage.runs.facts import of_the_leader
+from degan.storage.runs.facts import leader_series
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.records import WorkerRecord
 from tests.degan.reports.reading import text_of
@@ -259,16 +259,16 @@ def test_a_round_in_the_leaders_words(tmp_path):
             lines.append(round_line(worker, step, leader=leader) | {"cohort": 10 * worker + 1, "answered": answered})
         write_lines(run / f"w{worker}" / "stats.jsonl", lines)
     found = read_run(run)
-    assert [(step, value) for step, _, value in of_the_leader(found, "cohort")] == [
+    assert [(step, value) for step, _, value in leader_series(found, "cohort")] == [
         (step, 1.0 if step <= 50 else 11.0) for step in range(10, 101, 10)
     ]
-    answered = of_the_leader(found, "answered", by_others=False)
+    answered = leader_series(found, "answered", by_others=False)
     assert [(step, value) for step, _, value in answered] == [(step, float(step)) for step in range(10, 101, 10)]
     lines = [line for line in found.workers[1].lines if line["step"] != 80]
     write_lines(run / "w1" / "stats.jsonl", lines)
-    cohort = {step: value for step, _, value in of_the_leader(read_run(run), "cohort")}
+    cohort = {step: value for step, _, value in leader_series(read_run(run), "cohort")}
     assert cohort[80] == 1.0 and cohort[90] == 11.0
-    assert 80 not in {step for step, _, _ in of_the_leader(read_run(run), "answered", by_others=False)}
+    assert 80 not in {step for step, _, _ in leader_series(read_run(run), "answered", by_others=False)}
 
 
 def test_bytes_beside_the_formula(tmp_path):

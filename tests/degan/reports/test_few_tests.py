@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from degan.cli.compare import main as compare
-from degan.reports.run_page import parts_of
+from degan.reports.run_page import render_sections
 from degan.storage.runs.folder import read_run
 from launch.status import table
 from launch.status.progress import WorkerRow
@@ -25,8 +25,8 @@ def runs(tmp_path):
 
 def test_a_report_has_it_in_each_section_with_the_distance(tmp_path):
     many, few = map(read_run, runs(tmp_path))
-    assert [name for name, html in parts_of(few).items() if REMARK in html] == ["quality", "workers"]
-    assert not any(REMARK in html for html in parts_of(many).values())
+    assert [name for name, html in render_sections(few).items() if REMARK in html] == ["quality", "workers"]
+    assert not any(REMARK in html for html in render_sections(many).values())
 
 
 def test_a_comparison_names_the_run(tmp_path, capsys):
@@ -45,5 +45,5 @@ def test_the_launchers_table_has_it_below(tmp_path):
     for folder, has_remark in zip(runs(tmp_path), (False, True), strict=True):
         run = read_run(folder)
         row = WorkerRow(run.workers[0], 1000, run, "training")
-        assert (f"classifier distance {REMARK}" in table.aligned([row]).splitlines()) == has_remark
+        assert (f"classifier distance {REMARK}" in table.format_table([row]).splitlines()) == has_remark
         assert table.line(row).endswith(f"classifier distance {REMARK}") == has_remark

@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from degan.reports.assessment import of_curve
+from degan.reports.assessment import assess_curve
 from degan.storage.runs.facts import EvaluationPoint
 from degan.utils.pid_files import hold
 from tests.degan.reports.reading import html_of, text_of
@@ -40,13 +40,13 @@ FOLDED, OPEN = (f"<details{word}><summary>Traffic and timing" for word in ("", "
 )
 def test_the_assessment_of_a_curve(name, values, assessment):
     points = [EvaluationPoint(250 * place, None, None, None, value) for place, value in enumerate(values)]
-    assert of_curve(name, points).text == assessment
+    assert assess_curve(name, points).text == assessment
 
 
 def test_the_best_step_is_that_of_the_validation_data():
     points = [EvaluationPoint(step, None, None, None, value) for step, value in enumerate([0.5, 0.9, 0.7, 0.6], 1)]
-    assert of_curve("accuracy", points, points[2]).text == "best on validation data at step 3"
-    assert of_curve("accuracy", points, points[3]).text == "still improving"
+    assert assess_curve("accuracy", points, points[2]).text == "best on validation data at step 3"
+    assert assess_curve("accuracy", points, points[3]).text == "still improving"
 
 
 @pytest.fixture

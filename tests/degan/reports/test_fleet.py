@@ -56,5 +56,5 @@ def test_many_events_and_faults_are_counted_not_listed(tmp_path):
         stats_line(0, step, dropped={"stale": step} | dict.fromkeys(map(str, range(30)), 1)) for step in range(1, 5002)
     ]
     write_lines(folder / "w0" / "stats.jsonl", lines)
-    assert len(fields_of(folder, "Events")) <= faults.PERIODS
+    assert len(fields_of(folder, "Events")) <= faults.TIME_BINS
     assert "drop: 5,000." in text_of(folder) and "And 12 more." in text_of(folder)

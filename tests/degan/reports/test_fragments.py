@@ -71,7 +71,7 @@ def test_a_worker_with_a_folder_that_ended_early_is_behind(fragment):
     (fragment / "experiment.yaml").write_text(config.replace("peers: [", "peers: ['redis://c:7000', "))
     write_lines(fragment / "w0" / "stats.jsonl", [stats_line(0, step) for step in range(10, 501, 10)])
     run = read_run(fragment)
-    assert (list(run.absent), facts.behind(run)) == ([2], {0})
+    assert (list(run.absent), facts.lagging_workers(run)) == ([2], {0})
     text = text_of(fragment)
     assert "worker 0 wrote its last line at step 500; another reached 1,000." in text
     assert "2 MB sent by the 2 of 3 workers" in text or "1.5 MB sent by the 2 of 3 workers" in text

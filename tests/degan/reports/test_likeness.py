@@ -10,7 +10,7 @@ from rich.console import Console
 from degan.cli import evaluation
 from degan.metrics.metric import Metric
 from degan.reports import compare_data, compare_tables
-from degan.reports.run_page import parts_of, run_page
+from degan.reports.run_page import render_sections, run_page
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.folder import NEAREST, read_run
 from launch.__main__ import main
@@ -54,7 +54,7 @@ def folder(tmp_path):
 
 
 def test_the_report(folder):
-    parts = {name: Page(html).text for name, html in parts_of(read_run(folder)).items() if html}
+    parts = {name: Page(html).text for name, html in render_sections(read_run(folder)).items() if html}
     assert list(parts)[:3] == ["state", "samples", "quality"]
     assert parts["state"].endswith(f"samples are copies of training images {COPIES}")
     assert parts["quality"].startswith("FD-DINOv2 (500 samples) w0 1,101 w1 1,101 floor 146")
@@ -97,7 +97,7 @@ def test_the_tables(folder, monkeypatch):
     console = Console(width=80, force_terminal=False)
     with console.capture() as capture:
         console.print(table.LiveDisplay(board)._table())
-    for text in (table.aligned(rows), capture.get()):
+    for text in (table.format_table(rows), capture.get()):
         assert max(map(len, text.splitlines())) <= 80 and "1,101" in text and "classifier" not in text
         assert " ".join(text.split()).endswith(f"FD-DINOv2 of 500 samples, floor 146 {SEARCHED} {COPIES}")
 
@@ -114,5 +114,5 @@ def test_the_status_knows_the_runs_loss(folder, capsys):
 
 
 def test_evaluate_has_the_word_of_a_distance(capsys):
-    evaluation._show("w0", 0, 1, [Metric("fid64_classifier", 1.0, 0.0)], False)
+    evaluation._print_metrics("w0", 0, 1, [Metric("fid64_classifier", 1.0, 0.0)], False)
     assert "fid64_classifier (classifier distance)" in capsys.readouterr().out

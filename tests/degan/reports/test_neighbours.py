@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from degan.cli import report
-from degan.reports.figures import CURVES_UP_TO, band
+from degan.reports.figures import MAX_CURVES, band
 from degan.reports.sections import neighbours
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.records import SeriesPoint
@@ -53,7 +53,7 @@ def run(tmp_path):
 def test_the_bound_is_never_below_the_distance_to_the_mean(run, kind):
     """On the complete graph all directions shrink alike, so there the two are equal."""
     folder, vectors = run(graph.build(kind, WORKERS))
-    ((_, _, most),) = neighbours.apart(read_run(folder))
+    ((_, _, most),) = neighbours.consensus_distance_bound(read_run(folder))
     distance = np.sqrt(np.mean(np.sum((vectors - vectors.mean(axis=0)) ** 2, axis=1)))
     assert most >= distance * (1 - 1e-9)
     if kind == "complete":
@@ -83,10 +83,10 @@ def test_a_damaged_record_shows_what_is_left(run):
 
 def test_many_workers_are_a_band():
     series = [
-        (worker, [SeriesPoint(1, 1.0, float(worker)), SeriesPoint(2, 2.0, None)]) for worker in range(CURVES_UP_TO + 1)
+        (worker, [SeriesPoint(1, 1.0, float(worker)), SeriesPoint(2, 2.0, None)]) for worker in range(MAX_CURVES + 1)
     ]
     # Few workers have reached the last step.
     series[0][1].append(SeriesPoint(3, 3.0, 9.0))
     medians, spread = band(dict(series))
-    assert medians == [SeriesPoint(1, 1.0, CURVES_UP_TO / 2), SeriesPoint(2, 2.0, None)]
-    assert spread == [(1, 1.0, 0.0, float(CURVES_UP_TO))]
+    assert medians == [SeriesPoint(1, 1.0, MAX_CURVES / 2), SeriesPoint(2, 2.0, None)]
+    assert spread == [(1, 1.0, 0.0, float(MAX_CURVES))]

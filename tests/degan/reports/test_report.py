@@ -16,7 +16,7 @@ import config
 from degan.cli import report
 from degan.reports import page as report_page
 from degan.reports import svg as report_svg
-from degan.reports.text import octets, seconds, short
+from degan.reports.text import byte_size, seconds, short
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
@@ -90,7 +90,10 @@ def test_one_file_with_nothing_from_outside(run):
             assert value.startswith("#") or (run / value).is_file(), value
         if name == "src":
             assert value.startswith("data:image/png;base64,")
-    assert ("content", report_page.POLICY) in page.attributes and "default-src 'none'" in report_page.POLICY
+    assert (
+        "content",
+        report_page.CONTENT_SECURITY_POLICY,
+    ) in page.attributes and "default-src 'none'" in report_page.CONTENT_SECURITY_POLICY
 
 
 def test_every_curve_is_drawn_over_steps_and_over_time(run):
@@ -110,7 +113,7 @@ def test_a_metric_that_a_person_added_is_shown_after_the_known_ones(run):
     with open(run / "metrics.jsonl", "a") as file:
         file.write(json.dumps({"step": 1000, "worker": 0, "metric": "a_recall", "value": 1.0}) + "\n")
         file.write(json.dumps({"step": 1000, "worker": 0, "metric": "recall500_knn", "value": 0.625}) + "\n")
-    families = [name.rstrip("_abcdefghijklmnopqrstuvwxyz") for name in facts.measured(read_run(run))]
+    families = [name.rstrip("_abcdefghijklmnopqrstuvwxyz") for name in facts.metric_names(read_run(run))]
     assert families == ["fid5000", "coverage5000", "tv5000", "recall500"]
     page = page_of(run)
     assert "Recall (knn, 500 samples)" in page.text and "0.625" in page.text
@@ -350,7 +353,7 @@ def test_thinning_keeps_the_ends_and_the_extremes():
     points = [(float(x), math.sin(x / 50)) for x in range(100_000)]
     points[55_555] = (55_555.0, 9.0)
     points[77_777] = (77_777.0, -9.0)
-    thin = report_svg._thin(points)
+    thin = report_svg._downsample(points)
     assert len(thin) < 1.1 * report_svg.MAX_POINTS and thin == sorted(thin)
     assert {points[0], points[-1], points[55_555], points[77_777]} <= set(thin)
 
@@ -361,7 +364,7 @@ def test_numbers_as_text():
 
 
 def test_sizes_and_durations_as_text():
-    assert [octets(v) for v in (0, 512, 1500, 2e7, 3e9, 4e12)] == [
+    assert [byte_size(v) for v in (0, 512, 1500, 2e7, 3e9, 4e12)] == [
         "0",
         "512 B",
         "1.5 kB",

@@ -12,12 +12,12 @@ import pytest
 import config
 from degan.reports import svg as report_svg
 from degan.reports.figures import figure
-from degan.reports.text import many, short, time_unit, whole_or_short
+from degan.reports.text import format_step, many, short, time_unit
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs import facts
-from degan.storage.runs.facts import behind
+from degan.storage.runs.facts import lagging_workers
 from degan.storage.runs.folder import read_run
-from degan.storage.runs.records import SeriesPoint, WorkerRecord, number
+from degan.storage.runs.records import SeriesPoint, WorkerRecord, as_finite
 from tests.degan.reports.reading import fields_of, html_of, text_of
 from tests.support.run_folders import Page, write_lines
 
@@ -222,20 +222,20 @@ def test_a_value_that_is_missing_breaks_the_line():
 
 def test_the_unit_of_a_time_axis():
     assert [time_unit(s) for s in (120, 121, 7200, 7201)] == [("s", 1), ("min", 60), ("min", 60), ("h", 3600)]
-    assert [whole_or_short(v) for v in (1500, 2.5)] == ["1,500", "2.5"]
+    assert [format_step(v) for v in (1500, 2.5)] == ["1,500", "2.5"]
     drawn = charts_of(figure("F", {0: [(1, 3600.0, 1.0), (2, 7200.0, 2.0)]}, short))
     assert paths(drawn)[1].startswith("M220.0") and ">time (min)<" in drawn and "time (min) 60: 1<" in drawn
 
 
 def test_a_running_mean_over_what_is_logged():
     points = [(float(x), float(y)) for x, y in enumerate((0, 10, 20, 30, 40))]
-    assert report_svg._mean(points) == [(0, 10.0), (1, 15.0), (2, 20.0), (3, 25.0), (4, 30.0)]
+    assert report_svg._running_mean(points) == [(0, 10.0), (1, 15.0), (2, 20.0), (3, 25.0), (4, 30.0)]
     points[1] = (1.0, None)
-    assert report_svg._mean(points) == [(0, 10.0), (1, None), (2, 22.5), (3, 30.0), (4, 30.0)]
+    assert report_svg._running_mean(points) == [(0, 10.0), (1, None), (2, 22.5), (3, 30.0), (4, 30.0)]
     # The mean is over a twentieth of the curve: two points to each side of 99, two of 119, three of 120.
     for count, half in ((99, 2), (119, 2), (120, 3)):
         impulse = [(float(x), float(x == 50)) for x in range(count)]
-        assert [x for x, y in report_svg._mean(impulse) if y] == list(range(50 - half, 51 + half))
+        assert [x for x, y in report_svg._running_mean(impulse) if y] == list(range(50 - half, 51 + half))
 
 
 def test_round_values_on_an_axis():
@@ -302,7 +302,7 @@ def ends_at(tmp_path, ends: tuple[int, int], planned: int, **more):
 )
 def test_workers_that_are_behind(tmp_path, ends, planned, late):
     folder = ends_at(tmp_path, ends, planned)
-    assert behind(read_run(folder)) == late
+    assert lagging_workers(read_run(folder)) == late
     of = f"of {planned} " if max(ends) < planned else ""
     assert f" {max(ends)} {of}steps " in text_of(folder), "the furthest worker's"
 
@@ -357,7 +357,7 @@ def test_one_and_many():
 
 
 def test_values_that_are_numbers():
-    assert [number(v) for v in (3, -2.5, 1e30, True, "3", None, float("nan"), 1.1e30, 10**400)] == [
+    assert [as_finite(v) for v in (3, -2.5, 1e30, True, "3", None, float("nan"), 1.1e30, 10**400)] == [
         *(3.0, -2.5, 1e30, None, None, None, None, None, None)
     ]
 

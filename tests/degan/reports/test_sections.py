@@ -13,7 +13,7 @@ import degan.reports
 from degan.cli import compare, report
 from degan.reports.compare_data import groups, read
 from degan.reports.compare_tables import as_json, as_markdown, runs_table
-from degan.reports.run_page import parts_of
+from degan.reports.run_page import render_sections
 from degan.storage.runs.folder import read_run
 from launch.status import table
 from tests.degan.reports.reading import fields_of
@@ -152,12 +152,12 @@ def test_a_mode_that_nobody_knows_has_the_sections_of_its_keys(tmp_path):
 
 def test_without_its_keys_a_section_is_not_there(tmp_path):
     run = make_run(tmp_path / "run")
-    names = [name for name, html in parts_of(read_run(run)).items() if html]
+    names = [name for name, html in render_sections(read_run(run)).items() if html]
     assert names == ["state", "samples", "quality", "workers", "bytes", "faults", "network", "training", "settings"]
     for picture in run.glob("*.png"):
         picture.unlink()
     (run / "shards.json").write_text(json.dumps({"classes": ["a"], "counts": [[1], [2]]}))
-    names = [name for name, html in parts_of(read_run(run)).items() if html]
+    names = [name for name, html in render_sections(read_run(run)).items() if html]
     assert "samples" not in names and "data" in names
 
 

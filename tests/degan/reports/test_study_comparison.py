@@ -14,8 +14,8 @@ from degan.reports import svg
 from degan.reports.compare_data import groups, read
 from degan.reports.compare_page import compare_page
 from degan.reports.compare_tables import as_json, as_markdown
-from degan.reports.run_page import parts_of
-from degan.reports.study.comparison import StudyComparison, Submitted, number_ranges
+from degan.reports.run_page import render_sections
+from degan.reports.study.comparison import StudyComparison, SubmittedExperiment, number_ranges
 from degan.reports.study.results import Results
 from degan.storage.runs import model_tests
 from degan.storage.runs.folder import SETTINGS, read_run
@@ -42,7 +42,7 @@ def submitted(folder, number, found, fold=None, lr=0.001, **blocks):
     home.mkdir()
     data = PLAIN["data"] | ({} if fold is None else {"folds": 3, "fold": fold})
     report(home, found, name=f"lungs-{number:04d}", data=data, optimiser={"lr": lr}, **blocks)
-    return Submitted(number, "finished", Results.of(read_run(home)))
+    return SubmittedExperiment(number, "finished", Results.of(read_run(home)))
 
 
 def fold_of(folder, number, fold, lr=0.001, shift=0.0):
@@ -181,7 +181,7 @@ def test_the_page_of_a_local_run_has_the_matrix_too(tmp_path):
     for worker, tests in enumerate(TESTS):
         (tmp_path / f"w{worker}").mkdir()
         model_tests.write(tmp_path / f"w{worker}", "", tests)
-    assert matrix_in(Page(parts_of(read_run(tmp_path), ["verdict"])["verdict"]).text) == MATRIX
+    assert matrix_in(Page(render_sections(read_run(tmp_path), ["verdict"])["verdict"]).text) == MATRIX
 
 
 def test_many_settings_that_differ_have_a_row_each_and_no_axis_passes_100_percent(tmp_path):

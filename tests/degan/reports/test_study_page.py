@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import config
-from degan.reports.run_page import parts_of, write_report
+from degan.reports.run_page import render_sections, write_report
 from degan.storage.runs import sites
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.storage.runs.site_details import ByClass, ClassResult, History, Versions
@@ -175,7 +175,7 @@ def test_text_from_a_site_stays_text(tmp_path):
 
 def test_the_live_page_has_the_sections_of_the_report(tmp_path):
     texts = report(tmp_path, [site(0, "berlin", state="training"), site(1, "paris")])
-    live = {name: Page(html).text for name, html in parts_of(read_run(tmp_path)).items()}
+    live = {name: Page(html).text for name, html in render_sections(read_run(tmp_path)).items()}
     assert texts.items() <= live.items() and "round 10" in live["study-classes"]
     assert not re.search(r"\bw\d|[wW]orker \d|\d steps", " ".join(live.values()))
 

@@ -17,6 +17,6 @@ def test_the_caption_explains_only_a_validation_value(metric, is_explained):
     settings = msgspec.structs.replace(degan.settings.load("smoke"), model=None, classifier=OwnScript())
     records = Records()
     records.add_metric({"step": 100, "worker": 0, "metric": metric, "value": 0.5, "better": "higher", "cases": 9})
-    table = study_table.of(Study([SiteRecord(0, "a", "finished", 100)]), records, settings)
+    table = study_table.build_table(Study([SiteRecord(0, "a", "finished", 100)]), records, settings)
     assert ("not of the final model" in table.caption) is is_explained
     assert ("test samples" in table.head) is not is_explained

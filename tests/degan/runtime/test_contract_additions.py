@@ -6,7 +6,7 @@ import pytest
 import config
 from degan import user_code
 from degan.errors import UsageError
-from degan.utils.integer_vectors import packed, unpacked
+from degan.utils.integer_vectors import pack_integers, unpack_integers
 from tests.degan.research.arena.test_world import assert_equal_bits, experiment, simulated
 from tests.golden.runs import live
 from tests.support import ends
@@ -171,6 +171,6 @@ def test_what_cannot_work_is_refused(settings_of, words, said):
 @pytest.mark.parametrize("size", [1, 2, 3, 100])
 def test_any_integers_have_a_small_finite_carrier(dtype, size):
     vector = np.frombuffer(np.random.default_rng(size).bytes(16 * size), dtype)[: 2 * size : 2]
-    (carrier,) = packed({"a:b": vector}).values()
+    (carrier,) = pack_integers({"a:b": vector}).values()
     assert carrier.dtype == np.float32 and ((carrier > 0) & (carrier < 1e-8)).all()
-    assert unpacked(packed({"a:b": vector}))["a:b"].tolist() == vector.tolist()
+    assert unpack_integers(pack_integers({"a:b": vector}))["a:b"].tolist() == vector.tolist()

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from degan.runtime.on_rounds.swaps import derangement
-from degan.training.scaling import scaled, unscaled
+from degan.training.scaling import scale_for_float16, unscale
 from peers.codecs.registry import CODECS
 
 
@@ -49,10 +49,10 @@ FLOATS = st.floats(width=32, allow_nan=False, allow_infinity=False)
 @given(st.lists(FLOATS, min_size=1, max_size=20))
 def test_scaling_is_undone_exactly(values):
     values = np.array(values, dtype=np.float32)
-    moved, exponent = scaled(values)
+    moved, exponent = scale_for_float16(values)
     assert moved.dtype == np.float32 and np.abs(moved).max() < 2**15
     largest = np.abs(values).max()
-    back = unscaled(moved, float(exponent))
+    back = unscale(moved, float(exponent))
     # Values that stay in float32's range on the way keep every digit.
     kept = np.abs(values) >= largest * np.float32(2.0**-100)
     np.testing.assert_array_equal(back[kept], values[kept])
@@ -75,10 +75,10 @@ def test_scaling_is_undone_exactly(values):
 )
 def test_scaling_by_hand(values, exponent, expected):
     values = np.array(values, np.float32)
-    moved, found = scaled(values)
+    moved, found = scale_for_float16(values)
     assert found == exponent and moved.dtype == np.float32
     np.testing.assert_array_equal(moved, np.array(expected, np.float32))
-    np.testing.assert_array_equal(unscaled(moved, float(found)), values)
+    np.testing.assert_array_equal(unscale(moved, float(found)), values)
 
 
 @given(
@@ -87,14 +87,14 @@ def test_scaling_by_hand(values, exponent, expected):
 )
 def test_scaled_float16_keeps_eleven_bits_wherever_the_values_lie(values, power):
     values = np.ldexp(np.array(values, dtype=np.float32), power)
-    moved, exponent = scaled(values)
+    moved, exponent = scale_for_float16(values)
     found = np.empty_like(moved)
     CODECS["float16"].decode(CODECS["float16"].encode(moved), found)
-    back = unscaled(found, float(exponent))
+    back = unscale(found, float(exponent))
     np.testing.assert_allclose(back, values, rtol=2**-11, atol=float(np.abs(values).max()) * 2**-38)
 
 
 @pytest.mark.parametrize("exponent", [1e300, -400.0, math.inf, math.nan])
 def test_an_exponent_that_cannot_be(exponent):
     with pytest.raises(ValueError, match="an exponent of"):
-        unscaled(np.ones(1, np.float32), exponent)
+        unscale(np.ones(1, np.float32), exponent)

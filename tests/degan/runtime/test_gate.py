@@ -13,7 +13,7 @@ import pytest
 
 import config
 import degan
-from degan.runtime.gate import HARMLESS, Gate, RecordError, UnlistedError
+from degan.runtime.gate import FORWARDED_ATTRIBUTES, Gate, RecordError, UnlistedMessageError
 from degan.storage.runs import outgoing
 from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.lines import read_lines
@@ -85,7 +85,9 @@ WRITES = {
 
 def test_each_attribute_of_a_bus_is_checked_or_known_to_send_nothing(gate_of):
     of_bus = {name for name in (*vars(Bus), *Bus.__annotations__) if not name.startswith("_")}
-    assert of_bus - HARMLESS <= {*WRITES, "tell", "leave_notice", "leave_report", "close"} <= set(vars(Gate))
+    assert (
+        of_bus - FORWARDED_ATTRIBUTES <= {*WRITES, "tell", "leave_notice", "leave_report", "close"} <= set(vars(Gate))
+    )
     with pytest.raises(AttributeError):
         gate_of(plain({"name": "gossip"}))[0].upload(b"x")
 
@@ -118,7 +120,7 @@ def test_no_record_no_send(gate_of, tmp_path, write):
 )
 def test_a_kind_that_is_not_listed_for_the_run_is_not_sent(gate_of, mode, write):
     gate, got = gate_of(plain(mode))
-    with pytest.raises(UnlistedError):
+    with pytest.raises(UnlistedMessageError):
         write(gate)
     assert got == []
 
@@ -135,7 +137,7 @@ def test_a_site_shows_a_pseudonym_by_which_it_still_knows_its_own_dead_process(g
 
 def test_without_the_run_key_a_lease_shows_nothing():
     lease, key = Lease(0, "life", "radiology-7", 4711, ""), bytes(32)
-    stored = Authenticator(key, Keys("lungs"), print).mac_lease(lease)
+    stored = Authenticator(key, Keys("lungs"), print).seal_lease(lease)
     assert b"radiology" not in stored and b"life" not in stored
     assert Authenticator(key, Keys("lungs"), print).open_lease(0, stored) == lease
     assert Authenticator(bytes(range(32)), Keys("lungs"), print).open_lease(0, stored) is None
@@ -176,14 +178,14 @@ def test_the_record_of_a_run_has_what_the_site_was_told(tmp_path, mode, networks
 )
 def test_the_list_names_the_networks_that_leave(local, networks, has_spectral_norm):
     settings = config.build(plain(NOISY, **GAN, keep_local=local))
-    assert networks in outgoing.leaving(settings)[0]
-    assert bool(outgoing.without_noise(settings)) == has_spectral_norm
+    assert networks in outgoing.describe_outgoing(settings)[0]
+    assert bool(outgoing.describe_unnoised(settings)) == has_spectral_norm
 
 
 def test_class_statistics_are_named_and_void_the_guarantee():
     settings = config.build(plain(NOISY, model=GAN["model"], conditional=True, class_statistics=True))
-    (phrase,) = outgoing.without_noise(settings)
-    assert "each class" in phrase and phrase in outgoing.leaving(settings)
+    (phrase,) = outgoing.describe_unnoised(settings)
+    assert "each class" in phrase and phrase in outgoing.describe_outgoing(settings)
 
 
 def test_a_worker_whose_record_fails_ends_with_the_cause(tmp_path, monkeypatch):

@@ -24,7 +24,7 @@ class Plain(Mixture):
 
 
 def settings_of(algorithm, **blocks):
-    own = algorithms.of_class(algorithm)
+    own = algorithms.class_settings(algorithm)
     return config.build(
         {"name": "mix", "peers": 2, "data": {"name": "mnist"}, "mode": {"name": next(iter(own))}} | blocks, own=own
     )

@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 
 import config
-from degan.runtime.gate import Gate, UnlistedError
+from degan.runtime.gate import Gate, UnlistedMessageError
 from degan.runtime.on_end.bundles import BOARD
 from degan.storage.runs import outgoing, outgoing_fields
 from degan.storage.runs.lines import read_lines
@@ -109,7 +109,7 @@ def test_sites_with_other_ranges_are_refused_without_learning_them(tmp_path, red
 def test_with_noise_nothing_depends_on_an_inferred_range():
     settings = config.build(plain(NOISY))
     one, other, standard = (
-        outgoing_fields.allowed_facts(settings, {"data (range of integers)": f"{found} (declare data.window)"})
+        outgoing_fields.redact_metadata(settings, {"data (range of integers)": f"{found} (declare data.window)"})
         for found in ("-7 to 900", "-7 to 901", "0 to 4095")
     )
     assert one == other != standard
@@ -149,7 +149,7 @@ def test_of_the_newest_records_only_listed_fields_leave(more, names):
 )
 def test_a_hello_with_a_field_that_is_not_listed_is_refused(fields):
     gate, got = gate_of()
-    with pytest.raises(UnlistedError):
+    with pytest.raises(UnlistedMessageError):
         gate.put_state({"hello": msgpack.packb({"agreed": {"seed": 1}, "checkpoints": [], "peer_info": {}} | fields)})
     assert got == []
 
@@ -163,18 +163,20 @@ def test_a_report_has_only_listed_fields():
 
     by_class = msgspec.to_builtins(msgspec.structs.replace(verdict, classes=[OfClass("ill", 1, 1, 0.0, 1.0)]))
     for fields in ({"verdict": by_class}, {"folder": "/patients"}):
-        with pytest.raises(UnlistedError):
+        with pytest.raises(UnlistedMessageError):
             gate.leave_report(json.dumps(report | fields).encode(), 1.0)
     assert got == []
 
 
 def test_every_field_of_the_structs_that_leave_is_listed():
-    assert set(Lease.__struct_fields__) == set(outgoing_fields.OF_LEASE)
-    assert set(SiteReport.__struct_fields__) == set(outgoing_fields.OF_REPORT)
-    assert set(Provenance.__struct_fields__) == set(outgoing_fields.OF_PROVENANCE)
-    assert set(Verdict.__struct_fields__) == {*outgoing_fields.OF_VERDICT, "classes", "sites", "elsewhere"}
-    assert set(Comparison.__struct_fields__) == set(outgoing_fields.OF_COMPARISON)
-    assert set(outgoing_fields.OF_REPORT.values()) | set(outgoing_fields.FACTS.values()) <= set(outgoing.BY_NAME)
+    assert set(Lease.__struct_fields__) == set(outgoing_fields.LEASE_FIELDS)
+    assert set(SiteReport.__struct_fields__) == set(outgoing_fields.REPORT_KINDS)
+    assert set(Provenance.__struct_fields__) == set(outgoing_fields.PROVENANCE_FIELDS)
+    assert set(Verdict.__struct_fields__) == {*outgoing_fields.VERDICT_FIELDS, "classes", "sites", "elsewhere"}
+    assert set(Comparison.__struct_fields__) == set(outgoing_fields.COMPARISON_FIELDS)
+    assert set(outgoing_fields.REPORT_KINDS.values()) | set(outgoing_fields.METADATA_KINDS.values()) <= set(
+        outgoing.BY_NAME
+    )
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 
 from degan.algorithms import OnGraph
 from degan.research.privacy.accounting import account
-from degan.runtime.guarantee import releases_of
+from degan.runtime.guarantee import count_releases
 from degan.runtime.on_graph.channel import Channel
 from degan.runtime.on_graph.outgoing_pipeline import Release
 from peers.neighbours.sharing import MODEL
@@ -58,7 +58,7 @@ def noisy(algorithm, workers=2, **noise):
 def test_the_account_is_that_of_the_best_attacker_on_what_leaves(kind, monkeypatch):
     """The releases themselves tell the noise in each of them, and the worst change is the longest one every time."""
     settings = noisy(Twice, kind=kind)
-    releases = releases_of(settings, new_classifier(settings))
+    releases = count_releases(settings, new_classifier(settings))
     assert releases == (2, 2)
     total = STEPS * releases.exchanges
     draws = iter(np.identity(total, np.float32))

@@ -28,7 +28,7 @@ from degan.metrics.rows import Cases, PerCase, Rows, WholeSet
 from degan.reports import model_advice
 from degan.runtime import personal
 from degan.storage.artifacts.mixture import Mixture
-from degan.storage.artifacts.rebuilding import settings_of
+from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.runs import outgoing_fields, verdict
 from degan.storage.runs.metrics import custom_name
 from launch.hosts import export
@@ -108,7 +108,7 @@ def test_a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host(
         run.network(model="personal")
     assert not [path for path in export.choose(run.folder, True)[0] if {"personal", "alone"} & set(path.parts)]
     shared = json.loads(msgspec.json.encode(verdict.read(run.folder / "w0").as_shared()))
-    assert {kind for kind, value in outgoing_fields.parts_of_report({"verdict": shared}) if value} == {"verdict"}
+    assert {kind for kind, value in outgoing_fields.classify_report({"verdict": shared}) if value} == {"verdict"}
     assert "validation" not in shared["personal"]
 
     study(run.folder, "1:50:7", steps=12, resume=True, personal=False, baseline=False)
@@ -138,7 +138,7 @@ def test_a_classifiers_figures_are_those_of_its_stored_models(tmp_path):
         "run": {"steps": 4, "evaluate_every": 0, "snapshot_every": 0, "personal": True},
     }
     run = degan.train(settings, out=tmp_path / "run", processes=False)
-    test, found = load(settings_of(run.folder).data, 4, "test"), verdict.read(run.folder / "w0")
+    test, found = load(load_settings(run.folder).data, 4, "test"), verdict.read(run.folder / "w0")
 
     def accuracy(model, is_own):
         numbers = np.flatnonzero((test.labels < 3) == is_own)
@@ -171,7 +171,7 @@ def test_an_undefined_figure_chooses_nothing():
         name: rows_of([value] * 20, custom_name("auroc", "higher", True))
         for name, value in (("alone", np.nan), ("joint", 1))
     }
-    record = personal.record_of(rows)
+    record = personal.choose_with_evidence(rows)
     assert (record.chosen, record.validation) == ("alone", {"alone": None, "joint": 1.0}) and record.why_not
 
 
@@ -184,7 +184,7 @@ def test_a_worker_of_a_dealt_dataset_is_judged_on_its_own_mix_of_classes():
 
 def test_a_blend_keeps_counts_and_infinite_masks():
     first = {"weight": torch.tensor([1.0]), "count": torch.tensor(3), "mask": torch.tensor([-torch.inf])}
-    blend = personal.blended(first, first | {"weight": torch.tensor([4.0]), "count": torch.tensor(9)})
+    blend = personal.blend(first, first | {"weight": torch.tensor([4.0]), "count": torch.tensor(9)})
     assert [one.item() for one in blend.values()] == [2.5, 3, -np.inf]
 
 
@@ -194,7 +194,7 @@ def test_a_metric_of_whole_sets_is_pooled_as_the_mean_of_the_sites():
 
     random, name = np.random.default_rng(0), custom_name("median", "higher", True)
     values = [random.normal(centre, 1, count) for centre, count in ((0, 30), (100, 60), (np.nan, 9))]
-    found = comparison.pooled([(rows_of(one, name, median), rows_of(one + 2, name, median)) for one in values])
+    found = comparison.compare_pooled([(rows_of(one, name, median), rows_of(one + 2, name, median)) for one in values])
     assert found.samples == 90 and found.alone == pytest.approx((np.median(values[0]) + 2 * np.median(values[1])) / 3)
     assert found.low < 2 < found.high and found.outcome == "gain"
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from degan.runtime.on_rounds.recovery import Recall, digest_of
+from degan.runtime.on_rounds.recovery import ModelRecovery, digest_of
 
 
 def test_a_successor_that_was_in_the_cohort_asks_the_others_that_are_here():
@@ -15,5 +15,5 @@ def test_a_successor_that_was_in_the_cohort_asks_the_others_that_are_here():
         messages=SimpleNamespace(take_newest=lambda kind, worker: SimpleNamespace(values=model)),
         session=SimpleNamespace(send=lambda worker, *message: asked.append(worker)),
     )
-    assert Recall(rounds, print).ask([0, 1, 2], digest_of(model), 1.0) is model
+    assert ModelRecovery(rounds, print).ask([0, 1, 2], digest_of(model), 1.0) is model
     assert asked == [2]

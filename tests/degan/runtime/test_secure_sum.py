@@ -12,7 +12,7 @@ import pytest
 
 import config
 from degan.errors import SettingsError, UsageError
-from degan.runtime.gate import Gate, UnlistedError
+from degan.runtime.gate import Gate, UnlistedMessageError
 from degan.runtime.on_rounds.aggregator import Aggregation
 from degan.runtime.rehearsal import Rehearsal
 from degan.runtime.secure_sum import before_training
@@ -21,7 +21,7 @@ from degan.runtime.secure_sum.fixed_point import FixedPoint, RangeError
 from degan.runtime.secure_sum.masks import Attempt, Keyring, Masker, RefusedError
 from degan.storage.runs import identities, outgoing, protection
 from degan.storage.runs.identities import Identities, UntrustedError
-from degan.utils.integer_vectors import packed
+from degan.utils.integer_vectors import pack_integers
 from launch.hosts import export
 from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
@@ -52,13 +52,13 @@ class Sites:
             }
             for _ in weights
         ]
-        sizes = {name: vector.size for name, vector in packed(self.answers[0]).items()}
+        sizes = {name: vector.size for name, vector in pack_integers(self.answers[0]).items()}
         self.found = Rehearsal({"model": SIZE}, answer=sizes)
         self.encoding = FixedPoint(self.settings.privacy, self.found.given, sizes, LEARNER)
         self.keyrings = [self.keyring(worker, weight) for worker, weight in enumerate(weights)]
         self.maskers = [Masker(keyring, self.encoding) for keyring in self.keyrings]
         for masker, answer in zip(self.maskers, self.answers, strict=True):
-            masker.hold(b"model", self.encoding.update(packed(answer), ASKED))
+            masker.hold(b"model", self.encoding.update(pack_integers(answer), ASKED))
 
     def keyring(self, worker, weight=1):
         return Keyring(self.settings, worker, weight, Identities(self.settings, worker, None), silent)
@@ -114,10 +114,10 @@ def test_with_uniform_weights_the_sum_of_integers_is_exact():
 def test_a_value_out_of_range_is_refused_and_never_clipped(place, value, key):
     sites = Sites()
     sites.answers[0]["model"][-1] += 1e6  # A buffer has the wider range.
-    sites.encoding.update(packed(sites.answers[0]), ASKED)
+    sites.encoding.update(pack_integers(sites.answers[0]), ASKED)
     sites.answers[0]["model"][place] += value
     with pytest.raises(RangeError, match=key):
-        sites.encoding.update(packed(sites.answers[0]), ASKED)
+        sites.encoding.update(pack_integers(sites.answers[0]), ASKED)
 
 
 def test_sums_before_training_are_exact_over_all_magnitudes_and_need_every_mask():
@@ -125,10 +125,11 @@ def test_sums_before_training_are_exact_over_all_magnitudes_and_need_every_mask(
     terms = random.normal(size=(4, 35)) * 10.0 ** np.arange(-12, 23)
     cards = [keyring.card for keyring in sites.keyrings]
     sent = [
-        before_training.masked(term, one.pair_masks(cards, 1)) for term, one in zip(terms, sites.keyrings, strict=True)
+        before_training.mask_term(term, one.pair_masks(cards, 1))
+        for term, one in zip(terms, sites.keyrings, strict=True)
     ]
-    np.testing.assert_allclose(before_training.total_of(sent), terms.sum(axis=0), rtol=1e-14)
-    assert before_training.total_of(sent[:3]) is None and before_training.total_of(sent[:1]) is None
+    np.testing.assert_allclose(before_training.sum_masked(sent), terms.sum(axis=0), rtol=1e-14)
+    assert before_training.sum_masked(sent[:3]) is None and before_training.sum_masked(sent[:1]) is None
 
 
 # --- a leader that misbehaves ---------------------------------------------------------------------
@@ -139,7 +140,7 @@ def test_a_leader_that_tells_one_site_something_else_gets_noise(lie):
     sites = Sites()
     attempts = dict.fromkeys(range(4), sites.attempt())
     if lie == "model":
-        sites.maskers[1].hold(b"another", sites.encoding.update(packed(sites.answers[1]), ASKED))
+        sites.maskers[1].hold(b"another", sites.encoding.update(pack_integers(sites.answers[1]), ASKED))
     elif lie == "cohort":
         attempts[1] = Attempt(attempts[0].nonce, attempts[0].cards[:3])
     elif lie == "nonce":
@@ -261,7 +262,7 @@ def test_what_cannot_coexist_is_refused_by_name(key, changes):
 
 def test_too_few_sites_wait_whatever_begin_with_says():
     settings = settings_of(bus={"begin_with": 1})
-    assert settings.bus.begin_with == 3 and settings.bus.never_alone(4) and settings.mode.fraction == 1
+    assert settings.bus.begin_with == 3 and settings.bus.waits_when_alone(4) and settings.mode.fraction == 1
 
 
 @pytest.mark.parametrize(
@@ -277,7 +278,7 @@ def test_too_few_sites_wait_whatever_begin_with_says():
 )
 def test_the_gate_lets_nothing_of_one_site_out(write):
     wire = Wire()
-    with pytest.raises(UnlistedError):
+    with pytest.raises(UnlistedMessageError):
         write(Gate(wire, settings_of(classifier={"name": "pretrained"})))
     assert wire.got == []
 

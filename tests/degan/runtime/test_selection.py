@@ -18,7 +18,7 @@ from degan.runtime.on_rounds.selection import (
     quorum,
     uniform,
     weights,
-    without_light,
+    zero_small_weights,
 )
 
 SCHEMES = ("exp", "linear", "dirac")
@@ -287,9 +287,9 @@ def test_a_worker_without_samples_disturbs_nothing(scheme, sign):
 
 def test_dirac_drops_what_is_under_half_of_the_uniform_share():
     # The sum is 4, the uniform share 1, half of it 0.5.
-    assert without_light(np.array([0.499, 0.5, 1.501, 1.5])).tolist() == [0.0, 0.5, 1.501, 1.5]
-    assert without_light(np.array([1e-300, 1.0])).tolist() == [0.0, 1.0]
-    assert without_light(np.array([2.0])).tolist() == [2.0]
+    assert zero_small_weights(np.array([0.499, 0.5, 1.501, 1.5])).tolist() == [0.0, 0.5, 1.501, 1.5]
+    assert zero_small_weights(np.array([1e-300, 1.0])).tolist() == [0.0, 1.0]
+    assert zero_small_weights(np.array([2.0])).tolist() == [2.0]
 
 
 @given(

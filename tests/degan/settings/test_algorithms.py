@@ -21,7 +21,7 @@ def settings_of(tmp_path):
 
     def read(text: str, name: str = "mine", **values):
         (tmp_path / "my.py").write_text(text)
-        own = algorithms.in_file(tmp_path / "my.py")
+        own = algorithms.settings_in_file(tmp_path / "my.py")
         return config.build({**SMALL, "mode": {"name": name, **values}}, own=own).mode
 
     return read
@@ -241,7 +241,7 @@ def test_settings_are_read_again_without_the_code(tmp_path):
 
 
 def test_every_algorithm_of_the_library_has_settings():
-    for tag in algorithms.in_library():
+    for tag in algorithms.library_names():
         gan = {"classifier": None, "model": {"name": "mlp"}} if tag == "mixture" else {}
         mode = config.build({**SMALL, **gan, "mode": {"name": tag}}).mode
         assert (mode.__struct_config__.tag, mode.is_own) == (tag, False)
@@ -269,13 +269,13 @@ def test_the_settings_of_a_class_of_this_process():
     class Mine(OnGraph):
         beta: Fraction = 0.5
 
-    assert algorithms.of_class(Mine)["mine"]().beta == 0.5
+    assert algorithms.class_settings(Mine)["mine"]().beta == 0.5
     # One that comes with degan has its own name there.
-    assert {*algorithms.of_class(DPSGD), *algorithms.of_class(Gossip)} == {"dpsgd", "gossip"}
+    assert {*algorithms.class_settings(DPSGD), *algorithms.class_settings(Gossip)} == {"dpsgd", "gossip"}
     with pytest.raises(UsageError, match="algorithm: expected a class of your own, not an object of Mine"):
-        algorithms.of_class(Mine())
+        algorithms.class_settings(Mine())
     with pytest.raises(UsageError, match="test_algorithms.py, line [0-9]+: NoAlgorithm: .*degan.algorithms"):
-        algorithms.of_class(NoAlgorithm)
+        algorithms.class_settings(NoAlgorithm)
 
 
 class NoAlgorithm: ...

@@ -66,7 +66,7 @@ def test_the_files_beside_it_that_a_file_imports_travel_with_it(tmp_path):
     }
     for name, text in {**texts, "idle.py": ""}.items():
         (tmp_path / name).write_text(text)
-    parcel = code_option.parcel(f"{tmp_path}/mine.py:generator=G", config.load("demo"))
+    parcel = code_option.pack(f"{tmp_path}/mine.py:generator=G", config.load("demo"))
     assert parcel == (texts, "mine.py:generator=G") and parcel.words("there") == ["--code", "there/mine.py:generator=G"]
 
 

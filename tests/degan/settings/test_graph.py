@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from degan.errors import UsageError
-from degan.settings.graph import MOST_BYTES, graph_of
+from degan.settings.graph import MAX_FILE_BYTES, graph_of
 from tests.support.gossips import Fleet, settings_of
 
 
@@ -49,7 +49,7 @@ def test_a_weight_is_said_to_be_ignored_once(tmp_path, text, caplog):
     [
         (b"\x89PNG\x00", "this is not text"),
         ("0 1\n# Zürich\n".encode("cp1252"), "cannot read line 2: the byte 0xfc is not UTF-8"),
-        (b"0 1\n" * (MOST_BYTES // 4 + 1), f"larger than {MOST_BYTES} bytes"),
+        (b"0 1\n" * (MAX_FILE_BYTES // 4 + 1), f"larger than {MAX_FILE_BYTES} bytes"),
         (b"0 1\n\n1 x\n", "line 3: 'x' is not a worker number"),
     ],
     ids=["binary", "legacy", "large", "word"],

@@ -105,7 +105,7 @@ def test_a_model_with_its_loss_is_a_task(text, use, tmp_path, caplog):
 def test_the_list_in_the_warning_makes_the_helper_count(text, use, caplog):
     text += LOSS + "def at_sync(point): loss(model()(X), 0)"
     use(text)
-    assert user_code.optional("loss") is None
+    assert user_code.optional_part("loss") is None
     settings = use(text, caplog.messages[-1].partition("--code my.py")[2])
     assert Setup.build(settings, 0).learner.losses == ("train_loss",)
 
@@ -118,9 +118,9 @@ def test_a_part_that_other_code_uses_too_is_named_with_the_list_that_decides(use
     (line,) = caplog.messages
     listed = line.partition("--code my.py")[2].partition(", ")[0]
     use(text, listed)
-    assert user_code.optional("loss") is not None and len(caplog.messages) == 1
+    assert user_code.optional_part("loss") is not None and len(caplog.messages) == 1
     use(text, listed.replace("loss=loss,", ""))
-    assert user_code.optional("loss") is None
+    assert user_code.optional_part("loss") is None
 
 
 def test_variables_stay_variables_for_the_workers_of_another_mode(use):

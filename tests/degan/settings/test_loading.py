@@ -64,7 +64,7 @@ def test_a_bundled_experiment_takes_what_the_launcher_adds(path, tmp_path):
     overrides = [f"run.steps={steps}", "mode.slack=0" if has_slack else "mode.quorum=1", "run.snapshot_every=0"]
     overrides += ["run.evaluate_every=0"]
     made = plan.make(str(path), str(tmp_path / "run"), workers=10, overrides=overrides)
-    resolved = made.settings_at([f"redis://127.0.0.1:{7000 + n}/0" for n in range(10)])
+    resolved = made.settings_with_urls([f"redis://127.0.0.1:{7000 + n}/0" for n in range(10)])
     assert (resolved.workers, resolved.run.steps) == (10, steps)
     assert resolved.mode.slack == 0 if has_slack else resolved.mode.quorum == 1
     assert config.load(path, ["mode.name=local"]).mode.__struct_config__.tag == "local"

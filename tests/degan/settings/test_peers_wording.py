@@ -7,20 +7,20 @@ from pathlib import Path
 import redis
 
 import peers
-from degan.settings.peers_wording import SITE_FIXES, TERMS, in_degans_words
+from degan.settings.peers_wording import SITE_FIXES, TERMS, degan_wording
 from degan.utils.command_names import INVITED
 from peers.bus.redis.diagnosis import CONNECTION_ERRORS, SERVER_ERRORS, bus_error
-from peers.doctor.checkup import OF_OUR_NODE
+from peers.doctor.checkup import OWN_NODE_CHECKS
 from peers.errors import DuplicateError
 
 WRONG_PASSWORD = redis.ResponseError("WRONGPASS invalid username-password pair for {urls} `run`")
 
 
 def test_an_error_has_one_code_and_the_words_of_its_reader(monkeypatch):
-    with in_degans_words():
+    with degan_wording():
         of_degan = bus_error("reading", WRONG_PASSWORD)
     monkeypatch.setenv(INVITED, "")
-    with in_degans_words():
+    with degan_wording():
         of_site = bus_error("reading", WRONG_PASSWORD)
     plain = bus_error("reading", WRONG_PASSWORD)
     assert "password in `peers`" in str(of_degan) and "password in `urls`" in str(plain)
@@ -30,13 +30,13 @@ def test_an_error_has_one_code_and_the_words_of_its_reader(monkeypatch):
 
 
 def test_a_duplicate_has_its_fields():
-    with in_degans_words():
+    with degan_wording():
         error = DuplicateError(2, "host/boot", 77)
     assert (error.code, error.worker, error.pid) == ("duplicate", 2, 77) and str(error).endswith("--takeover")
 
 
 def test_the_words_last_until_the_last_of_two_overlapping_workers_ends():
-    first, second = in_degans_words(), in_degans_words()
+    first, second = degan_wording(), degan_wording()
     first.__enter__()
     with second:
         first.__exit__(None, None, None)
@@ -45,7 +45,7 @@ def test_the_words_last_until_the_last_of_two_overlapping_workers_ends():
 
 
 def test_each_fix_of_a_site_is_for_a_code_that_exists():
-    checks = [check.__name__ for check in OF_OUR_NODE]
+    checks = [check.__name__ for check in OWN_NODE_CHECKS]
     assert SITE_FIXES.keys() <= {
         DuplicateError.code,
         *checks,

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 import config
 from config import SettingsError
 from degan.errors import without_passwords
-from degan.settings.redis_urls import Address, checked, parse
+from degan.settings.redis_urls import Address, normalise_url, parse
 
 ENCODED = "percent-encoded: # as %23"
 
@@ -21,7 +21,7 @@ ENCODED = "percent-encoded: # as %23"
 def refused(url: str) -> str:
     """The message of the refusal."""
     with pytest.raises(SettingsError) as caught:
-        checked(url, "peers[0]")
+        normalise_url(url, "peers[0]")
     message = str(caught.value)
     assert message.startswith("peers[0]: ") and message.isprintable()
     return message
@@ -44,7 +44,7 @@ GOOD = {
 
 @pytest.mark.parametrize("url", GOOD)
 def test_a_url_that_fits_stays_as_it_is(url):
-    assert checked(url, "x") == url and parse(url, "x") == GOOD[url]
+    assert normalise_url(url, "x") == url and parse(url, "x") == GOOD[url]
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_a_url_that_fits_stays_as_it_is(url):
     ],
 )
 def test_a_url_is_read_as_people_mean_it(written, read):
-    assert checked(written, "x") == read
+    assert normalise_url(written, "x") == read
     settings = config.build(
         {"name": "a", "data": {"name": "digits"}, "model": {"name": "mlp"}, "peers": ["redis://a", written]}
     )
@@ -86,14 +86,14 @@ PASSWORDS = st.text(alphabet=string.digits + "aZ" + string.punctuation + " ä", 
 @example("1?a=b&c")
 def test_any_password_is_the_one_that_redis_py_sends_or_is_refused_without_a_word_of_it(password):
     try:
-        url = checked(f"redis://:pW{password}Wq@h:1/3", "x")
+        url = normalise_url(f"redis://:pW{password}Wq@h:1/3", "x")
     except SettingsError as error:
         assert "pW" not in str(error) and "Wq" not in str(error)
     else:
         sent = redis.connection.parse_url(url)
         assert sent["host"] == "h" and sent["port"] == 1 and sent["db"] == 3
         assert sent["password"] == unquote(f"pW{password}Wq") and urlsplit(url).port == 1
-    sent = redis.connection.parse_url(checked(f"redis://:{quote(password, safe='')}@h:1", "x"))
+    sent = redis.connection.parse_url(normalise_url(f"redis://:{quote(password, safe='')}@h:1", "x"))
     assert sent["password"] == password
 
 

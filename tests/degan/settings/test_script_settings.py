@@ -20,7 +20,7 @@ def test_without_a_file_all_workers_are_averaged_after_every_pass_without_a_dead
 
     assert (settings.name, settings.workers, settings.is_script) == ("my_train", 3, True)
     assert (mode.algorithm, mode.fraction, mode.local_steps, mode.weighting) == ("Federated", 1, 1, "size")
-    assert mode.deadline.floor_s == settings.bus.stall_timeout_s == script.LONGEST_PASS_S
+    assert mode.deadline.floor_s == settings.bus.stall_timeout_s == script.MAX_PASS_S
     assert settings.checkpoint_every == 1
 
 
@@ -62,8 +62,8 @@ def test_a_setting_without_an_effect_is_refused_by_its_key(load, overrides):
 
 def test_the_words_after_two_dashes_are_the_scripts(load):
     words = ["--lr", "1e-3", "null", 'a "b" ü', "--", "--set"]
-    assert code_option.split_words(["--script", "a.py", "--", *words]) == (["--script", "a.py"], words)
-    assert code_option.split_words(["--", "-file"]) == (["--", "-file"], [])
+    assert code_option.split_script_args(["--script", "a.py", "--", *words]) == (["--script", "a.py"], words)
+    assert code_option.split_script_args(["--", "-file"]) == (["--", "-file"], [])
     assert list(load(script.arguments_override(words)).script.arguments) == words
 
 

@@ -4,7 +4,7 @@ import pytest
 
 import config
 from degan.errors import SettingsError
-from degan.settings.seats import listed, named
+from degan.settings.seats import expand_relay, with_seat_names
 from tests.support.leaves import plain
 
 
@@ -12,7 +12,7 @@ def test_a_relay_gives_each_seat_the_same_url_with_its_name():
     url = "rediss://relay:6379"
     made = config.build(plain("seed", peers={"relay": url, "seats": ["hamburg", "berlin"]}))
     assert made.peers == [f"{url}#hamburg", f"{url}#berlin"] and made.seats == ["hamburg", "berlin"]
-    assert listed({"relay": url, "seats": 3}) == [url] * 3
+    assert expand_relay({"relay": url, "seats": 3}) == [url] * 3
     assert config.build(plain("seed", peers=[f"{url}#a", url])).seats == [], "not all have a name"
 
 
@@ -43,4 +43,4 @@ def test_a_relay_that_does_not_fit_is_named_by_its_key(peers, words):
     ],
 )
 def test_a_text_has_the_names_of_the_sites(text, expected):
-    assert named(text, ["hamburg", "berlin"]) == expected and named(text, []) == text
+    assert with_seat_names(text, ["hamburg", "berlin"]) == expected and with_seat_names(text, []) == text

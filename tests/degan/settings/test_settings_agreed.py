@@ -13,7 +13,7 @@ import torch
 import config
 from config import UsageError
 from degan.runtime import dispatch
-from degan.runtime.connect import agreement, fingerprint
+from degan.runtime.connect import agreed_values, fingerprint
 from degan.runtime.context import Context
 from degan.storage.artifacts.checkpoints import Checkpoint, check_same_experiment
 from degan.storage.runs.folder import Run
@@ -88,7 +88,7 @@ def test_every_setting_that_is_not_private_is_agreed_on():
     wrong = {}
     for path in CHANGED:
         key = leaves()[path].key
-        one, two = (agreement(settings, PAIR, {}) for settings in both(path))
+        one, two = (agreed_values(settings, PAIR, {}) for settings in both(path))
         expected = set() if key in PRIVATE else {key}
         if (found := differing(one, two)) != expected or (fingerprint(one) == fingerprint(two)) != (not expected):
             wrong[path] = found
@@ -106,7 +106,7 @@ def test_the_kind_of_a_block_is_agreed_on(block):
 
 def test_the_agreement_besides_the_settings():
     settings = config.build(plain("seed"))
-    found = agreement(settings, PAIR, {"data (classes)": ["a"], "data (samples)": 5})
+    found = agreed_values(settings, PAIR, {"data (classes)": ["a"], "data (samples)": 5})
     more = {
         "data (classes)": ["a"],
         "data (samples)": 5,

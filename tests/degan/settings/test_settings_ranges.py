@@ -13,7 +13,7 @@ import pytest
 
 import config
 from config import SettingsError
-from degan.settings.algorithms import in_library
+from degan.settings.algorithms import library_names
 from tests.support.leaves import SMALLEST, leaves, plain, read, tags
 
 LARGEST, TINY, NAN, INF = 2**63 - 1, 5e-324, math.nan, math.inf
@@ -491,7 +491,7 @@ def test_the_kinds_of_a_block(block):
     with pytest.raises(SettingsError) as caught:
         config.build(plain(f"{block}[nosuch].x"))
     known = str(caught.value).partition("known: ")[2].split(", ")
-    assert sorted(known) == sorted([*KINDS[block], *(in_library() if block == "mode" else ())])
+    assert sorted(known) == sorted([*KINDS[block], *(library_names() if block == "mode" else ())])
 
 
 @pytest.mark.parametrize("block", USUAL)

@@ -508,8 +508,8 @@ ROWS: dict[tuple[str, str], tuple[Row, ...]] = {
             lambda w: loaded_sections(w)[:8],
             [(0, G)] * 3 + [(G, G + D)] * 3 + [(0, G), (G, G + D)],
         ),
-        Row("mode[cellular].mutation_probability", sees("mutated_rate.probability")),
-        Row("mode[cellular].mutation_alpha", sees("mutated_rate.alpha")),
+        Row("mode[cellular].mutation_probability", sees("mutate_rate.probability")),
+        Row("mode[cellular].mutation_alpha", sees("mutate_rate.alpha")),
         Row("mode[cellular].mustangs", losses_drawn, [1] * 5),
         # Of the two GANs of each cell the second alone is drawn.
         Row("mode[cellular].alike", lambda w: len(w.calls.all("Rivals.renew", "seed")), 5),

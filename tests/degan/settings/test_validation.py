@@ -8,7 +8,7 @@ import pytest
 import config
 from config import SettingsError
 from degan.settings.schema.experiment import Experiment
-from degan.settings.validation import readable
+from degan.settings.validation import reword_error
 from tests.support.leaves import leaves, plain
 
 SMALL = {"name": "small", "data": {"name": "digits"}, "model": {"name": "mlp"}}
@@ -122,7 +122,7 @@ def test_a_long_password_in_a_wrong_place_is_masked_before_the_value_is_cut(key)
 def test_the_path_of_a_value_may_be_gone():
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.convert({"name": 5}, Experiment)
-    assert readable(str(caught.value), {}, Experiment).startswith("name: expected text")
+    assert reword_error(str(caught.value), {}, Experiment).startswith("name: expected text")
 
 
 @pytest.mark.parametrize(

@@ -258,7 +258,7 @@ def test_copies_are_replaced_within_their_class_and_the_rest_stays(run, call, me
 
 
 def test_a_class_of_copies_gives_way_and_a_generator_of_copies_ends(run, call, memorise, tmp_path, monkeypatch):
-    monkeypatch.setattr("degan.synthetic.copies.TRIES", 64)
+    monkeypatch.setattr("degan.synthetic.copies.MIN_TRIES", 64)
     memorise(0, 1, 0)
     _, err = call(run, "--dataset", "--drop-copies", "--count", 12, "--out", tmp_path / "x")
     assert sorted(row["class_index"] for row in rows_of(tmp_path / "x")) == ["0"] * 6 + ["2"] * 6

@@ -62,7 +62,7 @@ def test_a_mean_needs_ten_patients(numbers, patients, is_known):
 
 
 def test_every_patient_weighs_the_same(monkeypatch):
-    monkeypatch.setattr(class_means, "NOISE", 0.0)
+    monkeypatch.setattr(class_means, "NOISE_STD", 0.0)
     means = ClassMeans.of(shard_of(range(39), patients=[0] * 30 + list(range(1, 10))), LIKE)
     assert torch.allclose(means.images[0], (SMALL[:30].mean(dim=0) + SMALL[30:39].sum(dim=0)) / 10, atol=1e-6)
 

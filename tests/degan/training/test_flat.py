@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.utils import parametrizations, spectral_norm, weight_norm
 
 from degan.errors import UsageError
-from degan.training.flat import Flat, count, to_numpy
+from degan.training.flat import Flat, count_parameters, to_numpy
 
 
 def module():
@@ -35,7 +35,7 @@ def test_parameters_and_gradients_are_views_in_module_order(is_given):
     net = module()
     memory = [torch.full((12,), 99.0), torch.full((12,), 99.0)] if is_given else []
     both = [piece[1:11] for piece in memory]
-    assert count(net) == 10
+    assert count_parameters(net) == 10
     flat = Flat(net, *both)
     assert flat.size == 10 and flat.module is net
     assert flat.values.tolist() == list(range(1, 11)) and flat.gradient.tolist() == [0] * 10
@@ -153,7 +153,7 @@ def test_a_module_that_was_converted_or_cleared_trains_on_as_if_nothing_had_happ
     flat, expected = Flat(Custom()), learn(Flat(Custom()), 4)
     learn(flat, 2)
     change(flat.module)
-    flat.take_back()
+    flat.rebind_parameters()
     assert torch.equal(learn(flat, 2), expected)
 
 
@@ -227,7 +227,7 @@ def test_what_does_not_learn_is_taken_from_another_module():
     source, taker = Holder(), Holder()
     flat, other = Flat(source), Flat(taker)
     source.index, source.mask[0], source.frozen.data[0] = torch.arange(4, 8), 5, 6
-    other.take_others(flat)
+    other.copy_others(flat)
     source.index.zero_()
     assert taker.index.tolist() == [4, 5, 6, 7] and taker.mask[0] == 5 and taker.frozen[0] == 6
 

@@ -10,10 +10,10 @@ import torch
 
 import config
 from degan.runtime.alone import AloneRunner
-from degan.runtime.connect import attack_on
+from degan.runtime.connect import injected_attack
 from degan.runtime.on_all.runner import AllRunner
 from degan.training.gan_pair import GanPair
-from degan.training.guard import LARGEST, MAX_IN_A_ROW, NonFiniteGuard, is_usable
+from degan.training.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
 from peers.chaos.attacks import Attack
 from peers.errors import SetupError
 from tests.degan.modes.test_oracles import SHAPE, assert_equal, batches, experiment, final, train_fleet
@@ -61,7 +61,7 @@ def spoil(pair, steps, value=np.nan):
         ([1e15, np.inf], False),
         ([-np.inf, np.inf], False),
         ([np.nan], False),
-        ([LARGEST * 2], False),
+        ([MAX_MAGNITUDE * 2], False),
     ],
 )
 def test_a_usable_value_is_finite_and_so_is_its_square(values, found):
@@ -92,11 +92,11 @@ def test_a_training_that_has_diverged_stops_with_a_line():
     settings, pair = local()
     lines = []
     guard, broken = NonFiniteGuard(pair, lines.append), np.full(3, np.nan, np.float32)
-    for _ in range(MAX_IN_A_ROW):
+    for _ in range(MAX_CONSECUTIVE_SKIPS):
         assert not guard.allows(broken)
     # A good gradient in between begins the count anew; every hundredth is logged.
     assert guard.allows(np.zeros(3, np.float32))
-    for _ in range(MAX_IN_A_ROW):
+    for _ in range(MAX_CONSECUTIVE_SKIPS):
         assert not guard.allows(broken)
     assert len(lines) == 3
     with pytest.raises(config.UsageError, match="the training has diverged"):
@@ -186,11 +186,11 @@ def test_a_byzantine_worker_logs_its_attack(monkeypatch):
     monkeypatch.setenv("DEGAN_FAULTS", "w1:attack:sign_flip")
     lines = []
     first, second = memory_buses(2)
-    assert attack_on(first, lines.append) is None and not lines
-    assert attack_on(second, lines.append).name == "sign_flip" and "byzantine" in lines[0]
+    assert injected_attack(first, lines.append) is None and not lines
+    assert injected_attack(second, lines.append).name == "sign_flip" and "byzantine" in lines[0]
     monkeypatch.setenv("DEGAN_FAULTS", "w1:attack:sign")
     with pytest.raises(SetupError, match="'w1:attack:sign': expected one of the attacks"):
-        attack_on(second, lines.append)
+        injected_attack(second, lines.append)
 
 
 # --- multi-discriminator ------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from torch import nn
 import config
 import degan
 from degan.data.base import ImageSource, PointSource
-from degan.data.generators import reachable
+from degan.data.generators import find_reachable
 from degan.data.shard import Shard
 from degan.data.sources import dataset
 from degan.errors import DataError, SettingsError
@@ -76,8 +76,8 @@ def test_without_the_setting_a_dataset_draws_from_the_workers_stream():
 
 def test_the_generators_of_a_dataset_are_found_in_the_order_of_its_references():
     source = Noisy()
-    assert reachable(source)[:2] == [one.random for one in source.transforms]
-    assert OF_MODULE in reachable(source)
+    assert find_reachable(source)[:2] == [one.random for one in source.transforms]
+    assert OF_MODULE in find_reachable(source)
 
 
 @pytest.mark.parametrize(("workers", "prefetch"), [(1, None), (3, 4)])

@@ -21,7 +21,7 @@ from degan.research.one_shot.bundle import Bundle
 from degan.research.one_shot.teachers import Teacher
 from degan.runtime.alone import AloneRunner
 from degan.runtime.context import Context
-from degan.runtime.on_end.bundles import digest_of
+from degan.runtime.on_end.bundles import run_digest
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.storage.artifacts.saved import Saved
@@ -200,7 +200,7 @@ def test_a_kept_teacher_of_an_earlier_version_is_still_of_its_run():
     contexts = [
         Context(settings, 0, learner, {"data": 1} | more, {}, print) for more in ({}, {"model (values of a)": 3.5})
     ]
-    assert digest_of(contexts[0]) == digest_of(contexts[1])
+    assert run_digest(contexts[0]) == run_digest(contexts[1])
 
 
 @pytest.mark.parametrize("change", [weight_norm, functools.partial(prune.l1_unstructured, name="weight", amount=0.5)])

@@ -177,7 +177,7 @@ def test_the_split_step_of_a_gan_unscales_its_gradients():
     found = []
     for name in ("false", "float16"):
         step = SplitStep(pair := pair_of(f"optimiser.mixed_precision={name}"))
-        pair.passes._first_scale = 256.0
+        pair.passes._initial_scale = 256.0
         fakes = step.make_fakes(1, 8)
         feedback, _ = step.feedback(fakes[0].detach().numpy())
         found.append(np.concatenate([feedback.ravel(), step.generator_gradient(fakes, [feedback])]))

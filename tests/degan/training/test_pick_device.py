@@ -5,7 +5,7 @@ import torch
 
 import config
 from degan.errors import UsageError
-from degan.training.device import for_command, pick_device
+from degan.training.device import pick_device, pick_for_command
 from tests.support.devices import pretend
 
 
@@ -39,7 +39,7 @@ def test_the_gpus_of_a_host_are_dealt_to_its_workers(monkeypatch):
     hosts = [f"redis://{host}:{port}" for host, port in (("a", 1), ("b", 1), ("a", 2), ("a", 3), ("b", 2))]
     for peers, found in ((5, [0, 1, 0, 1, 0]), (hosts, [0, 0, 1, 0, 1])):
         settings = config.load("smoke", [f"peers={peers}"])
-        places = [settings.place_on_host(worker) for worker in range(5)]
+        places = [settings.local_rank(worker) for worker in range(5)]
         for name in ("auto", "cuda"):
             assert [pick_device(name, place).index for place in places] == found
         assert {pick_device("cuda:1", place).index for place in places} == {1}
@@ -47,7 +47,7 @@ def test_the_gpus_of_a_host_are_dealt_to_its_workers(monkeypatch):
 
 def test_a_site_takes_its_first_gpu_whatever_its_seat():
     settings = config.load("smoke", ["peers={relay: 'redis://relay', seats: [a, b, c]}"])
-    assert [settings.place_on_host(worker) for worker in range(3)] == [0, 0, 0]
+    assert [settings.local_rank(worker) for worker in range(3)] == [0, 0, 0]
 
 
 @pytest.mark.parametrize(
@@ -56,6 +56,6 @@ def test_a_site_takes_its_first_gpu_whatever_its_seat():
 def test_a_command_takes_its_option_or_the_device_of_the_run_and_makes_it_current(monkeypatch, option, of_run, found):
     pretend(monkeypatch, "cuda", 2)
     monkeypatch.setattr(torch.accelerator, "set_device_index", (current := []).append)
-    assert for_command(option, of_run) == torch.device("cuda", found) and current == [found]
+    assert pick_for_command(option, of_run) == torch.device("cuda", found) and current == [found]
     with pytest.raises(UsageError, match="--device cuda:2 is not available"):
-        for_command("cuda:2", of_run)
+        pick_for_command("cuda:2", of_run)

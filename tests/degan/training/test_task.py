@@ -123,7 +123,7 @@ def test_local_tensors_learn_by_the_custom_optimiser_and_their_state_is_not_sent
 
 def test_workers_that_share_a_learner_keep_their_own_optimiser_state():
     setup, expected = (train(set_up(optimiser=OPTIMISERS["RMSprop"]), 2) for _ in range(2))
-    bring_back, position = setup.learner.put_aside(), setup.shard.state()
+    bring_back, position = setup.learner.stash_state(), setup.shard.state()
     setup.learner.reset_optimisers()
     train(setup, 2)
     bring_back()

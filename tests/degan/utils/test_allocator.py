@@ -29,7 +29,7 @@ def test_large_memory_is_kept_as_far_as_glibc_allows(monkeypatch, most, expected
         return 1
 
     monkeypatch.setattr(allocator.ctypes, "CDLL", lambda name: types.SimpleNamespace(mallopt=mallopt))
-    allocator.keep_large_memory.__wrapped__()
+    allocator.reuse_large_blocks.__wrapped__()
     assert limits == expected
 
 
@@ -39,4 +39,4 @@ def test_large_memory_is_kept_as_far_as_glibc_allows(monkeypatch, most, expected
 def test_the_limits_of_the_user_stay(monkeypatch, name, value):
     monkeypatch.setenv(name, value)
     monkeypatch.setattr(allocator.ctypes, "CDLL", lambda name: types.SimpleNamespace(mallopt=pytest.fail))
-    allocator.keep_large_memory.__wrapped__()
+    allocator.reuse_large_blocks.__wrapped__()

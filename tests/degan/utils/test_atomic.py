@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from degan.utils.atomic import PRIVATE, atomic_folder, restore_earlier, write_atomically
+from degan.utils.atomic import PRIVATE, atomic_folder, restore_backups, write_atomically
 from tests.support.deaths import at_each_operation
 
 
@@ -79,6 +79,6 @@ def test_a_folder_is_old_or_new_after_a_death_at_any_moment(tmp_path):
         fill(target, "old")
 
     for _ in at_each_operation(begin, lambda: fill(target, "new", may_replace=True)):
-        restore_earlier(target.parent)
+        restore_backups(target.parent)
         seen.add(((target / "a").read_text(), (target / "b").read_text()))
     assert seen == {("old", "old"), ("new", "new")}

@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from config import UsageError
-from degan.utils.command_names import INVITED, VARIABLE, as_called, called_as
+from degan.utils.command_names import INVITED, VARIABLE, called_as, rewrite_commands
 from degan.worker import failures
 
 TEXT = "to go on: python -m launch local a; /x/python3.11 -m degan.worker 0; `python -m launch`; python -m pip x"
@@ -22,7 +22,7 @@ TEXT = "to go on: python -m launch local a; /x/python3.11 -m degan.worker 0; `py
 )
 def test_the_names_of_commands(name, expected, monkeypatch):
     monkeypatch.setenv(VARIABLE, name)
-    assert as_called(TEXT) == expected == str(UsageError(TEXT))
+    assert rewrite_commands(TEXT) == expected == str(UsageError(TEXT))
 
 
 def test_other_words_stay_as_they_are():
@@ -33,12 +33,12 @@ def test_other_words_stay_as_they_are():
 def test_a_program_gets_the_hints_of_the_console_script_unless_a_command_has_started_it(monkeypatch):
     monkeypatch.delenv(VARIABLE, raising=False)
     with called_as("degan"):
-        assert as_called("python -m launch export") == "degan export"
-    assert as_called(TEXT) == TEXT
+        assert rewrite_commands("python -m launch export") == "degan export"
+    assert rewrite_commands(TEXT) == TEXT
 
     monkeypatch.setenv(VARIABLE, "python -m degan")
     with called_as("degan"):
-        assert as_called("python -m launch export") == "python -m degan export"
+        assert rewrite_commands("python -m launch export") == "python -m degan export"
 
 
 @pytest.mark.parametrize("is_site", [False, True])

@@ -7,7 +7,7 @@ import logging
 import sys
 import threading
 
-from degan.utils.logs import Log, TerminalHandler, undated
+from degan.utils.logs import Log, TerminalHandler, strip_timestamp
 
 
 def test_a_line_is_shown_and_logged(tmp_path, capsys):
@@ -18,10 +18,10 @@ def test_a_line_is_shown_and_logged(tmp_path, capsys):
     log.show("only shown")
     log.note("only logged")
     log.error("bad")
-    log.forget_log()
+    log.close_log()
     log.log("after")
     assert capsys.readouterr() == ("before there is a file\none\n100%s\nonly shown\nafter\n", "bad\n")
-    logged = [undated(line) for line in file.read_text().splitlines()]
+    logged = [strip_timestamp(line) for line in file.read_text().splitlines()]
     assert logged == ["before there is a file", "one", "100%s", "only logged", "bad"]
 
 

@@ -22,8 +22,8 @@ def system(tmp_path, monkeypatch):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     monkeypatch.setattr(memory, "HOST", tmp_path / "meminfo")
-    monkeypatch.setattr(memory, "GROUP", tmp_path / "self")
-    monkeypatch.setattr(memory, "LIMITS", tmp_path / "groups")
+    monkeypatch.setattr(memory, "CGROUP_FILE", tmp_path / "self")
+    monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path / "groups")
     return tmp_path
 
 

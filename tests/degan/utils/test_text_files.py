@@ -22,12 +22,12 @@ def test_a_text_in_any_encoding_that_is_certain_and_with_any_line_ends(tmp_path,
 
 def test_an_order_of_bytes_is_certain_by_its_mark():
     for mark, encoding in ((b"\xff\xfe", "utf-16-le"), (b"\xfe\xff", "utf-16-be")):
-        assert text_files.decoded(mark + "é\n".encode(encoding), "here") == "é\n"
-    assert text_files.decoded(b"", "here") == ""
+        assert text_files.decode_text(mark + "é\n".encode(encoding), "here") == "é\n"
+    assert text_files.decode_text(b"", "here") == ""
 
 
 def test_files_with_a_mark_each_that_were_joined_to_one():
-    assert text_files.decoded(b"\xef\xbb\xbfa\n\xef\xbb\xbfb\n", "here") == "a\nb\n"
+    assert text_files.decode_text(b"\xef\xbb\xbfa\n\xef\xbb\xbfb\n", "here") == "a\nb\n"
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_files_with_a_mark_each_that_were_joined_to_one():
 )
 def test_a_text_that_cannot_be_read_for_certain_is_refused_with_the_fix(content, message):
     with pytest.raises(UsageError) as caught:
-        text_files.decoded(content, "here")
+        text_files.decode_text(content, "here")
     assert message in str(caught.value) and "\n" not in str(caught.value)
 
 

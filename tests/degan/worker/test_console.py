@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from degan.utils.logs import dated, undated
+from degan.utils.logs import add_timestamps, strip_timestamp
 from degan.worker import console as module
 from degan.worker.console import Console
 
@@ -31,7 +31,7 @@ def write_all(console: Console) -> None:
 
 
 def texts(lines: str) -> list[str]:
-    return [undated(line) for line in lines.splitlines()]
+    return [strip_timestamp(line) for line in lines.splitlines()]
 
 
 ALL = ["reading the data", "step 5 of 9", "worker 1 is gone", "an odd thing", "degan.worker: it failed"]
@@ -41,8 +41,8 @@ def test_a_line_has_a_date_and_an_error_is_as_of_every_command(capsys):
     write_all(Console())
     lines = capsys.readouterr().err.splitlines()
     assert [bool(re.match(DATE, line)) for line in lines] == [True] * 4 + [False]
-    assert [undated(line) for line in lines] == ALL
-    assert texts(dated("two\nlines")) == ["two", "lines"] and undated("no date 2026") == "no date 2026"
+    assert [strip_timestamp(line) for line in lines] == ALL
+    assert texts(add_timestamps("two\nlines")) == ["two", "lines"] and strip_timestamp("no date 2026") == "no date 2026"
 
 
 def test_quiet_leaves_out_stages_and_progress_and_the_log_has_them(tmp_path, capsys):
@@ -65,7 +65,7 @@ def test_the_log_is_appended_over_restarts(tmp_path):
 
 def test_every_line_is_one_json_object(tmp_path, capsys):
     console = Console(is_json=True)
-    console.belong_to(3, [])
+    console.set_worker(3, [])
     console.log_to(tmp_path / "log.txt")
     with console.taking_over(), warnings.catch_warnings():
         warnings.simplefilter("always")
@@ -216,6 +216,8 @@ def test_a_terminal_that_goes_away_ends_nothing(tmp_path, monkeypatch):
 def test_the_same_file_is_found_by_its_number(tmp_path, monkeypatch):
     with open(tmp_path / "log.txt", "a") as file:
         monkeypatch.setattr(sys, "stderr", file)
-        assert module._is_same(tmp_path / "log.txt", file) and not module._is_same(tmp_path / "other.txt", file)
+        assert module._is_same_file(tmp_path / "log.txt", file) and not module._is_same_file(
+            tmp_path / "other.txt", file
+        )
         os.link(tmp_path / "log.txt", tmp_path / "other.txt")
-        assert module._is_same(tmp_path / "other.txt", file)
+        assert module._is_same_file(tmp_path / "other.txt", file)

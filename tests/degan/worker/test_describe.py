@@ -8,7 +8,7 @@ import pytest
 import redis
 
 import config
-from degan.worker.describe import start_json
+from degan.worker.describe import environment_json
 from tests.support.servers import fake_server, free_port, redis_server
 
 
@@ -18,7 +18,7 @@ def order(url: str, *words: str):
 
 
 def record_of(*urls: str, worker: int = 0) -> dict:
-    text = start_json(config.load("smoke", [f"peers={json.dumps(urls)}"]), worker, ["a", "b"])
+    text = environment_json(config.load("smoke", [f"peers={json.dumps(urls)}"]), worker, ["a", "b"])
     assert "secret" not in text
     return json.loads(text)
 
@@ -53,4 +53,8 @@ def test_a_server_without_a_version_is_no_error(kind):
 
 
 def test_workers_that_a_launcher_has_yet_to_place_have_no_urls():
-    assert json.loads(start_json(config.load("smoke"), 0, []))["redis"] == {"kind": None, "version": None, "urls": []}
+    assert json.loads(environment_json(config.load("smoke"), 0, []))["redis"] == {
+        "kind": None,
+        "version": None,
+        "urls": [],
+    }

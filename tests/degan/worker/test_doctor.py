@@ -279,5 +279,5 @@ def test_every_experiment_that_comes_along_can_be_checked():
     """The networks, and with them the needs of a node, follow from the settings alone."""
     for path in sorted(Path(EXPERIMENTS).glob("*.yaml")):
         settings = config.load(path)
-        if settings.data.name in (*checkup.CHANNELS, "cifar10"):
-            assert checkup._learner(settings, None).size > 0
+        if settings.data.name in (*checkup.ASSUMED_CHANNELS, "cifar10"):
+            assert checkup._build_learner(settings, None).size > 0

@@ -96,9 +96,9 @@ def test_this_host_is_held_against_its_own_workers(tmp_path, visits, monkeypatch
 def test_two_names_of_one_node_are_one_and_its_socket_is_taken():
     near = f"{HERE}?socket=/tmp/x.sock"
     settings = SimpleNamespace(peers=[HERE, AWAY, near])
-    assert checkup._nodes(settings) == {near: (0, 2), AWAY: (1,)}
-    assert checkup._nodes(SimpleNamespace(peers=[near, AWAY, HERE])) == {near: (0, 2), AWAY: (1,)}
-    assert checkup._nodes(SimpleNamespace(peers=3)) == {}
+    assert checkup._workers_by_node(settings) == {near: (0, 2), AWAY: (1,)}
+    assert checkup._workers_by_node(SimpleNamespace(peers=[near, AWAY, HERE])) == {near: (0, 2), AWAY: (1,)}
+    assert checkup._workers_by_node(SimpleNamespace(peers=3)) == {}
 
 
 def test_workers_with_logins_of_their_own_share_a_node(tmp_path, visits, monkeypatch):
@@ -132,7 +132,7 @@ def test_the_disk_for_the_checkpoints_that_are_kept_and_one_more(tmp_path, monke
 
     def found(free_bytes: int) -> Finding:
         monkeypatch.setattr(checkup.shutil, "disk_usage", lambda folder: SimpleNamespace(free=free_bytes))
-        return checkup._disk(settings, tmp_path / "not" / "yet", 4, MIB)
+        return checkup._check_disk(settings, tmp_path / "not" / "yet", 4, MIB)
 
     assert found(wanted * MIB).state == OK
     assert found(wanted * MIB).seen.endswith(
@@ -166,9 +166,9 @@ def test_a_checkpoint_takes_the_stated_bytes(tmp_path):
 )
 def test_where_the_data_is_not_here_its_shape_is_guessed(name, side, shape):
     settings = config.build(plain("seed", data={"name": name}, model=TINY | {"image_size": side}))
-    assert checkup._learner(settings, None).sample_shape == shape
+    assert checkup._build_learner(settings, None).sample_shape == shape
     seen = SimpleNamespace(sample_shape=(1, side, side), classes=["a", "b"])
-    assert checkup._learner(settings, seen).sample_shape == (1, side, side)
+    assert checkup._build_learner(settings, seen).sample_shape == (1, side, side)
 
 
 # --- the printed table -------------------------------------------------------------------------

@@ -4,13 +4,13 @@ import pytest
 import torch
 
 import config
-from degan.worker.duration import STEP_S, Costs, Machine, planned
+from degan.worker.duration import STEP_S, Costs, Machine, plan_run
 
 MACHINE = Machine(torch.device("cpu"), workers=2, cores=1.0, slowdown=1.0)
 
 
 def plan_of(costs, minutes, most_steps=None, overrides=()):
-    return planned(config.load("smoke", ["run.evaluate_every=1", *overrides]), costs, MACHINE, minutes, most_steps)
+    return plan_run(config.load("smoke", ["run.evaluate_every=1", *overrides]), costs, MACHINE, minutes, most_steps)
 
 
 @pytest.mark.parametrize("minutes", [1, 10, 60, 600])

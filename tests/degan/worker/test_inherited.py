@@ -75,7 +75,7 @@ def read_in_forks(folder: str) -> None:
 
 
 def files() -> list[int]:
-    regular = (one for one in sorted(forking.descriptors()) if os.path.isfile(f"{forking.FOLDER}/{one}"))
+    regular = (one for one in sorted(forking.descriptors()) if os.path.isfile(f"{forking.FD_FOLDER}/{one}"))
     return list(regular)
 
 
@@ -118,21 +118,21 @@ def test_things_that_no_fork_can_use_are_named(monkeypatch, tmp_path, processes)
     monkeypatch.setattr(threading, "enumerate", lambda: [threading.main_thread()])
     before = forking.descriptors()
     with open(tmp_path / "file", "w+"):
-        assert forking.why_not_forked(before) == ""
+        assert forking.why_fork_is_unsafe(before) == ""
         with monkeypatch.context() as refusing:
             refusing.setattr(os, "open", refuse)
-            assert forking.why_not_forked(before) == "keeps a file open that cannot be opened again"
+            assert forking.why_fork_is_unsafe(before) == "keeps a file open that cannot be opened again"
     with socket.socket():
-        assert forking.why_not_forked(before) == "keeps a connection open"
+        assert forking.why_fork_is_unsafe(before) == "keeps a connection open"
     with open(tmp_path / "lock.mdb", "w+"):
-        assert forking.why_not_forked(before) == "keeps an LMDB environment open"
+        assert forking.why_fork_is_unsafe(before) == "keeps an LMDB environment open"
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-    assert forking.why_not_forked(before) == "has used CUDA"
+    assert forking.why_fork_is_unsafe(before) == "has used CUDA"
     monkeypatch.undo()
     thread = threading.Thread(target=is_over.wait)
     thread.start()
     try:
-        assert forking.why_not_forked(before) == "has started threads"
+        assert forking.why_fork_is_unsafe(before) == "has started threads"
     finally:
         is_over.set()
         thread.join()

@@ -182,7 +182,7 @@ def test_the_stretches_alone_from_the_counter(counts, stretches):
     record = Record(0)
     for step, count in counts.items():
         record.add({"step": step, "time_s": step, **({} if count is None else {"alone_steps": count})})
-    assert facts.alone(record) == stretches
+    assert facts.solo_intervals(record) == stretches
 
 
 # --- real workers ---------------------------------------------------------------------------------

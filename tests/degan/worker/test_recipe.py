@@ -14,7 +14,7 @@ from degan.models import pretrained
 from degan.settings.schema.data import Data
 from degan.storage.runs.lines import read_lines
 from degan.worker.duration import Costs
-from degan.worker.recipe import are_drawings, blocks_for, declaration, recipe
+from degan.worker.recipe import are_drawings, blocks_for, declared_data, recipe
 from launch.__main__ import main
 from launch.new import experiment_text
 from tests.support.pictures import make, save_dicom
@@ -75,7 +75,7 @@ def test_without_the_weights_the_file_needs_none(shapes, tmp_path, monkeypatch, 
     for name, value in {"HF_HUB_OFFLINE": 1, "HF_HUB_CACHE": tmp_path / "hub", "DEGAN_CACHE": tmp_path / "c"}.items():
         monkeypatch.setenv(name, str(value))
     assert main(shapes) == 0
-    assert "fetch" in capsys.readouterr().err and not pretrained.needed_by(config.load("experiment.yaml"))
+    assert "fetch" in capsys.readouterr().err and not pretrained.required_weights(config.load("experiment.yaml"))
 
 
 @pytest.mark.slow
@@ -104,7 +104,7 @@ def test_the_declaration_has_the_classes_the_channels_and_the_window_of_ct(tmp_p
         path = tmp_path / "ct" / ("no", "010")[number % 2] / f"{number}.dcm"
         save_dicom(path, np.full((4, 4), number, np.uint16), Modality="CT", WindowCenter=40, WindowWidth=400)
     whole = dataset(Data(name="folder", root=str(tmp_path / "ct")))
-    text = experiment_text("a", "folder", "ct", "local", 2, {"data": declaration(whole, whole.record("folder"))})
+    text = experiment_text("a", "folder", "ct", "local", 2, {"data": declared_data(whole, whole.record("folder"))})
     data = config.build(config.parse(text)).data
     assert (data.classes, data.channels, data.window) == (("010", "no"), 1, (-160, 239))
 

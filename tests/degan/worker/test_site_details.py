@@ -10,12 +10,12 @@ import pytest
 
 import config
 from degan.errors import UsageError
-from degan.runtime.gate import UnlistedError
+from degan.runtime.gate import UnlistedMessageError
 from degan.settings.schema.bus import Security
 from degan.storage.runs import outgoing, outgoing_fields
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.journal import Journal
-from degan.storage.runs.site_details import ByClass, ClassResult, History, Versions, withheld
+from degan.storage.runs.site_details import ByClass, ClassResult, History, Versions, withheld_classes
 from degan.storage.runs.sites import SiteReport
 from degan.storage.runs.verdict import OfClass, Verdict
 from degan.worker.site_details import MAX_POINTS, SiteDetails
@@ -60,7 +60,7 @@ def test_each_record_leaves_only_with_its_own_consent(tmp_path, curves, classes)
             if is_allowed:
                 gate.leave_report(report, 60)
             else:
-                pytest.raises(UnlistedError, gate.leave_report, report, 60)
+                pytest.raises(UnlistedMessageError, gate.leave_report, report, 60)
         assert bool(study.hub.reports) == is_allowed
 
 
@@ -75,19 +75,19 @@ def test_each_record_leaves_only_with_its_own_consent(tmp_path, curves, classes)
 )
 def test_the_gate_refuses_an_unlisted_field(tmp_path, fields):
     study = study_with(tmp_path, **BOTH)
-    with pytest.raises(UnlistedError):
+    with pytest.raises(UnlistedMessageError):
         send(study, fields)
-    with study.bus(study.settings, 0) as gate, pytest.raises(UnlistedError):
+    with study.bus(study.settings, 0) as gate, pytest.raises(UnlistedMessageError):
         gate.leave_report(json.dumps({"step": 1, **fields}).encode(), 60)
     assert not study.hub.news and not study.hub.reports
 
 
 def test_the_allow_list_has_every_field():
     listed = (
-        outgoing_fields.OF_HISTORY,
-        outgoing_fields.OF_VERSIONS,
-        outgoing_fields.OF_BY_CLASS,
-        outgoing_fields.OF_CLASS,
+        outgoing_fields.HISTORY_FIELDS,
+        outgoing_fields.VERSION_FIELDS,
+        outgoing_fields.BY_CLASS_FIELDS,
+        outgoing_fields.CLASS_FIELDS,
     )
     assert tuple(one.__struct_fields__ for one in (History, Versions, ByClass, ClassResult)) == listed
 
@@ -116,7 +116,7 @@ def test_nothing_leaves_by_default_with_noise_or_outside_a_study(tmp_path):
     journal_of(tmp_path).metric(1, 1, "accuracy_by_class", [0.5], 0.0, classes=["ill"], counts=[9])
     for settings in (study_with(tmp_path).settings, noisy, outside):
         details = SiteDetails(settings, 0, tmp_path)
-        assert (details.history(1), details.by_class(1), details.added_to(b"{}", 1)) == (None, None, b"{}")
+        assert (details.history(1), details.by_class(1), details.add_to_status(b"{}", 1)) == (None, None, b"{}")
         assert not outgoing.is_sent(settings, "curves") and not outgoing.is_sent(settings, "class_metrics")
 
 
@@ -131,7 +131,7 @@ def test_the_history_is_the_sites_own_and_ends_at_the_current_step(tmp_path):
     history = details.history(3)
     assert history.curves == {"accuracy": [(1, 0.1), (2, None), (3, 0.3)]} and history.took_part == [(1, 1), (3, 3)]
     journal.metric(5, 5, "accuracy", 0.5, 0.0)
-    live = json.loads(details.added_to(journal.newest, 5))["history"]
+    live = json.loads(details.add_to_status(journal.newest, 5))["history"]
     assert live["curves"]["accuracy"][-1] == [5, 0.5] and live["step"] == 4, "attendance is written later"
 
 
@@ -159,7 +159,7 @@ def test_a_long_curve_keeps_its_ends_and_says_that_it_is_thinned(tmp_path):
     ],
 )
 def test_no_small_class_can_be_recovered_from_the_total(counts, hidden):
-    assert withheld(counts) == hidden
+    assert withheld_classes(counts) == hidden
 
 
 def test_small_classes_are_withheld_from_an_evaluation_and_from_a_verdict(tmp_path):

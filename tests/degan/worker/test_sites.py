@@ -94,7 +94,7 @@ def test_late_sites_end_with_the_model_of_a_finished_site_that_is_started_again(
 
     assert sites.model(2) == sites.model(0) == sites.model(1)
     run = read_run(sites.run(2))
-    assert state.of_run(run)[:3] == ("finished", "", 8)
+    assert state.run_state(run)[:3] == ("finished", "", 8)
     assert sites.record(2) == attendance.Attendance(giver=1)
     assert "jena took part in no round" in run_page(run)
 
@@ -162,12 +162,12 @@ def test_the_last_site_waits_and_goes_on_with_whoever_comes(make, mode, fault, l
 def test_a_site_that_returns_hears_that_the_other_has_trained_alone(make):
     sites, alone = make(), "bus.on_isolation=go_on"
     sites.finish(sites.start(0, alone), sites.start(1, alone, script={3: "term"}))
-    assert state.of_run(read_run(sites.run(1))).name == "stopped"
+    assert state.run_state(read_run(sites.run(1))).name == "stopped"
 
     sites.finish(sites.start(1, alone))
     assert sites.record(0).alone == [(4, 8)]
     assert sites.record(1) == attendance.Attendance([(1, 3)], [], giver=0, giver_alone_steps=5)
-    assert state.of_run(read_run(sites.run(1))).name == "finished"
+    assert state.run_state(read_run(sites.run(1))).name == "finished"
 
 
 @pytest.mark.slow

@@ -53,7 +53,7 @@ def test_a_tracker_that_fails_is_left_out_once(tmp_path, monkeypatch):
 
         image = scalars
 
-    monkeypatch.setitem(trackers._KINDS, "wandb", Broken)
+    monkeypatch.setitem(trackers._TRACKER_CLASSES, "wandb", Broken)
     one = with_trackers(tmp_path, monkeypatch, "wandb")
     assert one.run() == 10
     assert [line for line in one.logged if "wandb" in line] == [

@@ -8,7 +8,7 @@ import pytest
 import config
 from degan.worker import unmarked_result
 from degan.worker.setup import Setup
-from peers.session.states import layout_of, post_state
+from peers.session.states import post_state, state_layout
 from peers.types import Lease
 from tests.support.memory_bus import MemoryHub
 
@@ -37,7 +37,7 @@ def test_only_a_stored_study_with_the_same_settings_takes_it(split, left_with, s
     vectors = {name: np.full(size, 0.5, np.float32) for name, size in sizes.items()}
     giver = hub.bus(1, (0,), "earlier")
     giver.claim(Lease(1, "earlier", "host", 1, ""), 60, lambda lease: True)
-    post_state(giver, layout_of(bytes.fromhex(OF_RELEASE[left_with]), sizes), "result", 0, vectors, {"counters": {}})
+    post_state(giver, state_layout(bytes.fromhex(OF_RELEASE[left_with]), sizes), "result", 0, vectors, {"counters": {}})
 
     assert unmarked_result.take(hub.bus(0, (1,)), setup, None) == ((1, 0) if is_taken else None)
     assert (setup.learner.parameters((0, setup.learner.size)) == 0.5).all() == is_taken

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from config import UsageError
-from degan.utils.rank import SIZES, VARIABLES, worker_number
+from degan.utils.rank import RANK_VARIABLES, SIZE_VARIABLES, worker_number
 from degan.worker import home
 from degan.worker.__main__ import main
 from tests.support.pictures import make
@@ -46,7 +46,7 @@ def handlers():
 @pytest.fixture
 def run(tmp_path, capsys, handlers, monkeypatch):
     """A function that runs a worker in this process; returns the exit code and the text on standard error."""
-    for name in (*VARIABLES, *SIZES):
+    for name in (*RANK_VARIABLES, *SIZE_VARIABLES):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr("platform.node", lambda: "host")
     monkeypatch.chdir(tmp_path)

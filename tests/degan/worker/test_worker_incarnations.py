@@ -18,10 +18,10 @@ from degan.runtime import dispatch
 from degan.runtime.split_step import SplitStep
 from degan.storage.artifacts.checkpoints import MANIFEST, MODEL
 from degan.training.gan_pair import GanPair
-from degan.utils.rank import VARIABLES, size_warnings, worker_number
+from degan.utils.rank import RANK_VARIABLES, size_warnings, worker_number
 from degan.worker import __main__ as worker_main
 from degan.worker import incarnation, setup
-from degan.worker.faults import LOADS, OWN, FaultInjector, script
+from degan.worker.faults import GRADIENT_METHODS, LOAD_METHODS, FaultInjector, script
 from degan.worker.isolation import IsolatedError
 from degan.worker.process.origin import ProcessContext
 from degan.worker.process.signals import Signals
@@ -255,8 +255,8 @@ def test_a_request_to_stop_together_is_no_request_to_leave(ends):
 
 
 def test_the_first_source_of_the_number_counts():
-    values = dict.fromkeys(VARIABLES, "2")
-    for name in VARIABLES:
+    values = dict.fromkeys(RANK_VARIABLES, "2")
+    for name in RANK_VARIABLES:
         assert worker_number(None, 4, values, "pod-3") == (2, f"the variable {name}")
         del values[name]
     assert worker_number(None, 4, values, "pod-3.zone-1.org") == (3, "the host name pod-3.zone-1.org")
@@ -268,9 +268,9 @@ def test_the_first_source_of_the_number_counts():
         worker_number("4", 4, {}, "host")
 
 
-@pytest.mark.parametrize("other", VARIABLES[1:])
+@pytest.mark.parametrize("other", RANK_VARIABLES[1:])
 def test_variables_that_disagree_are_refused_and_named(other):
-    values = {VARIABLES[0]: "1", other: "0"}
+    values = {RANK_VARIABLES[0]: "1", other: "0"}
     with pytest.raises(UsageError, match=f"RANK .*1.*{other} .*0") as caught:
         worker_number(None, 4, values, "pod-3")
     assert "\n" not in str(caught.value)
@@ -342,12 +342,12 @@ class AnyPair:
 def noting(name: str):
     def called(pair: AnyPair, *arguments: Any, **named: Any) -> Any:
         pair.called.append(name)
-        return (np.ones(3, np.float32), 1.0) if name in OWN else named or arguments
+        return (np.ones(3, np.float32), 1.0) if name in GRADIENT_METHODS else named or arguments
 
     return called
 
 
-for _name in (*LOADS, *OWN, "apply"):
+for _name in (*LOAD_METHODS, *GRADIENT_METHODS, "apply"):
     setattr(AnyPair, _name, noting(_name))
 
 
@@ -355,15 +355,15 @@ for _name in (*LOADS, *OWN, "apply"):
     ("mode", "held"),
     [
         ({"name": "partial_exchange", "exchange": "gradients"}, {"apply"}),
-        ({"name": "partial_exchange", "exchange": "parameters"}, set(LOADS)),
-        ({"name": "federated"}, set(LOADS)),
-        ({"name": "multi_discriminator"}, set(LOADS)),
+        ({"name": "partial_exchange", "exchange": "parameters"}, set(LOAD_METHODS)),
+        ({"name": "federated"}, set(LOAD_METHODS)),
+        ({"name": "multi_discriminator"}, set(LOAD_METHODS)),
     ],
 )
 def test_the_place_where_received_values_are_applied(mode, held):
-    assert set(LOADS) == {"load_parameters", "load", "generator_gradient"}
-    assert all(hasattr(GanPair, name) or hasattr(SplitStep, name) for name in LOADS)
-    for name in (*LOADS, "apply"):
+    assert set(LOAD_METHODS) == {"load_parameters", "load", "generator_gradient"}
+    assert all(hasattr(GanPair, name) or hasattr(SplitStep, name) for name in LOAD_METHODS)
+    for name in (*LOAD_METHODS, "apply"):
         pair = AnyPair()
         # The calls before the fault was due.
         seen: list[list[str]] = []

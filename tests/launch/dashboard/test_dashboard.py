@@ -36,7 +36,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 @pytest.fixture
 def runs(tmp_path, monkeypatch):
     monkeypatch.setattr(run_cache, "LOOK_S", 0.0)
-    monkeypatch.setattr(run_cache, "READ_S", 100.0)
+    monkeypatch.setattr(run_cache, "READ_BUDGET_S", 100.0)
     monkeypatch.setattr(server, "LOOK_S", 0.02)
     make_run(tmp_path / "runs" / "one")
     make_run(tmp_path / "runs" / "two", "seed=2")
@@ -66,9 +66,9 @@ def test_all_runs_and_each_of_them(client, runs):
     assert client.get("/runs/one/samples.png").content == (runs / "one" / "fakes-001000.png").read_bytes()
     assert ("href", "runs/one/") in page.attributes and ("src", "live.js") in page.attributes
     answer = client.get("/runs/three/")
-    assert "Worker 0 led all of them" in Page(answer.text).text and server.POLICY in answer.headers.get(
-        "x", server.POLICY
-    )
+    assert "Worker 0 led all of them" in Page(
+        answer.text
+    ).text and server.CONTENT_SECURITY_POLICY in answer.headers.get("x", server.CONTENT_SECURITY_POLICY)
     # The report's links lead to its files, and its page has no script but that of the server.
     links = [value for name, value in Page(answer.text).attributes if name == "href" and not value.startswith("#")]
     assert links[0] == "../../" and "w1/stats.jsonl" in links
@@ -133,14 +133,14 @@ def test_many_watchers_cost_one_reading(runs, monkeypatch):
         pages = list(pool.map(lambda _: found.page("one").parts(), range(20)))
     assert len(seen) == 1 and all(page == pages[0] for page in pages)
     # The pages of runs that nobody has seen for long are dropped.
-    monkeypatch.setattr(run_cache, "KEPT_PAGES", 1)
+    monkeypatch.setattr(run_cache, "MAX_CACHED_PAGES", 1)
     one, two = found.page("one"), found.page("two")
     assert found.page("two") is two and found.page("one") is not one
 
 
 def test_a_page_that_is_slow_to_draw_has_its_state_at_once_and_its_charts_later(runs, monkeypatch):
     clock = [0.0]
-    costs = itertools.count(step=10 * run_cache.DRAW_S)
+    costs = itertools.count(step=10 * run_cache.RENDER_BUDGET_S)
     times = SimpleNamespace(monotonic=lambda: clock[0], thread_time=lambda: next(costs), time_ns=time.time_ns)
     monkeypatch.setattr(run_cache, "time", times)
     monkeypatch.setattr(run_cache, "LOOK_S", 1.0)
@@ -154,14 +154,14 @@ def test_a_page_that_is_slow_to_draw_has_its_state_at_once_and_its_charts_later(
 
 
 def test_the_list_has_its_rows_as_they_are_read_and_the_newest_run_first(runs, monkeypatch):
-    clock, glance, read = [0.0], run_cache.glance, []
+    clock, glance, read = [0.0], run_cache.read_latest, []
 
     def slowly(folder):
-        clock[0] += 2 * run_cache.READ_S
+        clock[0] += 2 * run_cache.READ_BUDGET_S
         read.append(folder.name)
         return glance(folder)
 
-    monkeypatch.setattr(run_cache, "glance", slowly)
+    monkeypatch.setattr(run_cache, "read_latest", slowly)
     monkeypatch.setattr(run_cache, "time", SimpleNamespace(monotonic=lambda: clock[0], time_ns=time.time_ns))
     os.utime(runs / "two", (0, time.time() + 60))
     found = RunCache([runs])

@@ -10,7 +10,7 @@ import pytest
 from degan.utils.atomic import write_atomically
 from launch.hosts import agent, fleet
 from launch.hosts.fleet import HostFleet, HostWorker
-from launch.hosts.ssh import Host, LostError
+from launch.hosts.ssh import ConnectionLostError, Host
 from launch.output import Output
 
 LINES = "".join(f"{number} größer als 図 {'é' * number}\n" for number in range(30)).encode()
@@ -40,7 +40,7 @@ def followed(tmp_path, *hosts: Host) -> HostFleet:
 
 def test_all_bytes_of_a_log_come_also_those_of_a_character_in_two_parts(tmp_path, monkeypatch):
     monkeypatch.setattr(fleet, "POLL_S", 0.0)
-    monkeypatch.setattr(agent, "MOST_BYTES", 101)
+    monkeypatch.setattr(agent, "MAX_RESPONSE_BYTES", 101)
     watched = followed(tmp_path, host := Near("a", "a"))
     log = tmp_path / "there" / "a" / "run" / "w0" / "log.txt"
     cut = LINES.index("図".encode()) + 1
@@ -81,7 +81,7 @@ def test_a_file_that_a_worker_has_made_anew_is_read_from_its_beginning(tmp_path,
 
 
 def test_lines_of_two_hosts_in_one_file_stay_whole(tmp_path, monkeypatch):
-    monkeypatch.setattr(agent, "MOST_BYTES", 101)
+    monkeypatch.setattr(agent, "MAX_RESPONSE_BYTES", 101)
     monkeypatch.setattr(fleet, "POLL_S", 60.0)
     watched = followed(tmp_path, *(both := (Near("a", "a"), Near("b", "b"))))
     # No host comes to its next lines before the other one has.
@@ -125,14 +125,14 @@ def test_nothing_is_written_after_the_end(tmp_path, monkeypatch, is_silent):
             asked.set()
             if is_silent:
                 assert was_cut.wait(20)
-                raise LostError("cut")
+                raise ConnectionLostError("cut")
 
         def cut(self):
             was_cut.set()
 
     asked, was_cut = threading.Event(), threading.Event()
     monkeypatch.setattr(fleet, "POLL_S", 0.0)
-    monkeypatch.setattr(fleet, "LAST_POLL_S", 0.1 if is_silent else 20.0)
+    monkeypatch.setattr(fleet, "FINAL_POLL_TIMEOUT_S", 0.1 if is_silent else 20.0)
     watched = followed(tmp_path, Silent("a", "a"))
     watched.start()
     assert asked.wait(20)

@@ -19,7 +19,7 @@ from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
 from launch.hosts import agent, places
 from launch.hosts import run as hosts
-from launch.hosts.listing import hosts_of
+from launch.hosts.listing import parse_hosts
 from launch.hosts.ssh import Host
 from launch.output import Output
 from tests.support.run_folders import make_run
@@ -31,14 +31,14 @@ needs_sshd = pytest.mark.skipif(not CAN_SERVE, reason="needs root and an sshd (o
 
 
 def test_hosts_as_a_list_and_as_a_file(tmp_path):
-    found = hosts_of("ann@a,b,a:2,ann@a", "py", "ssh -F x")
+    found = parse_hosts("ann@a,b,a:2,ann@a", "py", "ssh -F x")
     assert [(host.target, host.address, host.python) for host in found] == [
         *(("ann@a", "a", "py"), ("b", "b", "py"), ("a:2", "a", "py"), ("ann@a", "a", "py"))
     ]
     # Two workers of one host share its Redis.
     assert found[0] is found[3] and found[0].ssh == ("ssh", "-F", "x")
     (tmp_path / "hosts").write_text("# ours\n\nb address=10.0.0.2 python=/opt/py # fast\nssh://c@d:22\n")
-    found = hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+    found = parse_hosts(str(tmp_path / "hosts"), "py", "ssh")
     assert [(host.target, host.address, host.python) for host in found] == [
         *(("b", "10.0.0.2", "/opt/py"), ("ssh://c@d:22", "d", "py"))
     ]
@@ -46,11 +46,11 @@ def test_hosts_as_a_list_and_as_a_file(tmp_path):
 
 def test_the_options_of_a_repeated_host_count_on_any_of_its_lines(tmp_path):
     (tmp_path / "hosts").write_text("a\na address=10.0.0.2 python=/opt/py\na python=/opt/py\n")
-    found = hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+    found = parse_hosts(str(tmp_path / "hosts"), "py", "ssh")
     assert [(host.address, host.python) for host in found] == [("10.0.0.2", "/opt/py")] * 3
     (tmp_path / "hosts").write_text("a python=/one\na python=/two\n")
     with pytest.raises(UsageError, match="line 2.*python=/one"):
-        hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+        parse_hosts(str(tmp_path / "hosts"), "py", "ssh")
 
 
 @pytest.mark.parametrize(
@@ -68,36 +68,36 @@ def test_the_options_of_a_repeated_host_count_on_any_of_its_lines(tmp_path):
 )
 def test_a_file_of_hosts_as_people_save_it(tmp_path, content):
     (tmp_path / "hosts").write_bytes(content)
-    found = hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+    found = parse_hosts(str(tmp_path / "hosts"), "py", "ssh")
     assert [(host.target, host.address) for host in found] == [("a", "a"), ("b", "10.0.0.2")]
 
 
 def test_a_list_in_one_line_of_a_file_and_one_that_is_longer_than_any_name_of_a_file(tmp_path):
     (tmp_path / "hosts").write_text("# ours\na, b;c\n")
-    assert [host.target for host in hosts_of(str(tmp_path / "hosts"), "py", "ssh")] == ["a", "b", "c"]
-    assert len(hosts_of(",".join(f"host{n}.example.org" for n in range(300)), "py", "ssh")) == 300
+    assert [host.target for host in parse_hosts(str(tmp_path / "hosts"), "py", "ssh")] == ["a", "b", "c"]
+    assert len(parse_hosts(",".join(f"host{n}.example.org" for n in range(300)), "py", "ssh")) == 300
 
 
 def test_a_title_and_a_legacy_code_page_are_named(tmp_path):
     (tmp_path / "hosts").write_text("\nHostname\na\n")
     with pytest.raises(UsageError, match="hosts, line 2: 'Hostname'"):
-        hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+        parse_hosts(str(tmp_path / "hosts"), "py", "ssh")
     (tmp_path / "hosts").write_bytes("a\n# Geräte\n".encode("cp1252"))
     with pytest.raises(UsageError, match="hosts: .*line 2.*0xe4"):
-        hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+        parse_hosts(str(tmp_path / "hosts"), "py", "ssh")
 
 
 @pytest.mark.parametrize("line", ["a adress=b", "a b", "a,b", "-oProxyCommand=x", "a python=", "./hosts.txt", "```"])
 def test_a_line_that_names_no_host(tmp_path, line):
     (tmp_path / "hosts").write_text(f"good\n{line}\n")
     with pytest.raises(UsageError, match="hosts, line 2: expected HOST"):
-        hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+        parse_hosts(str(tmp_path / "hosts"), "py", "ssh")
     with pytest.raises(UsageError, match="names no host"):
-        hosts_of(",", "py", "ssh")
+        parse_hosts(",", "py", "ssh")
 
 
 def test_a_run_that_cannot_begin_or_go_on(tmp_path):
-    two = hosts_of("a,b", "py", "ssh")
+    two = parse_hosts("a,b", "py", "ssh")
     with pytest.raises(UsageError, match=r"no hosts\.json.*--resume"):
         hosts.make("smoke", two, str(tmp_path), resume=True)
     (tmp_path / "hosts.json").write_text('{"a": "/home/x/.degan/smoke-1"}')
@@ -140,7 +140,7 @@ def test_a_run_in_the_folder_where_a_person_stands_is_gathered_there(tmp_path, m
             shutil.copytree(run, target)
 
     plan = hosts.make("smoke", [Near("a", "a")], ".")
-    assert hosts._gather(plan, plan.hosts, {"a": "home"}, Output())
+    assert hosts._collect_results(plan, plan.hosts, {"a": "home"}, Output())
     assert Path("report.html").exists() and Path("notes.txt").exists()
     assert sorted(path.name for path in tmp_path.iterdir()) == ["here", "there"]
 

@@ -11,7 +11,7 @@ import pytest
 
 from config import UsageError
 from launch.hosts import reach
-from launch.hosts.listing import hosts_of
+from launch.hosts.listing import parse_hosts
 from launch.hosts.ssh import Host
 
 
@@ -76,7 +76,7 @@ def address(problems: dict[str, str], name: str = "a", **words) -> str:
     if name == "localhost":
         facts[name]["reached_at"] = "127.0.0.1"
     facts["b"] = {"reached_at": "10.0.0.2", "reached_from": "10.0.0.9"}
-    return reach.address_of(both[0], both, facts, 7000, "secret")
+    return reach.find_address(both[0], both, facts, 7000, "secret")
 
 
 def test_an_address_that_all_hosts_reach():
@@ -109,11 +109,11 @@ def test_addresses_and_ports_in_the_list(tmp_path):
         "a address=[::1]:7000\nann@2001:db8::1\nssh://[2001:db8::2]:22\nb:2\n"
         "c address=2001:db8::3\nd address=10.0.0.1:70\n"
     )
-    found = hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+    found = parse_hosts(str(tmp_path / "hosts"), "py", "ssh")
     assert [(host.address, host.has_address, host.port) for host in found] == [
         *(("::1", True, 7000), ("2001:db8::1", False, 0), ("2001:db8::2", False, 0), ("b", False, 0)),
         *(("2001:db8::3", True, 0), ("10.0.0.1", True, 70)),
     ]
     (tmp_path / "hosts").write_text("a address=b:x\n")
     with pytest.raises(UsageError, match="hosts, line 1, address: .*65535"):
-        hosts_of(str(tmp_path / "hosts"), "py", "ssh")
+        parse_hosts(str(tmp_path / "hosts"), "py", "ssh")

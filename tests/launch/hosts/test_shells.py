@@ -13,7 +13,7 @@ import pytest
 
 from config import UsageError
 from launch.hosts import ssh
-from launch.hosts.ssh import Host, LostError
+from launch.hosts.ssh import ConnectionLostError, Host
 from tests.support.workers import DEADLINE_S, wait_for
 
 ROOT = Path(__file__).parents[3]
@@ -92,7 +92,7 @@ def test_the_agent_of_an_earlier_version(shells):
     path = shells.folder / "old" / "launch" / "hosts" / "agent.py"
     path.parent.mkdir(parents=True)
     path.write_text("import json, sys\nfor line in sys.stdin:\n    json.loads(line)\n")
-    with pytest.raises(LostError, match="older degan"):
+    with pytest.raises(ConnectionLostError, match="older degan"):
         shells.host(python_path=shells.folder / "old").ask("describe")
 
 
@@ -121,7 +121,7 @@ def test_code_that_comes_along_through_a_noisy_shell(shells):
     ],
 )
 def test_the_words_of_a_host_that_does_not_answer(shells, text, words, why):
-    with pytest.raises(LostError, match=why):
+    with pytest.raises(ConnectionLostError, match=why):
         shells.host(text=text, **words).ask("describe")
 
 
@@ -134,10 +134,10 @@ def test_a_host_that_stays_silent_is_given_up(shells, monkeypatch):
         # The error must not depend on whether this thread has ended.
         has_failed.wait(DEADLINE_S)
 
-    monkeypatch.setattr(ssh, "START_S", 0.0)
-    monkeypatch.setattr(ssh, "END_S", DEADLINE_S)
+    monkeypatch.setattr(ssh, "START_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(ssh, "EXIT_TIMEOUT_S", DEADLINE_S)
     monkeypatch.setattr(ssh.processes, "kill", kill_after_its_words)
-    with pytest.raises(LostError) as caught:
+    with pytest.raises(ConnectionLostError) as caught:
         shells.host(text="echo Go away; touch ~/said; sleep 600").ask("describe")
     has_failed.set()
     assert re.match("host0: .* 0 s; .*bashrc.*: Go away", str(caught.value))

@@ -43,9 +43,9 @@ class Asked:
             experiment=SimpleNamespace(is_script=False),
             groups=[[0], [1], [2]],
             commands=SimpleNamespace(worker=["worker"]),
-            code_words=[],
-            worker_words=lambda n, resume: [str(n), str(resume)],
-            by_hand=lambda n: f"worker {n} True",
+            code_args=[],
+            worker_args=lambda n, resume: [str(n), str(resume)],
+            restart_command=lambda n: f"worker {n} True",
         )
         self.fleet = Fleet(plan, RunFolder(folder))
         self.fleet.start()
@@ -72,7 +72,7 @@ def asked(tmp_path, monkeypatch):
 def test_each_worker_has_its_number_its_folder_and_its_log(asked, tmp_path):
     workers = asked.fleet.workers
     assert [worker.process.command for worker in workers] == [["worker", str(n), "False"] for n in range(3)]
-    assert [worker.by_hand for worker in workers] == [f"worker {n} True" for n in range(3)]
+    assert [worker.restart_command for worker in workers] == [f"worker {n} True" for n in range(3)]
     for number, worker in enumerate(workers):
         assert worker.process.log == str(tmp_path / f"w{number}" / "log.txt")
         # The lines of an earlier incarnation stay in the log, and are not shown as the end of this one.

@@ -133,7 +133,7 @@ def test_a_table_shows_a_dash_for_an_unknown_value():
         row_of(3, "died", 60, step=7, sent_bytes=5 << 40, dropped={}),
         row_of(4, total=60, step=9, received_bytes=1),
     ]
-    titles, first, second = table.aligned(rows).splitlines()
+    titles, first, second = table.format_table(rows).splitlines()
     assert " ".join(first.split()) == "w3 died 7/60 - 5.5 TB -" and titles.startswith("worker  state")
     assert " ".join(second.split()) == "w4 training 9/60 - - 1 B"
 
@@ -141,8 +141,8 @@ def test_a_table_shows_a_dash_for_an_unknown_value():
 def test_offences_have_a_column_only_where_there_are_any():
     calm = row_of(0, step=1, offences={}, banned=[])
     caught = row_of(1, step=1, offences={"2": 3, "7": 10}, banned=[7])
-    assert "offences" not in table.aligned([calm]) + table.line(calm)
-    titles, first, second = table.aligned([calm, caught]).splitlines()
+    assert "offences" not in table.format_table([calm]) + table.line(calm)
+    titles, first, second = table.format_table([calm, caught]).splitlines()
     assert titles.endswith("offences") and first.endswith("-") and second.endswith("w2: 3, w7: banned")
     assert table.line(caught).endswith("offences w2: 3, w7: banned")
     # The words of an old run are these.
@@ -151,15 +151,15 @@ def test_offences_have_a_column_only_where_there_are_any():
 
 
 def fitting(rows, columns, width):
-    return table.fitting(table.widths(rows, columns), width)
+    return table.fit_columns(table.column_widths(rows, columns), width)
 
 
 def test_a_narrow_terminal_loses_the_spare_columns():
     rows = [row_of(0, step=10, d_loss=0.5, g_loss=0.5, live_peers=3, sent_bytes=5 << 20, staleness_mean=1.0)]
-    columns = table.shown(rows, table.LIVE)
+    columns = table.visible_columns(rows, table.LIVE_COLUMNS)
     assert fitting(rows, columns, 150) == columns
     narrow = fitting(rows, columns, 60)
-    assert max(map(len, table.aligned(rows, columns, 60).splitlines())) <= 60
+    assert max(map(len, table.format_table(rows, columns, 60).splitlines())) <= 60
     assert [column.title for column in narrow] == ["worker", "state", "step", "steps/s", "d_loss", "g_loss", "sent"]
     assert [column.spare for column in fitting(rows, columns, 1)] == [0] * 4
 
@@ -175,11 +175,11 @@ def test_columns_of_a_run_with_rounds(key, own, other):
     assert "staleness" not in said and other not in said and "FID" not in said and "distance" not in said
     rows = [row, row_of(1, **line)]
     assert table.line(rows[1]).count("answered") == 0  # only the leader has counted the answers
-    narrow = fitting(rows, table.shown(rows, table.LIVE), 72)
+    narrow = fitting(rows, table.visible_columns(rows, table.LIVE_COLUMNS), 72)
     assert [column.title for column in narrow] == [
         *("worker", "state", "step", "steps/s", "leader", "answered", own, "sent")
     ]
-    titles, cells = table.aligned([row], width=100).splitlines()
+    titles, cells = table.format_table([row], width=100).splitlines()
     assert " ".join(titles.split()).endswith(f"{own} late sent predicted received predicted")
     assert " ".join(cells.split()) == "w0 training 1000/2000 - 2 7 3 MB 2 MB 1 MB 1 MB"
 
@@ -220,8 +220,8 @@ def test_compare_by_its_own_command(tmp_path, capsys):
 def test_agreement_names_the_key_with_both_values():
     before, now = config.load("smoke"), config.load("smoke", ["peers=4"])
     with pytest.raises(UsageError, match=r"peers \(how many\): 4, but the run in runs/a has 3"):
-        plan.check_agreement(before, now, Path("runs/a"))
-    plan.check_agreement(before, config.load("smoke", ["run.steps=90", "device=cpu"]), Path("runs/a"))
+        plan.check_same_settings(before, now, Path("runs/a"))
+    plan.check_same_settings(before, config.load("smoke", ["run.steps=90", "device=cpu"]), Path("runs/a"))
 
 
 WATCH = "import os, sys; from degan.utils.die_with_parent import watch; sys.exit(watch(os.getppid(), sys.argv[1:]))"

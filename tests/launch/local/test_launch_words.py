@@ -118,7 +118,7 @@ def test_the_options_of_another_program_are_a_value(monkeypatch, given):
     ran = []
     monkeypatch.setattr(slurm, "run", lambda sbatch, **more: ran.append(sbatch) or 0)
     assert call("slurm", "smoke", *given, "--submit") == 0 and ran == ["--time=8:00:00"]
-    monkeypatch.setattr(sweep, "way_of", lambda where, hosts, options: ran.append(options))
+    monkeypatch.setattr(sweep, "make_launcher", lambda where, hosts, options: ran.append(options))
     monkeypatch.setattr(sweep, "make", lambda *words, **more: None)
     monkeypatch.setattr(sweep, "run", lambda *words: 0)
     assert call("sweep", "smoke", "--on", "hosts", "--with", "--sync") == 0 and ran[1] == "--sync"
@@ -232,11 +232,11 @@ def test_every_line_of_a_start_is_printed_once(tmp_path):
     with open(tmp_path / "output", "w+b") as file:
         file.write(b"one\ntwo\nhal")
         file.flush()
-        at = local._log_new(file, 0, log)
+        at = local._log_new_lines(file, 0, log)
         assert (said, at) == (["one", "two"], 8)
-        assert local._log_new(file, at, log) == 8 and len(said) == 2
+        assert local._log_new_lines(file, at, log) == 8 and len(said) == 2
         os.pwrite(file.fileno(), b"f\n", 11)
-        assert local._log_new(file, at, log) == 13 and said[2:] == ["half"]
+        assert local._log_new_lines(file, at, log) == 13 and said[2:] == ["half"]
 
 
 @pytest.mark.parametrize("what", ["servers", "workers"])

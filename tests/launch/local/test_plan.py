@@ -17,7 +17,7 @@ from config import UsageError
 from degan.utils.pid_files import hold
 from launch import processes
 from launch.hosts import run as hosts
-from launch.hosts.listing import hosts_of
+from launch.hosts.listing import parse_hosts
 from launch.interrupts import Interrupts
 from launch.local import plan, servers
 from launch.local import run as local
@@ -82,17 +82,17 @@ def test_the_workers_of_a_process_share_a_redis(tmp_path, no_search):
     made = plan.make("smoke", str(tmp_path / "run"), workers=5, port=9000, per_process=2)
     assert made.servers == 3 and no_search == ["auto", (9000, 3)]
     urls = [f"redis://127.0.0.1:{9000 + number}/0" for number in range(3)]
-    assert made.settings_at(urls).peers == [urls[0], urls[0], urls[1], urls[1], urls[2]]
+    assert made.settings_with_urls(urls).peers == [urls[0], urls[0], urls[1], urls[1], urls[2]]
     one = plan.make("smoke", str(tmp_path / "run"), workers=5, one_server=True, per_process=2)
-    assert one.servers == 1 and one.settings_at(urls[:1]).peers == urls[:1] * 5
+    assert one.servers == 1 and one.settings_with_urls(urls[:1]).peers == urls[:1] * 5
 
 
 def test_a_worker_is_called_by_its_number(tmp_path):
     made = LocalPlan(config.load("smoke"), Path("a/run"), REDIS, commands=Commands(worker=("python", "w")))
     files = ["--config", "a/run/experiment.yaml", "--out", "a/run"]
-    assert made.worker_words(2, resume=False) == ["2", *files]
-    assert made.worker_words(0, resume=True) == ["0", *files, "--resume", "latest"]
-    assert made.by_hand(2) == " ".join(["python", "w", "2", *files, "--resume", "latest"])
+    assert made.worker_args(2, resume=False) == ["2", *files]
+    assert made.worker_args(0, resume=True) == ["0", *files, "--resume", "latest"]
+    assert made.restart_command(2) == " ".join(["python", "w", "2", *files, "--resume", "latest"])
     commands = Commands()
     called = (commands.worker, commands.forks, commands.prepare)
     names = ("worker", "worker.process.fork_server", "worker.prepare")
@@ -132,9 +132,9 @@ def test_processes_that_cannot_be_are_refused(tmp_path, monkeypatch, no_search):
 def test_each_worker_has_its_own_server_or_all_the_one():
     made = LocalPlan(config.load("smoke", ["seed=7", "mode.slack=4"]), Path("run"), REDIS)
     urls = [f"redis://127.0.0.1:{port}/0" for port in (1, 2, 3)]
-    settings = made.settings_at(urls)
+    settings = made.settings_with_urls(urls)
     assert settings.peers == urls and (settings.seed, settings.mode.slack) == (7, 4)
-    assert made.settings_at(urls[1:2]).peers == [urls[1]] * 3
+    assert made.settings_with_urls(urls[1:2]).peers == [urls[1]] * 3
     rest = {key: value for key, value in config.agreed(settings).items()}
     assert rest == config.agreed(made.experiment)
 
@@ -143,7 +143,7 @@ def test_servers_of_this_machine_have_no_users():
     experiment = config.load("smoke", ["peers=[rediss://a:1, rediss://b:2]", "security.folder=/secrets/w{worker}"])
     assert experiment.security.folder
     assert (
-        LocalPlan(experiment, Path("run"), REDIS).settings_at(["redis://127.0.0.1:1/0"]).security
+        LocalPlan(experiment, Path("run"), REDIS).settings_with_urls(["redis://127.0.0.1:1/0"]).security
         == config.load("smoke").security
     )
 
@@ -190,12 +190,12 @@ def test_files_that_a_new_run_would_replace_or_mix_with_its_own(tmp_path, name):
     with pytest.raises(UsageError, match=f"{file} exists.*--out"):
         plan.make("smoke", str(tmp_path))
     with pytest.raises(UsageError, match=f"{file} exists, but"):
-        hosts.make("smoke", hosts_of("a,b", "py", "ssh"), str(tmp_path))
+        hosts.make("smoke", parse_hosts("a,b", "py", "ssh"), str(tmp_path))
     assert file.read_text() == "mine"
 
 
 def test_a_worker_that_still_runs_is_named(run, no_search, monkeypatch):
-    monkeypatch.setattr(plan, "DYING_S", 0.0)
+    monkeypatch.setattr(plan, "EXIT_TIMEOUT_S", 0.0)
     for number in (1, 12):
         (run / f"w{number}").mkdir()
     (run / "w1" / "pid").write_text("999999999")
@@ -285,7 +285,7 @@ def test_a_folder_a_port_and_an_address_for_each_server(tmp_path, monkeypatch, b
     assert group.addresses == [f"redis://h:{port}" for port in ports] and group.version == "7.0.15"
     assert [server.home for server in made] == [(tmp_path / f"redis{n}").resolve() for n in range(3)]
     assert all(server.home.is_dir() and server.near is None for server in made)
-    assert all(1.0 <= server.waited <= servers.START_S for server in made)
+    assert all(1.0 <= server.waited <= servers.START_TIMEOUT_S for server in made)
     made[1].process = SimpleNamespace(poll=lambda: 0)
     assert group.newly_dead() == [made[1]] and group.newly_dead() == []
 
@@ -382,7 +382,7 @@ def prepare(request, tmp_path, processes):
         more = {"isolated": request.param == "isolated", "commands": commands, "limits": Limits(prepare_s=60.0)}
         made, folder, log = LocalPlan(config.load("smoke"), tmp_path, REDIS, **more), RunFolder(tmp_path), Heard()
         fleets.append(Fleet(made, folder))
-        local._prepare(made, folder, fleets[-1], log, Interrupts())
+        local._prepare_data(made, folder, fleets[-1], log, Interrupts())
         return log.said
 
     yield call
@@ -454,7 +454,7 @@ def test_a_run_of_an_own_algorithm_needs_its_file_again(tmp_path, no_search):
     code, run = tmp_path / "my.py", tmp_path / "run"
     code.write_text("from degan.algorithms import OnGraph\nclass Mine(OnGraph): ...\nat_sync = print")
     made = plan.make("digits-gossip", str(run), code=str(code))
-    assert made.experiment.mode.is_own and made.code_words == ["--code", str(code)]
+    assert made.experiment.mode.is_own and made.code_args == ["--code", str(code)]
     (run / "w0" / "code").mkdir(parents=True)
     (run / "experiment.yaml").write_text(config.dump(made.experiment), encoding="utf-8")
     with pytest.raises(UsageError, match=r"mode.name: mine .*--code FILE.*w0/code"):
@@ -462,4 +462,4 @@ def test_a_run_of_an_own_algorithm_needs_its_file_again(tmp_path, no_search):
     assert plan.make(str(run), str(run), resume=True, code=str(code)).experiment.mode.is_own
     # With another mode the workers get the rest of the file.
     made = plan.make("digits-gossip", str(tmp_path / "other"), overrides=["mode.name=gossip"], code=str(code))
-    assert made.code_words == ["--code", f"{code}:at_sync=at_sync"]
+    assert made.code_args == ["--code", f"{code}:at_sync=at_sync"]

@@ -16,7 +16,7 @@ from config import UsageError
 from launch.local.forks import WorkerCall
 from launch.local.plan import Commands, LocalPlan
 from launch.local.servers import Program
-from launch.local.starters import Forks
+from launch.local.starters import ForkStarter
 
 ROOT = Path(__file__).resolve().parents[3]
 # The discriminator has dropout, which draws from the process's global generator: threads share it.
@@ -74,7 +74,7 @@ exec(sys.argv[1])
 )
 def test_a_fork_server_that_fails_after_the_preparation_tells_why(tmp_path, line, said, processes):
     commands = Commands(forks=(sys.executable, "-c", FAILING, line))
-    starter = Forks(LocalPlan(config.load("smoke"), tmp_path, Program("redis", None), commands=commands))
+    starter = ForkStarter(LocalPlan(config.load("smoke"), tmp_path, Program("redis", None), commands=commands))
     try:
         # The launcher closes the files of the preparation at its end.
         with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:

@@ -19,7 +19,7 @@ class StandInWorker:
     """A worker whose process ends by the script."""
 
     def __init__(self, number: int):
-        self.number, self.log, self.by_hand = number, Path(f"w{number}/log.txt"), f"restart {number}"
+        self.number, self.log, self.restart_command = number, Path(f"w{number}/log.txt"), f"restart {number}"
         self.code: int | None = None
         self.adopted_pid: int | None = None
 
@@ -93,7 +93,7 @@ class Script:
     def happen(self, what) -> None:
         for number, code in what.items():
             if number == "signal":
-                self.interrupts._came.append(code)
+                self.interrupts._received.append(code)
             else:
                 self.fleet.workers[number].code = code
 
@@ -232,7 +232,7 @@ def test_stopping_together_names_each_that_did_not_end_well():
 
 def test_a_second_ctrl_c_hurries():
     one = Script(2, {1: {"signal": signal.SIGINT}})
-    one.look = lambda: one.interrupts._came.append(signal.SIGTERM) if one.fleet.calls else Script.look(one)
+    one.look = lambda: one.interrupts._received.append(signal.SIGTERM) if one.fleet.calls else Script.look(one)
     one.supervisor._update = lambda: one.look()
     one.fleet.killed, one.fleet.when_stopped = [1], {0: -signal.SIGUSR2, 1: -9}
     assert one.ended() == (130, None) and one.fleet.hurried == [True]
@@ -264,7 +264,7 @@ def test_signals_by_their_names_and_exit_codes():
 
 def test_how_a_process_ended():
     codes = (0, 2, -9, -15, -64, -99)
-    assert [processes.how_it_ended(code) for code in codes] == [
+    assert [processes.describe_exit(code) for code in codes] == [
         *("exit code 0", "exit code 2", "killed by SIGKILL", "killed by SIGTERM", "killed by SIGRTMAX"),
         "killed by signal 99",
     ]

@@ -14,7 +14,7 @@ import config
 from degan.storage.runs import events, facts
 from degan.storage.runs.lines import Tail
 from degan.storage.runs.records import Records, WorkerRecord
-from degan.utils.logs import Log, dated
+from degan.utils.logs import Log, add_timestamps
 from launch.local.fleet import WorkerProcess
 from launch.local.folder import RunFolder
 from launch.local.plan import Commands, LocalPlan
@@ -72,13 +72,15 @@ def started(folder: Path, number: int = 0, code: int | None = None, resume: bool
 
 
 def rates(row: WorkerRow) -> tuple[float | None, float | None]:
-    return facts.rate(row.record, facts.RECENT), facts.rate(row.record)
+    return facts.rate(row.record, facts.RATE_WINDOW), facts.rate(row.record)
 
 
 def distances(row: WorkerRow) -> list[str]:
     """The first, the last and the best distance, and the floor."""
     by_title = {
-        column.title: column.show(row) for column in table.FINAL if column.needs == table.MEASURED + "fid_classifier"
+        column.title: column.show(row)
+        for column in table.FINAL_COLUMNS
+        if column.needs == table.METRIC_PREFIX + "fid_classifier"
     }
     return [by_title[title] for title in ("first", "classifier distance", "best", "floor")]
 
@@ -152,7 +154,7 @@ def test_a_resumed_run_has_the_sums_of_the_whole_run(tmp_path):
     assert worker.call.log == tmp_path / "w0" / "log.txt" and worker.last_lines() == []
     # The person restarts the worker as the launcher has resumed it.
     words = ["0", "--config", f"{tmp_path}/experiment.yaml", "--out", str(tmp_path), "--resume", "latest"]
-    assert worker.call.words == words and worker.by_hand == " ".join(["run", *words])
+    assert worker.call.words == words and worker.restart_command == " ".join(["run", *words])
     # The worker begins at its checkpoint of step 40, and counts its bytes from zero.
     stats.with_suffix(".tmp").write_text(before)
     os.replace(stats.with_suffix(".tmp"), stats)
@@ -184,7 +186,7 @@ def test_the_state_of_a_worker(tmp_path, monkeypatch, code, pid, states):
     assert (worker.state(False), worker.state(True)) == states
     assert worker.adopted_pid == (pid if pid == 9 else None)
     # Only a worker that is restarted by hand resumes.
-    assert "--resume" not in worker.call.words and worker.by_hand.endswith(" --resume latest")
+    assert "--resume" not in worker.call.words and worker.restart_command.endswith(" --resume latest")
 
 
 # --- shown values ----------------------------------------------------------------------------------
@@ -206,12 +208,12 @@ def row_of(worker: int = 0, without: tuple[str, ...] = (), measures: dict | None
 
 
 def cells(row: WorkerRow, columns) -> list[tuple[str, str]]:
-    return [(column.title, column.show(row)) for column in table.shown([row], columns)]
+    return [(column.title, column.show(row)) for column in table.visible_columns([row], columns)]
 
 
 def test_each_column_of_the_live_table():
     row = row_of(without=ROUNDS)
-    assert cells(row, table.LIVE) == [
+    assert cells(row, table.LIVE_COLUMNS) == [
         *(("worker", "w0"), ("state", "training"), ("step", "12/60"), ("steps/s", "2.5"), ("d_loss", "0.25")),
         *(("g_loss", "1.5"), ("staleness", "1.2 (max 4)"), ("peers", "6"), ("sent", "3.15 MB")),
         *(("received", "1.54 kB"), ("classifier distance", "40")),
@@ -230,7 +232,7 @@ def test_each_column_where_somebody_leads(other, counted):
         "g_loss 1.5  peers 6  sent 3.15 MB  received 1.54 kB  classifier distance 40"
     )
     title, _, number = counted.partition(" ")
-    assert cells(row, table.FINAL) == [
+    assert cells(row, table.FINAL_COLUMNS) == [
         *(("worker", "w0"), ("state", "training"), ("step", "12/60"), ("steps/s", "1.25"), (title, number)),
         *(("late", "2"), ("sent", "3.15 MB"), ("predicted", "2.1 MB"), ("received", "1.54 kB")),
         # Late answers have a count of their own: they are no drops.
@@ -252,13 +254,13 @@ def test_each_column_of_a_classifier():
         "w0 training  step 12/60  steps/s 2.5  loss 0.125  staleness 1.2 (max 4)  sent 3.15 MB  received 1.54 kB  "
         "accuracy 0.75"
     )
-    assert cells(row, table.FINAL)[-4:] == [
+    assert cells(row, table.FINAL_COLUMNS)[-4:] == [
         *(("dropped", "5"), ("accuracy", "0.75"), ("best", "0.75"), ("first", "0.25")),
     ]
 
 
 def test_the_summary_without_rounds():
-    above, titles, text = table.aligned([row_of(without=(*ROUNDS, *PREDICTED))]).splitlines()
+    above, titles, text = table.format_table([row_of(without=(*ROUNDS, *PREDICTED))]).splitlines()
     assert " ".join(titles.split()) == "worker state step steps/s sent received distance best floor"
     assert above == "classifier".rjust(titles.index("distance") + len("distance"))
     assert " ".join(text.split()) == "w0 training 12/60 1.25 3.15 MB 1.54 kB 40 40 3.5"
@@ -266,22 +268,22 @@ def test_the_summary_without_rounds():
 
 
 def test_only_the_leader_has_counted_the_answers():
-    answered = next(column for column in table.LIVE if column.title == "answered")
+    answered = next(column for column in table.LIVE_COLUMNS if column.title == "answered")
     assert [answered.show(row_of(worker)) for worker in (0, 1)] == ["7/8", "-"]
     assert answered.show(row_of(1, leader=1, cohort=None)) == "7" and answered.show(row_of(0, answered=None)) == "-"
 
 
 def test_offences_of_many_peers_are_counted():
     offences, banned = {str(peer): peer + 1 for peer in range(5)}, ["1"]
-    assert table.OFFENCES.show(row_of(offences=offences, banned=banned)) == "w0: 1, w1: banned, w2: 3, and 2 more"
+    assert table.VIOLATIONS.show(row_of(offences=offences, banned=banned)) == "w0: 1, w1: banned, w2: 3, and 2 more"
 
 
 def test_the_bytes_beside_a_full_exchange(run):
     run.workers[0].write(step=1, sent_bytes=1000, full_exchange_bytes=20_000)
     run.board.update()
-    assert table.cost(run.board) == "all workers sent 1 kB; a full exchange takes 20 kB, 20 times as much"
+    assert table.traffic_summary(run.board) == "all workers sent 1 kB; a full exchange takes 20 kB, 20 times as much"
     run.workers[0].write(step=2, sent_bytes=0, full_exchange_bytes=0)
-    assert table.cost(ProgressBoard(RunFolder(run.path), run.workers, 60)) == ""
+    assert table.traffic_summary(ProgressBoard(RunFolder(run.path), run.workers, 60)) == ""
 
 
 def test_a_starting_worker_shows_what_it_does(run, monkeypatch):
@@ -345,7 +347,7 @@ def test_after_the_last_step_the_table_names_the_stage_and_no_remaining_time(run
     first.record("finished")
     first.record_activity("baseline", 0.4)
     assert stages(run) == ("evaluating", "evaluating the baseline (40%)", "finishing")
-    assert events.end_of_worker(run.workers[0].folder).name == "finished"
+    assert events.worker_end_event(run.workers[0].folder).name == "finished"
 
 
 def test_the_stage_of_a_worker_is_the_last_line_of_its_log(tmp_path):
@@ -356,7 +358,7 @@ def test_the_stage_of_a_worker_is_the_last_line_of_its_log(tmp_path):
     assert worker.stage() == "", "that is the line of an earlier incarnation"
     for line, stage in (("starting: reading the data", "reading the data"), ("waiting for worker 1",) * 2):
         with open(log, "a") as file:
-            file.write(dated(line))
+            file.write(add_timestamps(line))
         assert worker.stage() == stage
 
 
@@ -366,7 +368,7 @@ ENDED = ((0, 5, "died"), (11, 60, "finished"))
 def test_numbers_stand_to_the_right_and_words_to_the_left():
     rows = [WorkerRow(WorkerRecord(n, [{"step": step}]), 60, Records(), state) for n, step, state in ENDED]
     columns = [table.WORKER, table.STATE, table.STEP]
-    assert table.aligned(rows, columns).splitlines() == [
+    assert table.format_table(rows, columns).splitlines() == [
         "worker  state      step",
         "w0      died       5/60",
         "w11     finished  60/60",
@@ -400,8 +402,10 @@ def test_a_line_is_printed_when_a_state_changes_or_a_step_is_due(run, monkeypatc
 def test_a_table_is_as_wide_as_the_terminal(monkeypatch, width):
     monkeypatch.setenv("COLUMNS", str(width))
     monkeypatch.setattr(table.sys.stdout, "isatty", lambda: True)
-    for columns, without_terminal in ((table.FINAL, 80), (table.LIVE, 120)):
-        assert width - 15 < max(map(len, table.aligned([row_of()], columns, without_terminal).splitlines())) <= width
+    for columns, without_terminal in ((table.FINAL_COLUMNS, 80), (table.LIVE_COLUMNS, 120)):
+        assert (
+            width - 15 < max(map(len, table.format_table([row_of()], columns, without_terminal).splitlines())) <= width
+        )
 
 
 def test_a_live_table_of_many_workers_fits_a_small_terminal(monkeypatch):

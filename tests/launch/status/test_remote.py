@@ -10,7 +10,7 @@ import pytest
 import config
 from config import UsageError
 from degan.storage.runs.folder import read_run
-from degan.storage.runs.state import of_run
+from degan.storage.runs.state import run_state
 from launch.dashboard.follower import Follower
 from launch.output import Output
 from launch.status import commands as status
@@ -110,9 +110,9 @@ def test_the_page_follows_a_run_by_its_nodes(urls, file, tmp_path):
     assert [line["step"] for line in run.workers[1].lines] == [5, 6] and run.workers[0].lines == []
     assert list(run.measures["fid5000_classifier"][1]) == [5, 6]
     assert any("w1: training" in line for line in run.log) and run.name == "seen"
-    assert of_run(run).name == "running"
+    assert run_state(run).name == "running"
     follower.close()
-    assert of_run(run).name == "stopped"
+    assert run_state(run).name == "stopped"
     one.bus.close()
 
 

@@ -51,11 +51,11 @@ def test_the_organiser_gets_the_outside_test_and_the_matrix(make):  # noqa: F811
     assert [site.state for site in found.values()] == ["finished", "missing", "finished", "finished"]
     paris = found["paris"].report
     assert (paris.took_part, paris.samples, paris.provenance.is_taken, paris.tests[0].cases) == (0, None, True, 20)
-    matrix = model_tests.matrix({name: site.report.tests for name, site in found.items() if site.report})
-    assert {site: one.ranking[1].value for site, one in matrix.joint.items()} == pytest.approx(
+    matrix = model_tests.build_matrix({name: site.report.tests for name, site in found.items() if site.report})
+    assert {site: one.primary_metric[1].value for site, one in matrix.joint.items()} == pytest.approx(
         {"hamburg": 49, "berlin": 25, "paris": 9}
     )
-    assert {cell: one.ranking[1].value for cell, one in matrix.cells.items()} == pytest.approx(
+    assert {cell: one.primary_metric[1].value for cell, one in matrix.cells.items()} == pytest.approx(
         {("hamburg", "hamburg"): 9, ("hamburg", "berlin"): 1, ("hamburg", "paris"): 1, ("berlin", "berlin"): 81}
     )
     assert "weights of the networks" not in read_text(joined[0].log), "a test site's list of what it sends"

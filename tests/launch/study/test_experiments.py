@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from starlette.testclient import TestClient
 
-from degan.reports.run_page import parts_of
+from degan.reports.run_page import render_sections
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main
 from launch.dashboard import server
@@ -103,7 +103,7 @@ def test_status_has_each_sites_answer_and_each_reason_once(queue, capsys):
 
 
 def test_each_experiment_gets_its_own_folder_and_the_folds_one_result(queue, capsys, monkeypatch):
-    monkeypatch.setattr(report, "KEPT_MODELS", 1)
+    monkeypatch.setattr(report, "MAX_KEPT_MODELS", 1)
     assert main(["report", "study.yaml"]) == 0
     assert sorted(path.name for path in Path("runs").iterdir()) == [
         *("lungs-0001-study", "lungs-0002-study", "lungs-experiments")
@@ -146,15 +146,15 @@ def test_the_dashboard_gets_a_folder_for_each_experiment_that_has_begun(queue, t
     queue.add("stopped", *[SiteState("stopped")] * 3)
     queue.add("stopped", SiteState("stopped", has_begun=True), DECLINED, DECLINED)
     with closing(Follower("study.yaml", tmp_path / "live")) as follower:
-        follower.note_experiments()
+        follower.mirror_experiments()
         assert sorted(path.name for path in (tmp_path / "live").iterdir()) == ["lungs-0001", "lungs-0002", "lungs-0005"]
-    assert "declined" in parts_of(read_run(tmp_path / "live/lungs-0002"), ["sites"])["sites"]
+    assert "declined" in render_sections(read_run(tmp_path / "live/lungs-0002"), ["sites"])["sites"]
 
 
 def test_the_dashboard_shows_the_queue_as_text(queue, tmp_path):
     queue.add("failed", SiteState("failed", "<b>its disk</b>"), DECLINED, DECLINED)
     with closing(Follower("study.yaml", tmp_path)) as follower:
-        follower.note_experiments()
+        follower.mirror_experiments()
         with TestClient(server.build(RunCache([tmp_path], lambda: follower.queue))) as client:
             html = client.get("/").text
     text = " ".join(Page(re.sub("(</t[dh]>)", r" \1", html)).text.split())

@@ -8,10 +8,10 @@ import time
 import pytest
 
 from config import UsageError
-from degan.storage.runs.outgoing import leaving
+from degan.storage.runs.outgoing import describe_outgoing
 from launch.__main__ import main
 from launch.study.invitation import BEGIN, Invitation, read
-from launch.study.join import _wait
+from launch.study.join import _run_worker
 from tests.support.leaves import plain
 
 INVITED = Invitation("lungs", "hamburg", 3, time.time() + 86_400, "name: lungs\n" * 50, {"run.key": "ab" * 32})
@@ -84,7 +84,7 @@ def test_a_secret_that_others_can_read_is_refused_and_so_is_one_that_has_ended(t
 )
 def test_a_wrong_word_is_one_line(tmp_path, monkeypatch, capsys, words, said):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("launch.study.relay.FIRST_SIGN_S", 0)
+    monkeypatch.setattr("launch.study.relay.APPEAR_TIMEOUT_S", 0)
     rest = "data: {name: digits}\nmodel: {name: mlp, image_size: 8}\n"
     (tmp_path / "study.yaml").write_text(
         "name: s\npeers: {relay: 'rediss://localhost:1', seats: [hamburg, berlin]}\n" + rest
@@ -107,13 +107,13 @@ def test_a_wrong_word_is_one_line(tmp_path, monkeypatch, capsys, words, said):
 def test_a_site_hears_what_will_leave_it(mode, words):
     import config
 
-    first, *rest = leaving(config.build(plain("seed", mode=mode)))
+    first, *rest = describe_outgoing(config.build(plain("seed", mode=mode)))
     assert words.lower() in first.lower()
     assert any("how many samples" in line for line in rest)
 
 
 def test_a_worker_leaves_when_its_invitation_ends(processes):
-    assert _wait(["sleep", "100"], time.time() + 0.1) == -signal.SIGTERM
+    assert _run_worker(["sleep", "100"], time.time() + 0.1) == -signal.SIGTERM
 
 
 def test_an_invitation_of_another_degan_names_both_versions(tmp_path, capsys):

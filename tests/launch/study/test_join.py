@@ -21,7 +21,7 @@ CODE = "import helper\nopen('has-run', 'w')  # \x1b[2K\ndef at_sync(point): pass
 def study(make):  # noqa: F811
     """A study whose relay is not running."""
     made = make()
-    study_folder.make(config.load(made.file), made.folder / "study.study", NOW)
+    study_folder.create_folder(config.load(made.file), made.folder / "study.study", NOW)
     Path("leader").mkdir()
     Path("leader/train.py").write_text(CODE)
     Path("leader/helper.py").write_text("SIZE = 1\n")
@@ -32,7 +32,7 @@ def study(make):  # noqa: F811
 def started(monkeypatch):
     """The command lines of the workers, which are not started."""
     commands = []
-    monkeypatch.setattr(join, "_wait", lambda command, *rest, **more: commands.append(command) or 0)
+    monkeypatch.setattr(join, "_run_worker", lambda command, *rest, **more: commands.append(command) or 0)
     return commands
 
 

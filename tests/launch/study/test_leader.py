@@ -20,7 +20,7 @@ import degan
 from degan import user_code
 from degan.cli import export
 from degan.reports import study_table
-from degan.reports.run_page import parts_of
+from degan.reports.run_page import render_sections
 from degan.storage.runs import sites, verdict
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
@@ -240,7 +240,7 @@ def test_the_leader_sees_a_verdict_only_where_the_study_collects_them(make, stac
         ["paris", "gone", "7/100"],
     ]
     with closing(Follower("study.yaml", study.folder / "live")) as follower:
-        page = parts_of(read_run(follower.folder), ["sites"])["sites"]
+        page = render_sections(read_run(follower.folder), ["sites"])["sites"]
     for shown in (text, page):
         assert "90 of 100" in shown and ("80.0%" in shown) == is_shared
 
@@ -259,7 +259,9 @@ def test_a_report_needs_the_relay_and_a_folder_of_its_own(make, capsys):  # noqa
 def test_the_table_has_a_custom_metric_with_its_direction():
     lower = Verdict(step=100, overall=Comparison(9, 12.5, 8.25, -6.0, -2.0, "hd95", "lower"), batches=5)
     report = SiteReport(step=100, took_part=100, verdict=lower)
-    table = study_table.of(sites.Study([SiteRecord(0, "a", "finished", 100, report)]), Records(), config.load("smoke"))
+    table = study_table.build_table(
+        sites.Study([SiteRecord(0, "a", "finished", 100, report)]), Records(), config.load("smoke")
+    )
     row = dict(zip(table.head, table.texts()[0], strict=True))
     assert (row["hd95 alone"], row["together"], row["difference"], row["verdict"]) == ("12.5", "8.25", "-4.25", "gain")
     assert "accuracy" not in table.markdown().lower() and "points" not in table.caption
@@ -272,7 +274,11 @@ def test_a_finished_site_shows_only_metrics_of_the_final_model():
     study = sites.Study(
         [SiteRecord(0, "a", "finished", 100), SiteRecord(1, "b", "finished", 100), SiteRecord(2, "c", "training", 60)]
     )
-    assert [row[-1] for row in study_table.of(study, records, config.load("smoke")).texts()] == ["50.0%", "-", "50.0%"]
+    assert [row[-1] for row in study_table.build_table(study, records, config.load("smoke")).texts()] == [
+        "50.0%",
+        "-",
+        "50.0%",
+    ]
 
 
 def test_the_table_keeps_foreign_text_as_text(tmp_path):
@@ -283,7 +289,7 @@ def test_the_table_keeps_foreign_text_as_text(tmp_path):
             SiteRecord(1, "=1+1|<b>", "finished", 100, SiteReport(step=100, took_part=3, verdict=other)),
         ]
     )
-    table = study_table.of(study, Records(), config.load("smoke"))
+    table = study_table.build_table(study, Records(), config.load("smoke"))
     table.write(tmp_path)
     rows = rows_of(tmp_path)
     assert list(rows) == ["st_mary", "'=1+1|<b>", "mean of 2 sites"]

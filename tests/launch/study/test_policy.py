@@ -41,12 +41,12 @@ def built(**blocks):
     ],
 )
 def test_an_experiment_names_nothing_at_a_site(blocks, key):
-    assert allowed.forbidden(built(**blocks)) == [key]
+    assert allowed.forbidden_keys(built(**blocks)) == [key]
 
 
 @pytest.mark.parametrize("mode", ["federated", "gossip", "partial_exchange", "diloco"])
 def test_numbers_words_and_listed_text_are_allowed(mode):
-    assert allowed.forbidden(built(seed=3, mode={"name": mode, "codec": "float16"}, run={"baseline": True})) == []
+    assert allowed.forbidden_keys(built(seed=3, mode={"name": mode, "codec": "float16"}, run={"baseline": True})) == []
 
 
 @pytest.mark.parametrize(
@@ -67,26 +67,26 @@ def test_numbers_words_and_listed_text_are_allowed(mode):
     ],
 )
 def test_no_experiment_weakens_the_protection_of_the_invitation(invited, submitted, keys):
-    own = policy.of_invitation(built(**invited))
-    assert list(policy.objections(own, built(**invited))) == []
-    found = list(policy.objections(own, built(**submitted)))
+    own = policy.initial_policy(built(**invited))
+    assert list(policy.policy_violations(own, built(**invited))) == []
+    found = list(policy.policy_violations(own, built(**submitted)))
     assert len(found) == len(keys) and all(key in line for key, line in zip(keys, found, strict=True))
 
 
 def test_a_generator_and_class_means_are_kinds_of_their_own():
-    accepted = set(policy.of_invitation(built(**GAN)).send)
-    assert "generator" in accepted - set(policy.of_invitation(built()).send)
+    accepted = set(policy.initial_policy(built(**GAN)).send)
+    assert "generator" in accepted - set(policy.initial_policy(built()).send)
     with_means = built(**GAN, conditional=True, class_statistics=True, regularisation={"reconstruction": 1})
     assert policy.data_sent(with_means).keys() - accepted == {"class_shares", "class_means"}
 
 
 def test_statistics_reveal_no_more_than_training_by_default():
-    shared = [policy.of_invitation(built(**one)).stats_shared for one in ({}, {"privacy": {"secure_sum": 3}}, NOISED)]
+    shared = [policy.initial_policy(built(**one)).stats_shared for one in ({}, {"privacy": {"secure_sum": 3}}, NOISED)]
     assert shared == ["site", "sum", "none"]
 
 
 def test_the_file_holds_the_policy(tmp_path):
-    own = replace(policy.of_invitation(built(**NOISED)), code=("1e5", "007"), declined=(3,))
+    own = replace(policy.initial_policy(built(**NOISED)), code=("1e5", "007"), declined=(3,))
     policy.write(tmp_path / "policy.yaml", own)
     assert policy.read(tmp_path / "policy.yaml") == own
 

@@ -20,9 +20,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 import config
 from config import UsageError
-from degan.runtime.connect import visit_of
+from degan.runtime.connect import node_requirements
 from degan.runtime.requirements import Requirements
-from degan.settings.peers_wording import in_degans_words
+from degan.settings.peers_wording import degan_wording
 from launch.__main__ import main
 from launch.hosts import nodes
 from launch.hosts.certificates import Authority
@@ -125,7 +125,7 @@ def test_a_new_key_voids_all_invitations_and_keeps_the_identity(study, stack):
 
 def test_the_relay_follows_a_new_host_and_port(make, stack):  # noqa: F811
     study = make(host="relay.invalid")
-    studies.make(config.load(study.file), study.folder / "study.study", NOW)
+    studies.create_folder(config.load(study.file), study.folder / "study.study", NOW)
     edit(study, config.load(study.file).peers[0].partition("#")[0], f"rediss://localhost:{free_port()}")
     study.relay()
     connected(stack, invite(study, "hamburg"))
@@ -133,12 +133,12 @@ def test_the_relay_follows_a_new_host_and_port(make, stack):  # noqa: F811
     edit(study, "localhost", "other.invalid")
     studies._update_address(nodes.nodes_of(config.load(study.file))[0], study.folder / "study.study", studies.Log())
     home = study.folder / "study.study/relay"
-    assert studies.serves((home / "worker.crt").read_bytes(), "other.invalid")
+    assert studies.matches_host((home / "worker.crt").read_bytes(), "other.invalid")
     assert "\nbind * " in (home / "redis.conf").read_text()
 
 
 def test_invite_trusts_no_authority_of_the_system(study, monkeypatch):
-    studies.make(config.load(study.file), study.folder / "study.study", NOW)
+    studies.create_folder(config.load(study.file), study.folder / "study.study", NOW)
     other = Authority("of the system", 2, NOW)
     Path("system.pem").write_bytes(other.certificate)
     Path("server.pem").write_bytes(b"".join(other.issue("firewall", ["localhost"])))
@@ -211,7 +211,7 @@ def test_a_redis_without_tls_that_comes_first_on_the_path_is_passed_over(tmp_pat
 def test_each_study_has_its_own_identity_and_so_has_a_stored_one(study, capsys):
     found = []
     for name, is_stored in (("a", False), ("b", False), ("c", True), ("d", True)):
-        studies.make(config.load(study.file), study.folder / name, NOW)
+        studies.create_folder(config.load(study.file), study.folder / name, NOW)
         if is_stored:
             (study.folder / name / studies.IDENTITY).unlink()
         (identity,) = {invite(study, site, "--study", name).study_identity for site in ("hamburg", "berlin")}
@@ -238,7 +238,7 @@ def test_join_passes_a_signal_on_and_restores_its_secrets(tmp_path, number, proc
             ready.unlink()
             signal.raise_signal(number)
 
-    assert join._wait([sys.executable, "-c", worker], time.time() + 60, secrets, tend=tend) == 7
+    assert join._run_worker([sys.executable, "-c", worker], time.time() + 60, secrets, tend=tend) == 7
     assert (secrets / "run.key").read_text() == "ab" and not (secrets / "run.key").stat().st_mode & 0o077
 
 
@@ -270,16 +270,18 @@ def test_a_site_is_told_whom_to_ask_for_a_larger_relay(study):
     invited = invite(study, "hamburg")
     access = access_of(invited)
     settings = config.build(config.parse(invited.settings))
-    visit = visit_of(settings, settings.peers[0], Requirements(outbox_bytes=2**23), True, access, None, worker=0)
+    visit = node_requirements(
+        settings, settings.peers[0], Requirements(outbox_bytes=2**23), True, access, None, worker=0
+    )
     client = make_client(settings.peers[0].partition("#")[0], access)
-    with in_degans_words(is_site=True), pytest.raises(UnreachableError) as refusal:
+    with degan_wording(is_site=True), pytest.raises(UnreachableError) as refusal:
         admit(client, visit)
     disconnect(client)
     assert "--memory" in refusal.value.fix and "redis.conf" not in str(refusal.value)
 
 
 def test_invite_waits_for_a_relay_that_is_starting(study, stack, capsys, monkeypatch):
-    monkeypatch.setattr(relay_command, "FIRST_SIGN_S", 60)
+    monkeypatch.setattr(relay_command, "APPEAR_TIMEOUT_S", 60)
     relay = study.start("relay", "relay", study.file)
     invited = invite(study, "hamburg")
     assert "does not answer" not in capsys.readouterr().out
@@ -296,7 +298,7 @@ def test_invite_waits_for_a_relay_that_is_starting(study, stack, capsys, monkeyp
 
 
 def test_a_relay_whose_redis_does_not_start_names_the_cause(study, capsys, processes):
-    studies.make(config.load(study.file), study.folder / "study.study", NOW)
+    studies.create_folder(config.load(study.file), study.folder / "study.study", NOW)
     with open("study.study/relay/redis.conf", "a") as conf:
         conf.write("no-such-directive 1\n")
     assert main(["relay", str(study.file)]) == 2

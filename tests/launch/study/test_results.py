@@ -100,7 +100,7 @@ def test_a_new_seat_does_not_let_one_site_replace_the_model(study):
     study.seats = [*FOUR, "lyon"]
     lyon = Site(study, "lyon")
     with lyon.bus() as bus:
-        assert final_model.finished_with_other_terms(bus, lyon.settings) == FOUR[:3]
+        assert final_model.finished_with_other_settings(bus, lyon.settings) == FOUR[:3]
     Site(study, "berlin").finish(7, weights=0)
     assert (study.report(), study.model(), states(study)[:3]) == (0, 7, ["other model", "finished", "finished"])
 

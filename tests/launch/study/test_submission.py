@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from launch.study.organiser import progress
 from launch.study.relay_queue import SiteState
 from launch.study.service import schedule
-from launch.study.submission import InvalidRecordError, QueueIndex, Submission, sign, verified_submission
+from launch.study.submission import InvalidRecordError, QueueIndex, Submission, sign, verify_submission
 
 KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
 PUBLIC = KEY.public_key().public_bytes_raw().hex()
@@ -23,7 +23,7 @@ def submitted(number=1, seats="abc", needed=2, trainers=None):
 
 
 def test_the_organisers_record_passes():
-    assert verified_submission(sign(submitted(), KEY), 1, PUBLIC, "s") == submitted()
+    assert verify_submission(sign(submitted(), KEY), 1, PUBLIC, "s") == submitted()
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_the_organisers_record_passes():
 )
 def test_any_other_record_is_refused(signed, word):
     with pytest.raises(InvalidRecordError, match=word):
-        verified_submission(signed, 1, PUBLIC, "s")
+        verify_submission(signed, 1, PUBLIC, "s")
 
 
 def states(**rows):

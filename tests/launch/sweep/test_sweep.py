@@ -146,9 +146,9 @@ def test_a_comparison_that_fails_or_is_ended_is_one_line(commands, tmp_path, cap
 
 
 def test_the_runs_of_a_sweep_on_hosts_and_as_jobs(commands, tmp_path, capsys):
-    way = sweep.way_of("hosts", "a,b", "--python '/opt/a py'")
+    way = sweep.make_launcher("hosts", "a,b", "--python '/opt/a py'")
     assert way.options == ("--hosts", "a,b", "--python", "/opt/a py")
-    assert sweep.way_of("slurm", None, "--sbatch=--partition=gpu").options == (
+    assert sweep.make_launcher("slurm", None, "--sbatch=--partition=gpu").options == (
         *("--submit", "--wait", "--sbatch=--partition=gpu"),
     )
     for words, line in (
@@ -157,7 +157,7 @@ def test_the_runs_of_a_sweep_on_hosts_and_as_jobs(commands, tmp_path, capsys):
         (("local", None, "--sync"), "--with: "),
     ):
         with pytest.raises(UsageError, match=line):
-            sweep.way_of(*words)
+            sweep.make_launcher(*words)
     # The stand-in writes its words down.
     script = Path(commands.launch[1])
     script.write_text(script.read_text() + "(out / 'hosts.json').touch(); (out / 'words').write_text(settings)")

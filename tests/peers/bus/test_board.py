@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.client import BLOCK_S, REPLY_BYTES
 from peers.bus.redis.keys import Keys
-from peers.bus.redis.resp import Replies
+from peers.bus.redis.resp import ReplyParser
 from peers.errors import BusError, UnreachableError
 from peers.types import Lease, RoundQuery
 from tests.support.clocks import count_readings_only
@@ -142,8 +142,8 @@ def test_a_round_over_a_slow_wire_is_read_to_its_end_or_in_several_looks(redis_u
     writer, reader = (RedisBus("slow", k, [redis_url] * 2, f"a{k}", (1 - k,), 10, 5) for k in (0, 1))
     reader.configure(100, REPLY_BYTES)
     writer.post(1, entries(1, 9), kept=2)
-    read = Replies.read
-    monkeypatch.setattr(Replies, "read", lambda replies: time.sleep(0.03) or read(replies))
+    read = ReplyParser.read
+    monkeypatch.setattr(ReplyParser, "read", lambda replies: time.sleep(0.03) or read(replies))
     sought = RoundQuery("a0", 1, 1)
     # Two entries come in an answer. The last states of a peer that is gone depend on this.
     assert seen(reader, sought, 0.01) == (1, entries(1, 9))
@@ -197,8 +197,8 @@ def test_a_large_round_comes_whole(open_buses):
 
 def test_a_small_round_comes_in_one_answer(redis_url, monkeypatch):
     """Each further answer would wake the server and the reader once more."""
-    answers, read = [], Replies.read
-    monkeypatch.setattr(Replies, "read", lambda replies: answers.append(read(replies)) or answers[-1])
+    answers, read = [], ReplyParser.read
+    monkeypatch.setattr(ReplyParser, "read", lambda replies: answers.append(read(replies)) or answers[-1])
     writer, reader = (RedisBus("whole", k, [redis_url] * 2, f"a{k}", (1 - k,), 10, 5) for k in (0, 1))
     reader.configure(100, 100)
     assert seen(reader) is None, "now there is a connection"

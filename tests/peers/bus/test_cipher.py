@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peers.bus.redis.bus import RedisBus
-from peers.bus.redis.cipher import REMEMBERED, Cipher, ReplayDetector
+from peers.bus.redis.cipher import REPLAY_WINDOW, Cipher, ReplayDetector
 from tests.peers.bus.test_bus import lease, read
 
 KEY, OTHER = bytes(range(32)), bytes(32)
@@ -60,7 +60,7 @@ def test_a_watch_knows_a_replay_from_a_forgery_and_forgets_in_time():
     assert watch.open(out, 2, b"", b"", b"") == "mac"
     second = out.entry(9, b"", b"")
     assert watch.open(out, 9, *second) == (b"", b"")
-    for number in range(10, 9 + REMEMBERED):
+    for number in range(10, 9 + REPLAY_WINDOW):
         watch.open(out, number, *out.entry(number, b"", b""))
     assert watch.open(out, 2, *first) == "mac"
     assert watch.open(out, 2, *second) == "replayed", "only the oldest is forgotten"

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from redis.connection import DefaultParser
 
-from peers.bus.redis.diagnosis import MAX_CHARACTERS, cause_of, explained, quote
+from peers.bus.redis.diagnosis import MAX_CHARACTERS, diagnose, explain_error, quote
 from peers.bus.redis.tls import Access
 from tests.support.servers import redis_server
 
@@ -50,7 +50,7 @@ def test_a_known_error_has_its_code_and_its_fix(line, fix):
     """redis-py takes the code off; the words are the same by either way."""
     code = line.partition(" ")[0]
     for error in (DefaultParser.parse_error(line), redis.ResponseError(line), line):
-        words = explained(error)
+        words = explain_error(error)
         assert fix in words and (code == "ERR" or words.startswith(code + " ")), words
     assert quote(line) == line
 
@@ -81,7 +81,7 @@ def test_the_errors_of_a_real_server():
         for act in (lambda: client.set("x", "1"), lambda: client.pipeline().hset("x", "f", b"\xff").execute()):
             with pytest.raises(redis.RedisError) as caught:
                 act()
-            assert explained(caught.value).startswith(
+            assert explain_error(caught.value).startswith(
                 "OOM command not allowed when used memory > 'maxmemory': it is full"
             )
 
@@ -98,7 +98,7 @@ def wrapped(*errors):
 
 
 def seen(error, access=ACCESS):
-    return cause_of(error, "unix:///none", access).seen
+    return diagnose(error, "unix:///none", access).seen
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_the_refusal_of_a_certificate_names_the_reason(code, why):
     "error", [ConnectionRefusedError("refused"), ssl.SSLEOFError(8, "EOF occurred"), TimeoutError("timed out")]
 )
 def test_a_passing_error_is_waited_for(error):
-    assert cause_of(wrapped(error), "unix:///none", ACCESS).may_pass
+    assert diagnose(wrapped(error), "unix:///none", ACCESS).may_pass
 
 
 def test_a_circle_of_causes_has_an_end():

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.cipher import Cipher
-from peers.bus.redis.mac import KEY_BYTES, MARK, Macs
+from peers.bus.redis.mac import KEY_BYTES, MAC_PREFIX, Macs
 from peers.errors import DisagreementError, MessageError
 from peers.options import Options
 from peers.session.rendezvous import Rendezvous
@@ -28,14 +28,14 @@ values = st.binary(max_size=40)
 def test_a_value_opens_only_whole_and_under_its_own_name(value, data):
     macs = Macs(KEY, "degan:r:0:lease")
     with_mac = macs.with_mac(value)
-    assert with_mac.startswith(MARK) and macs.opened(with_mac) == value
-    assert Macs(KEY, "degan:r:1:lease").opened(with_mac) is None
-    assert Macs(OTHER, "degan:r:0:lease").opened(with_mac) is None
+    assert with_mac.startswith(MAC_PREFIX) and macs.verify_and_strip(with_mac) == value
+    assert Macs(KEY, "degan:r:1:lease").verify_and_strip(with_mac) is None
+    assert Macs(OTHER, "degan:r:0:lease").verify_and_strip(with_mac) is None
     at, bit = data.draw(st.integers(0, len(with_mac) - 1)), data.draw(st.integers(0, 7))
     changed = bytearray(with_mac)
     changed[at] ^= 1 << bit
-    assert macs.opened(bytes(changed)) is None
-    assert macs.opened(with_mac[: data.draw(st.integers(0, len(with_mac) - 1))]) is None
+    assert macs.verify_and_strip(bytes(changed)) is None
+    assert macs.verify_and_strip(with_mac[: data.draw(st.integers(0, len(with_mac) - 1))]) is None
 
 
 def test_a_key_of_another_length_is_refused():

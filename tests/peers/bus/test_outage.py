@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from peers.bus.outage import LONG_S, QUIET_S, Outage
+from peers.bus.outage import LONG_OUTAGE_S, QUIET_PERIOD_S, Outage
 
 
 class Logged:
@@ -18,9 +18,9 @@ class Logged:
         self.now += after_s
         self.outage.fails("it fails; trying again")
 
-    def succeeds(self, after_s=0.0):
+    def record_success(self, after_s=0.0):
         self.now += after_s
-        self.outage.succeeds()
+        self.outage.record_success()
 
 
 @pytest.fixture
@@ -29,12 +29,12 @@ def logged():
 
 
 def test_an_outage_is_logged_once_and_its_end_once(logged):
-    logged.succeeds()
+    logged.record_success()
     for _ in range(50):
         logged.fails(1.0)
         assert logged.outage.is_on
-    logged.succeeds(1.0)
-    logged.succeeds(1.0)
+    logged.record_success(1.0)
+    logged.record_success(1.0)
     assert logged.lines == ["it fails; trying again", "own Redis answers again, after 50.0 s"]
     assert not logged.outage.is_on
 
@@ -42,17 +42,17 @@ def test_an_outage_is_logged_once_and_its_end_once(logged):
 def test_short_outages_that_follow_each_other_are_counted(logged):
     for _ in range(1000):
         logged.fails(0.2)
-        logged.succeeds(0.1)
-    assert len(logged.lines) <= 2 * (1 + 300 / QUIET_S)
+        logged.record_success(0.1)
+    assert len(logged.lines) <= 2 * (1 + 300 / QUIET_PERIOD_S)
     assert logged.lines[2].startswith("it fails; trying again (") and "short outages before" in logged.lines[2]
 
 
 def test_a_long_outage_soon_after_another_is_logged(logged):
     logged.fails()
-    logged.succeeds(0.1)
+    logged.record_success(0.1)
     logged.fails(0.1)
     assert len(logged.lines) == 2
-    logged.fails(LONG_S)
+    logged.fails(LONG_OUTAGE_S)
     assert logged.lines[2:] == ["it fails; trying again"]
-    logged.succeeds()
+    logged.record_success()
     assert len(logged.lines) == 4

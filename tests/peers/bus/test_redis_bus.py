@@ -9,7 +9,7 @@ import redis
 
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.client import connect
-from peers.bus.redis.resp import Replies, ReplyError
+from peers.bus.redis.resp import ReplyError, ReplyParser
 from peers.errors import BusError, LeaseExpiredError, UnreachableError
 from peers.types import Lease
 from tests.peers.bus.test_bus import lease, read
@@ -193,7 +193,7 @@ def test_an_entry_whose_number_changed_on_its_way_is_asked_for_again(redis_url, 
     reader.follow(0, "a0")
     for k in range(3):
         writer.publish([(b"h", b"%d" % k)])
-    plain, changes = Replies.read, [number]
+    plain, changes = ReplyParser.read, [number]
 
     def read_changed(link):
         answer = plain(link)
@@ -201,7 +201,7 @@ def test_an_entry_whose_number_changed_on_its_way_is_asked_for_again(redis_url, 
             answer[0][1][-1][0] = changes.pop()
         return answer
 
-    monkeypatch.setattr(Replies, "read", read_changed)
+    monkeypatch.setattr(ReplyParser, "read", read_changed)
     with pytest.raises(BusError, match="not valid Redis"):
         reader.receive(0, 1.0)
     assert [(e.sequence, e.is_contiguous, bytes(e.payload)) for e in read(reader, 3)] == [
@@ -330,8 +330,8 @@ def test_an_entry_that_was_taken_after_a_refused_one_ends_this_incarnation(redis
     """The refused entry can never be added later, and a reader that goes on would not know of it."""
     writer = RedisBus("hole", 0, [redis_url] * 2, "a0", [1], 10, 5)
     answers = [b"1-0", ReplyError("OOM command not allowed"), b"3-0", 1]
-    monkeypatch.setattr(Replies, "expect", lambda link, text: False)
-    monkeypatch.setattr(Replies, "read", lambda link: answers.pop(0))
+    monkeypatch.setattr(ReplyParser, "expect", lambda link, text: False)
+    monkeypatch.setattr(ReplyParser, "read", lambda link: answers.pop(0))
     with pytest.raises(LeaseExpiredError, match="worker 0 .*OOM"):
         writer.publish([(b"h", b"x")] * 3)
     assert not answers

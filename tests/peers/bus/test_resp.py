@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from peers.bus.busy import BusyTimer
 from peers.bus.redis import resp
-from peers.bus.redis.resp import Connection, ProtocolError, Replies, ReplyError, bulks, command
+from peers.bus.redis.resp import Connection, ProtocolError, ReplyError, ReplyParser, command, encode_bulks
 
 # Replies as Python values: bytes are a bulk string, a list is an array, None is nil.
 bulk_strings = st.one_of(st.binary(max_size=64), st.binary(min_size=200, max_size=400))
@@ -29,7 +29,7 @@ def written(value) -> bytes:
     if isinstance(value, int):
         return b":%d\r\n" % value
     if isinstance(value, bytes):
-        return bulks(value)
+        return encode_bulks(value)
     return b"*%d\r\n" % len(value) + b"".join(map(written, value))
 
 
@@ -67,7 +67,7 @@ class Pieces:
 @given(st.lists(values, min_size=1, max_size=5), st.lists(st.integers(1, 90), max_size=200), st.integers(1, 512))
 def test_any_split_of_the_stream_and_any_buffer_give_the_same_and_keep_it(said, sizes, buffer_bytes):
     pieces = Pieces(b"".join(map(written, said)), sizes)
-    replies = Replies(pieces.receive_into, buffer_bytes)
+    replies = ReplyParser(pieces.receive_into, buffer_bytes)
     heard = [replies.read() for _ in said]
     # The comparison comes last: later replies have not overwritten the parts that are held.
     assert [plain(value) for value in heard] == said
@@ -76,14 +76,14 @@ def test_any_split_of_the_stream_and_any_buffer_give_the_same_and_keep_it(said, 
 @given(st.lists(streams, min_size=1, max_size=3), st.lists(st.integers(1, 200), max_size=100), st.integers(1, 2048))
 def test_entries_read_the_same_at_once_and_piece_by_piece(said, sizes, buffer_bytes):
     stream = b"".join(map(written, said))
-    replies = Replies(Pieces(stream, sizes).receive_into, buffer_bytes)
+    replies = ReplyParser(Pieces(stream, sizes).receive_into, buffer_bytes)
     heard = [replies.read() for _ in said]
     assert [plain(value) for value in heard] == said
 
 
 def in_pieces(stream, sizes=()):
     """Replies to read from a stream that comes in these pieces."""
-    return Replies(Pieces(stream, list(sizes)).receive_into, 512)
+    return ReplyParser(Pieces(stream, list(sizes)).receive_into, 512)
 
 
 def byte_by_byte(stream):
@@ -128,14 +128,14 @@ def shown(value):
 
 
 def test_a_buffer_is_used_again_once_it_has_no_reader_and_not_before():
-    reply, used = bulks(b"x" * 1000), []
+    reply, used = encode_bulks(b"x" * 1000), []
     pieces = Pieces(reply * 50, [len(reply)] * 50)
 
     def receive_into(view, needed):
         used.append(view.obj)
         return pieces.receive_into(view, needed)
 
-    replies = Replies(receive_into, 2000)
+    replies = ReplyParser(receive_into, 2000)
     held = replies.read()
     for _ in range(20):
         assert replies.read() == b"x" * 1000
@@ -146,12 +146,12 @@ def test_a_buffer_is_used_again_once_it_has_no_reader_and_not_before():
     before = set(map(id, used))
     several.clear()
     several.extend(replies.read() for _ in range(12))
-    assert len(before & set(map(id, used[-12:]))) == resp.KEPT_BUFFERS, "how many are kept is bounded"
+    assert len(before & set(map(id, used[-12:]))) == resp.MAX_POOLED_BUFFERS, "how many are kept is bounded"
 
 
 def test_errors_are_values_and_nonsense_ends_the_connection():
     stream = b"*2\r\n-ERR of one\r\n:7\r\n-LOADING not yet\r\n*-1\r\n+OK\r\n"
-    replies = Replies(Pieces(stream, []).receive_into, 64)
+    replies = ReplyParser(Pieces(stream, []).receive_into, 64)
     inside, seven = replies.read()
     assert isinstance(inside, ReplyError) and str(inside) == "ERR of one" and seven == 7
     loading = replies.read()
@@ -204,7 +204,7 @@ def test_nonsense_and_absurd_sizes_are_refused_before_memory_is_taken(stream, wh
         return pieces.receive_into(view, needed)
 
     pieces = Pieces(stream, [])
-    replies = Replies(receive_into, 1024)
+    replies = ReplyParser(receive_into, 1024)
     tracemalloc.start()
     try:
         with pytest.raises(ProtocolError, match=why):
@@ -216,7 +216,7 @@ def test_nonsense_and_absurd_sizes_are_refused_before_memory_is_taken(stream, wh
 
 def test_sizes_up_to_the_limits_are_taken():
     stream = written([1] * 2000) + b"*1\r\n" * 7 + b":5\r\n:%d\r\n:-1\r\n" % 2**63 + b"+" + b"a" * (LINE - 1) + b"\r\n"
-    replies = Replies(Pieces(stream, []).receive_into, 64)
+    replies = ReplyParser(Pieces(stream, []).receive_into, 64)
     assert replies.read() == [1] * 2000
     assert replies.read() == [[[[[[[5]]]]]]]
     assert [replies.read(), replies.read(), len(replies.read())] == [2**63, -1, LINE - 1]
@@ -241,7 +241,7 @@ def test_many_small_things_are_a_large_reply_too(monkeypatch, read_from):
 
 @given(st.binary(min_size=1, max_size=40), st.binary(max_size=40), st.lists(st.integers(1, 9), max_size=90))
 def test_an_expected_reply_is_read_whole_and_not_a_byte_more(text, after, sizes):
-    replies = Replies(Pieces(text + bulks(after), sizes).receive_into, 8)
+    replies = ReplyParser(Pieces(text + encode_bulks(after), sizes).receive_into, 8)
     assert replies.expect(text)
     assert replies.read() == after
 
@@ -271,7 +271,7 @@ def test_a_reply_that_only_begins_as_expected_is_read_as_any_other(at, size):
 def test_a_prefix_of_an_expected_reply_is_no_answer():
     """The server has sent a part of the reply and no more, so there is no answer."""
     for said in (b"", b":", b":7\r", b":7\r\n:1"):
-        replies = Replies(Pieces(said, [1, 1, 1]).receive_into, 64)
+        replies = ReplyParser(Pieces(said, [1, 1, 1]).receive_into, 64)
         with pytest.raises(ConnectionError, match="closed"):
             replies.expect(b":7\r\n:11\r\n")
 
@@ -280,7 +280,7 @@ def test_a_reply_has_a_largest_size(monkeypatch):
     """The limit is for each reply by itself: a small reply leaves no room for a larger one."""
     monkeypatch.setattr(resp, "MAX_REPLY_BYTES", 1000)
     small, large = [b"x" * 300, b"x" * 300], [b"x" * 600, b"x" * 600]
-    replies = Replies(Pieces(written(small) * 5 + written(large), []).receive_into, 64)
+    replies = ReplyParser(Pieces(written(small) * 5 + written(large), []).receive_into, 64)
     assert [plain(replies.read()) for _ in range(5)] == [small] * 5
     with pytest.raises(ProtocolError, match="reply .* 1000 bytes"):
         replies.read()
@@ -295,7 +295,7 @@ class Sluggish:
     def sendmsg(self, views):
         if not self._has_sendmsg:
             raise NotImplementedError("sendmsg not allowed")
-        assert len(views) <= resp.MAX_PIECES
+        assert len(views) <= resp.IOV_LIMIT
         self.calls += 1
         self.taken += b"".join(views)[: self._at_once]
         return min(self._at_once, sum(map(len, views)))
@@ -327,7 +327,7 @@ def test_large_pieces_over_a_real_socket():
     there.settimeout(10)
     payload = bytes(range(256)) * 20_000
     sender, receiver = Connection(here, 64), Connection(there, 1024)
-    thread = threading.Thread(target=sender.send, args=([b"*2\r\n", bulks(b"h"), bulks(payload)],))
+    thread = threading.Thread(target=sender.send, args=([b"*2\r\n", encode_bulks(b"h"), encode_bulks(payload)],))
     thread.start()
     try:
         assert [bytes(part) for part in receiver.read()] == [b"h", payload]
@@ -387,12 +387,12 @@ def test_busy_is_the_union_over_threads():
 
 
 def test_waiting_for_a_reply_is_not_busy():
-    now, stream = [0.0], Pieces(bulks(b"x" * 100), [1, 50, 57])
+    now, stream = [0.0], Pieces(encode_bulks(b"x" * 100), [1, 50, 57])
 
     def slowly(view, needed):
         now[0] += 1.0
         return stream.receive_into(view, needed)
 
     busy = BusyTimer(lambda: now[0])
-    Replies(slowly, 256, busy).read()
+    ReplyParser(slowly, 256, busy).read()
     assert busy.total_s == 2.0, "from the first byte, which came after a second, to the last"

@@ -34,7 +34,7 @@ def provider(tmp_path_factory):
 def url_of(provider, options):
     port, folder = provider
     options = f"{options}&ssl_certfile=DIR/own.crt&ssl_keyfile=DIR/own.key".replace("DIR", str(folder))
-    return redis_urls.checked(f"rediss://127.0.0.1:{port}/1?{options}#seat", "peers[0]")
+    return redis_urls.normalise_url(f"rediss://127.0.0.1:{port}/1?{options}#seat", "peers[0]")
 
 
 @pytest.mark.parametrize(

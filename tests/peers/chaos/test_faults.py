@@ -152,11 +152,11 @@ def test_conditions_that_hold_and_items_that_wait_for_a_saving():
 
 
 def entries(round: int, count: int):
-    from peers.codecs.exact import RAW_BYTES
+    from peers.codecs.exact import RAW_CHUNK_BYTES
     from peers.types import Slice
     from peers.wire.encode import encode_vector
 
-    size = count * RAW_BYTES // 4
+    size = count * RAW_CHUNK_BYTES // 4
     layout = make_layout(size)
     return list(encode_vector(layout, "part", round, Slice(0, size), np.zeros(size, np.float32)))
 

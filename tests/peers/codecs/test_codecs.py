@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from degan.training.codecs import torch_cast
 from peers.codecs.checksum import checksum
-from peers.codecs.exact import RAW_BYTES
+from peers.codecs.exact import RAW_CHUNK_BYTES
 from peers.codecs.feedback import ErrorFeedback
 from peers.codecs.registry import CODECS, build
 from peers.errors import MessageError
@@ -105,7 +105,7 @@ def test_codecs_state_their_size_and_stay_close(name, values):
 def test_a_full_chunk_fits(name):
     codec = VARIANTS[name]
     values = np.random.default_rng(0).standard_normal(codec.chunk_values).astype(np.float32)
-    assert codec.encoded_bytes(codec.chunk_values) <= RAW_BYTES
+    assert codec.encoded_bytes(codec.chunk_values) <= RAW_CHUNK_BYTES
     assert codec.encoded_bytes(0) == 0
     assert np.corrcoef(values, roundtrip(codec, values))[0, 1] > 0.2
 
@@ -215,8 +215,8 @@ def test_the_cast_changes_nothing_but_the_time(name, bits, seed, count):
     values = many.view(np.float32)
     assert bytes(numpys.encode(values)) == bytes(torchs.encode(values))
     kept = rng.standard_normal((1, values.size)).astype(np.float32).repeat(2, axis=0)
-    assert bytes(numpys.encode_and_keep(values.copy(), kept[0])) == bytes(
-        torchs.encode_and_keep(values.copy(), kept[1])
+    assert bytes(numpys.encode_with_feedback(values.copy(), kept[0])) == bytes(
+        torchs.encode_with_feedback(values.copy(), kept[1])
     )
     np.testing.assert_array_equal(kept[0].view(np.uint32), kept[1].view(np.uint32))
     # A payload lies at any byte of an answer.

@@ -73,7 +73,7 @@ def test_bytes_by_hand(name, values, payload, read, kept, cast):
     codec.decode(payload, found)
     np.testing.assert_allclose(found, np.array(read, np.float32), rtol=1e-7)
     rest = np.zeros(values.size, np.float32)
-    assert bytes(codec.encode_and_keep(values, rest)) == payload
+    assert bytes(codec.encode_with_feedback(values, rest)) == payload
     np.testing.assert_allclose(rest, np.array(kept, np.float32), rtol=1e-6)
 
 

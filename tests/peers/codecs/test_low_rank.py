@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from peers.codecs.base import Codec
 from peers.codecs.feedback import ErrorFeedback
-from peers.codecs.low_rank import PIECE_VALUES, RANKS, LowRank
+from peers.codecs.low_rank import MIN_CHUNK_VALUES, RANKS, LowRank
 from peers.codecs.registry import CODECS
 from peers.types import Slice
 
@@ -116,7 +116,7 @@ def test_a_large_vector_travels_in_pieces_of_whole_tensors():
     codec = LowRank(shapes, 4)
     pieces = list(codec.pieces(whole(codec)))
     assert pieces == [Slice(0, 300_000), Slice(300_000, 580_500), Slice(580_500, 580_503)]
-    assert all(piece.size >= PIECE_VALUES for piece in pieces[:-1])
+    assert all(piece.size >= MIN_CHUNK_VALUES for piece in pieces[:-1])
     values = gradient(4, shapes=shapes)
     found = sent(ErrorFeedback(codec, values.size), values)
     assert np.linalg.norm(found - values) <= 0.25 * np.linalg.norm(values)

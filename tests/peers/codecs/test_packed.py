@@ -8,7 +8,7 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.codecs.packed import LEVEL, PackedInt8, pack
+from peers.codecs.packed import ZSTD_LEVEL, PackedInt8, compress
 from peers.codecs.registry import build
 from peers.doctor.goodput import packing_pays_below
 from peers.errors import MessageError
@@ -28,7 +28,7 @@ def test_it_is_read_as_int8(size, kind, seed):
     if kind == "bad":
         values[::700] = np.nan
     kept = np.zeros((2, size), np.float32)
-    payload, plain = CODEC.encode_and_keep(values, kept[0]), PLAIN.encode_and_keep(values, kept[1])
+    payload, plain = CODEC.encode_with_feedback(values, kept[0]), PLAIN.encode_with_feedback(values, kept[1])
     assert bytes(payload) == bytes(CODEC.encode(values)) and CODEC.fits(len(payload), size)
     read = np.zeros((2, size), np.float32)
     CODEC.decode(payload, read[0])
@@ -41,7 +41,7 @@ def test_differences_take_four_fifths_and_noise_no_more_than_before():
     values = np.random.default_rng(1).laplace(size=CODEC.chunk_values).astype(np.float32)
     assert 0.75 < len(CODEC.encode(values)) / CODEC.encoded_bytes(values.size) < 0.87
     noise = np.random.default_rng(1).bytes(10_000)
-    assert pack(noise) is noise
+    assert compress(noise) is noise
     assert packing_pays_below() > 0
 
 
@@ -49,7 +49,7 @@ def test_a_chunk_that_packs_to_its_own_length_is_read_as_it_is():
     """The length tells a receiver whether a payload is compressed."""
     noise, compressor = (
         np.random.default_rng(5).integers(-127, 128, 300).astype(np.float32),
-        zstandard.ZstdCompressor(LEVEL),
+        zstandard.ZstdCompressor(ZSTD_LEVEL),
     )
     # The more of the values are equal, the shorter is the compressed payload: at some number it is as long.
     chunks = [np.where(np.arange(noise.size) < equal, 0, noise).astype(np.float32) for equal in range(100)]

@@ -109,7 +109,7 @@ def test_a_vector_with_too_few_numbers_is_encoded_too(numbers):
 def test_the_other_values_are_kept():
     codec, kept = Sparse(0.25, CODECS["raw"]), np.array([0, 1, 0, 0], np.float32)
     read = np.empty(4, np.float32)
-    codec.decode(codec.encode_and_keep(np.array([1, 1, 0, -1.5], np.float32), kept), read)
+    codec.decode(codec.encode_with_feedback(np.array([1, 1, 0, -1.5], np.float32), kept), read)
     np.testing.assert_array_equal(read, [np.nan, 2, np.nan, np.nan])
     np.testing.assert_array_equal(kept, [1, 0, 0, -1.5])
 

@@ -12,10 +12,10 @@ import redis
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.bus.redis.diagnosis import cause_of
+from peers.bus.redis.diagnosis import diagnose
 from peers.bus.redis.tls import Access
 from peers.doctor import checks, goodput, traces
-from peers.doctor.checkup import CHECKS, unreachable
+from peers.doctor.checkup import CHECKS, unreachable_finding
 from peers.doctor.findings import FAIL, OK, WARN, Finding
 from peers.doctor.node import InspectedNode
 from peers.errors import NotReportedError, UnreachableError
@@ -72,7 +72,7 @@ def with_mode(name: str, role: str) -> Told:
 def with_memory(limit: int, used: int, own: int, system: int, needed: int) -> Told:
     node = with_info(maxmemory=limit, used_memory=used, total_system_memory=system)
     node.visit = visit("redis://none", needed_bytes=needed)
-    node.own_bytes = own
+    node.run_bytes = own
     return node
 
 
@@ -100,7 +100,7 @@ def error_of(cause: BaseException) -> UnreachableError:
         except Exception as one:
             raise redis.ConnectionError(f"Error connecting to host:1. {one}") from one
     except redis.ConnectionError as error:
-        found = cause_of(error, "unix:///none", Access())
+        found = diagnose(error, "unix:///none", Access())
         return UnreachableError("host:1", found.seen, found.fix)
 
 
@@ -122,7 +122,7 @@ def test_each_check_bears_the_name_of_its_findings(redis_url):
     ],
 )
 def test_the_reason_for_no_answer(cause, seen):
-    found = unreachable("reachable", error_of(cause), "host:1")
+    found = unreachable_finding("reachable", error_of(cause), "host:1")
     assert found.state == FAIL and seen in found.seen and found.seen.startswith("host:1: ") and found.fix
 
 
@@ -251,7 +251,7 @@ def test_any_text_of_a_server_is_one_printable_line(name, number, figures, flag)
     node = Told()
     node.refused = {"XADD": name or "no"}
     assert_well_made(goodput.goodput(node))
-    assert_well_made(unreachable("reachable", error_of(RuntimeError(name)), "h"))
+    assert_well_made(unreachable_finding("reachable", error_of(RuntimeError(name)), "h"))
 
 
 @given(*[st.integers(0, 20_000)] * 3)

@@ -9,7 +9,15 @@ import time
 
 import pytest
 
-from peers.exchange.auto import CHOICES, EARLY_STEPS, EVERY_STEPS, FIRST, REST_STEPS, AutoParts, queued_s
+from peers.exchange.auto import (
+    DECISION_INTERVAL_STEPS,
+    FIRST_DECISION_STEPS,
+    INITIAL_BACKOFF_STEPS,
+    INITIAL_PARTS,
+    PART_COUNTS,
+    AutoParts,
+    queued_s,
+)
 from peers.vectors.partition import Schedule
 from tests.support.fleets import in_threads
 
@@ -26,7 +34,7 @@ class Workers:
     def __init__(self, full_s, slack=2, compute_s=1.0, cost_s=0.0, queued=0.0):
         self.full_s, self.slack, self.compute_s, self.cost_s = full_s, slack, compute_s, cost_s
         self.autos = [AutoParts(slack) for _ in full_s]
-        self.schedules = [Schedule(SIZE, FIRST) for _ in full_s]
+        self.schedules = [Schedule(SIZE, INITIAL_PARTS) for _ in full_s]
         self.spent = [[0.0, 0.0, 0.0, 0.0] for _ in full_s]
         self.queued = queued
         self.at = 0
@@ -60,41 +68,41 @@ def test_the_slowest_wire_decides_for_all(full_s, parts):
     workers = Workers([0.01, full_s, 0.01])
     assert workers.run(1500)[-1] == parts
     # The least number for which the wire's time fits into a step, or a slightly larger one for some room.
-    assert parts == CHOICES[-1] or full_s / parts <= 0.8
+    assert parts == PART_COUNTS[-1] or full_s / parts <= 0.8
 
 
 def test_a_wire_that_becomes_slow_is_noticed_at_the_next_decision():
     workers = Workers([0.1, 0.1])
     workers.run(500)
     workers.full_s = [30.0, 0.1]
-    assert workers.run(2 * EVERY_STEPS)[-1] >= 32
+    assert workers.run(2 * DECISION_INTERVAL_STEPS)[-1] >= 32
 
 
 def test_fewer_parts_that_slow_the_steps_are_taken_back_and_left_alone():
     workers = Workers([0.01, 0.01], cost_s=2.0)
-    seen = workers.run(REST_STEPS // 2)
+    seen = workers.run(INITIAL_BACKOFF_STEPS // 2)
     assert seen[:3] == [8, 4, 8]
     assert seen.count(4) == 1, "not tried again so soon"
 
 
 def test_parts_become_no_fewer_while_a_worker_queues_for_a_processor():
     workers = Workers([0.01, 0.01, 0.01], queued=0.5)
-    assert workers.run(300) == [FIRST], "each byte would take time from training, however fast the wire is"
+    assert workers.run(300) == [INITIAL_PARTS], "each byte would take time from training, however fast the wire is"
     workers.full_s[0] = 12.0
-    assert workers.run(EVERY_STEPS + FIRST)[-1] == 16, "more parts where the wire asks for them"
+    assert workers.run(DECISION_INTERVAL_STEPS + INITIAL_PARTS)[-1] == 16, "more parts where the wire asks for them"
     workers.full_s[0], workers.queued = 0.01, 0.02
-    assert workers.run(2 * REST_STEPS)[-1] == 1, "the processors are free again"
+    assert workers.run(2 * INITIAL_BACKOFF_STEPS)[-1] == 1, "the processors are free again"
 
 
 def test_the_queueing_of_the_start_is_not_held_against_the_steps():
     workers = Workers([0.01, 0.01])
     for spent in workers.spent:
         spent[1] = 1000.0
-    assert workers.run(EARLY_STEPS + 1) == [8, 4]
+    assert workers.run(FIRST_DECISION_STEPS + 1) == [8, 4]
 
 
 def test_decisions_are_made_where_a_cycle_ends():
-    auto, schedule = AutoParts(2), Schedule(SIZE, FIRST)
+    auto, schedule = AutoParts(2), Schedule(SIZE, INITIAL_PARTS)
     changes = []
     for step in range(1, 400):
         auto.note(1, step, 3.0)
@@ -104,7 +112,7 @@ def test_decisions_are_made_where_a_cycle_ends():
             assert (step - schedule.since) % schedule.parts == 0
             changes.append((step, after.parts))
         schedule = after
-    assert changes[0] == (-(-EARLY_STEPS // FIRST) * FIRST, 64)
+    assert changes[0] == (-(-FIRST_DECISION_STEPS // INITIAL_PARTS) * INITIAL_PARTS, 64)
     assert changes[-1][1] == 4, "a proposal that is no choice counts as the next one above"
 
 
@@ -113,7 +121,7 @@ def test_the_saved_values_go_on():
     auto.note(1, 40, 8)
     other = AutoParts(2)
     plain = auto.to_plain(schedule)
-    after = other.load_plain(plain, Schedule(SIZE, FIRST))
+    after = other.load_plain(plain, Schedule(SIZE, INITIAL_PARTS))
     assert (after.parts, after.since) == (16, 32)
     assert other.to_plain(after) == plain
     with pytest.raises(ValueError, match="number of parts"):

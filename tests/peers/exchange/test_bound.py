@@ -168,11 +168,11 @@ def test_a_mean_is_shared_by_the_participants():
         roster.note(peer, 4)
     roster.leave(1, 4)
     roster.drop(2, "gone")
-    assert bound.sharers(4) == (1, 2, 3), "they were there at round 4"
-    assert bound.sharers(5) == (3,)
+    assert bound.contributors(4) == (1, 2, 3), "they were there at round 4"
+    assert bound.contributors(5) == (3,)
     roster.admit(2, 10)
-    assert bound.sharers(10) == (3,), "a returned peer takes part from its first round on"
-    assert bound.sharers(11) == (2, 3)
+    assert bound.contributors(10) == (3,), "a returned peer takes part from its first round on"
+    assert bound.contributors(11) == (2, 3)
 
 
 def test_a_clock_never_goes_back_within_a_membership():

@@ -57,7 +57,7 @@ def test_the_vectors_of_the_attacks():
 
 def test_a_small_enough_vector_is_within_the_honest_spread():
     random, attack = np.random.default_rng(0), attacks.Attack("small_enough")
-    seen = [random.standard_normal(50).astype(np.float32) for _ in range(attacks.REMEMBERED)]
+    seen = [random.standard_normal(50).astype(np.float32) for _ in range(attacks.HISTORY_LENGTH)]
     sent = [attack(values) for values in seen][-1]
     np.testing.assert_allclose(sent, np.mean(seen, axis=0) - attacks.Z * np.std(seen, axis=0), rtol=1e-5, atol=1e-6)
     # Vectors of another kind have a memory of their own.

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 import config
-from degan.runtime.on_all.exchange_options import keep_rounds, layout_of, least_rounds, options_of
+from degan.runtime.on_all.exchange_options import keep_rounds, layout_of, min_keep_rounds, options_of
 from peers.bus.busy import BusyTimer
 from peers.codecs.registry import build
 from peers.exchange.auto import AutoParts
 from peers.exchange.bound import Bound
-from peers.exchange.exchange import furthest_lead, make_rule
+from peers.exchange.exchange import make_rule, max_lead_rounds
 from peers.exchange.inbox import Inbox
 from peers.options import Options
 from peers.session.roster import Roster
@@ -126,7 +126,7 @@ MIB = 2**20
 )
 def test_how_many_rounds_are_kept(settings, round_bytes, least, kept):
     found = experiment(**settings)
-    assert least_rounds(found) == least
+    assert min_keep_rounds(found) == least
     assert keep_rounds(found, round_bytes) == kept
 
 
@@ -233,8 +233,8 @@ def test_the_outbox_of_a_run():
     assert (outbox.entries, outbox.least_entries) == (46, 10 + (10 // 5 + 2) + (10 // 10 + 2) + 16)
     auto = make_layout(SIZE, "auto", state_size=3)
     assert auto.outbox(settings).entries == 20 + 64 + 10 + 16
-    assert furthest_lead(settings, layout) == 2 + 2 + 2
-    assert furthest_lead(settings, auto) == 2 + 2 + 64 and furthest_lead(rules(slack=None), auto) is None
+    assert max_lead_rounds(settings, layout) == 2 + 2 + 2
+    assert max_lead_rounds(settings, auto) == 2 + 2 + 64 and max_lead_rounds(rules(slack=None), auto) is None
 
 
 # --- changing parts -----------------------------------------------------------------------------

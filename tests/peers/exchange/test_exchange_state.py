@@ -182,9 +182,9 @@ def test_changed_parts_begin_with_their_first():
 def test_all_screen_alike_where_all_screen_the_same(changes, is_alike):
     """In other settings our own norm is no measure for the terms that the others see."""
     rule = make_rule(rules(**changes), 0, make_layout(SIZE), np.zeros(SIZE, np.float32), BufferPool())
-    rule.screen.note_refused(1, "a")
+    rule.screen.note_invalid(1, "a")
     for _ in range(9):
-        rule.screen.note_refused(1, "a")
+        rule.screen.note_invalid(1, "a")
     rule.screen.usable(Slice(0, SIZE), [])
     # A refused message leads to a ban only where the workers need not decide alike.
     assert rule.screen.is_banned(1) != is_alike

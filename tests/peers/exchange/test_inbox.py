@@ -31,9 +31,9 @@ def test_nothing_from_the_future_is_taken():
         box.feed(ones(sender, round))
     taken = box.take("part", 2)
     assert [(item.sender, item.round) for item in taken] == [(1, 1), (1, 2), (2, 1)]
-    assert box.take("part", 2) == [] and box.all_of("part")
+    assert box.take("part", 2) == [] and box.messages_by_sender("part")
     assert [(item.sender, item.round) for item in box.take("part", 3)] == [(2, 3)]
-    assert not box.all_of("part")
+    assert not box.messages_by_sender("part")
 
 
 def test_takes_and_adds_from_many_threads_lose_and_double_nothing():

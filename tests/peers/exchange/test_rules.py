@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 import config
-from degan.runtime.on_all.exchange_options import keep_rounds, least_rounds
+from degan.runtime.on_all.exchange_options import keep_rounds, min_keep_rounds
 from peers.errors import LeaseExpiredError, StalledError
 from peers.exchange import exchange
-from peers.exchange.exchange import Exchange, furthest_lead, make_rule
+from peers.exchange.exchange import Exchange, make_rule, max_lead_rounds
 from peers.exchange.options import Options
 from peers.types import Slice
 from peers.vectors import reduce as robust
@@ -46,12 +46,12 @@ def settings(mode: dict[str, Any], bus: dict[str, Any] | None = None, **run: Any
 )
 def test_under_a_bound_the_kept_rounds_are_those_by_which_a_reader_may_lag(slack, parts, expected):
     made = settings({"slack": slack, "parts": parts}, {"unbounded_backlog": 7})
-    assert least_rounds(made) == expected
+    assert min_keep_rounds(made) == expected
 
 
 def test_without_a_bound_the_backlog_is_kept():
     made = settings({"slack": None}, {"unbounded_backlog": 7})
-    assert least_rounds(made) == 7
+    assert min_keep_rounds(made) == 7
 
 
 @pytest.mark.parametrize(
@@ -91,11 +91,11 @@ def test_a_checkpoint_is_saved_with_every_snapshot_by_default():
 
 def test_how_far_a_peer_may_be_ahead():
     one = make_layout(10, 3)
-    assert furthest_lead(Options(slack=None), one) is None
+    assert max_lead_rounds(Options(slack=None), one) is None
     # The lead is the bound, one step on each side of it, and one step a part after the last one.
-    assert [furthest_lead(Options(slack=slack), one) for slack in (0, 4)] == [5, 9]
+    assert [max_lead_rounds(Options(slack=slack), one) for slack in (0, 4)] == [5, 9]
     # With "auto" the largest number of parts counts.
-    assert furthest_lead(Options(slack=1), make_layout(10, "auto")) == 1 + 2 + max(make_layout(10, "auto").parts)
+    assert max_lead_rounds(Options(slack=1), make_layout(10, "auto")) == 1 + 2 + max(make_layout(10, "auto").parts)
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_how_many_entries_an_outbox_keeps(parts, state_size, periods, expected):
     outbox = layout.outbox(made)
     assert (outbox.entries, outbox.least_entries) == expected
     assert outbox.state_entries == expected[0] - 20 - 16
-    # Without least_rounds all of the entries are needed.
+    # Without min_keep_rounds all of the entries are needed.
     alike = layout.outbox(Options(keep_rounds=20, sync_periods=periods))
     assert (alike.entries, alike.least_entries) == (expected[0], expected[0])
 
@@ -175,7 +175,7 @@ def decides_alike(screen: UpdateFilter, lines: list[str]) -> bool:
         screen.usable(part, [term(1, "a", np.inf)])
     assert len(lines) == 1 and lines[0].startswith("this worker is banned: 4 of its contributions")
     for _ in range(4):
-        screen.note_refused(2, "a")
+        screen.note_invalid(2, "a")
     screen.usable(part, [])
     return not screen.is_banned(2)
 

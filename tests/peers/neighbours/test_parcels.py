@@ -28,7 +28,7 @@ class Side:
         order = ParcelVersion(1 - self.bus.worker, "model", f"life{1 - self.bus.worker}", version)
         self.touched.clear()
         self.parcels.order([order, order])
-        assert self.touched.wait(10) and not self.parcels.is_waiting()
+        assert self.touched.wait(10) and not self.parcels.has_pending()
         (found,) = self.parcels.found().items()
         assert found[0] == order and not self.parcels.found()
         return found[1]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peers.neighbours.reachability import Reachability
-from peers.session.lease import ENDED
+from peers.session.lease import EXIT_HEARTBEAT
 
 
 def test_the_other_side_of_a_cut_is_named_with_this_one_and_named_again_when_it_is_back():
@@ -19,5 +19,8 @@ def test_the_other_side_of_a_cut_is_named_with_this_one_and_named_again_when_it_
 
 def test_a_worker_that_has_ended_or_never_came_is_not_silent():
     sides = Reachability(0, limit_s=10.0)
-    sides.note([1, ENDED, 0, 1], 0.0)
-    assert sides.note([99, ENDED, 0, 1], 99.0) == "worker 3 has been unreachable for 10 s; reachable workers: 0, 1"
+    sides.note([1, EXIT_HEARTBEAT, 0, 1], 0.0)
+    assert (
+        sides.note([99, EXIT_HEARTBEAT, 0, 1], 99.0)
+        == "worker 3 has been unreachable for 10 s; reachable workers: 0, 1"
+    )

@@ -11,7 +11,7 @@ from peers.errors import BusError
 from peers.neighbours.options import Options
 from peers.neighbours.reachability import Reachability
 from peers.neighbours.reader import NeighbourReader
-from peers.neighbours.states import States
+from peers.neighbours.states import NeighbourMailbox
 from peers.session.decode import Decoder
 from peers.session.roster import Roster
 from peers.types import PostedRound, RoundQuery, Slice, StreamEntry
@@ -28,12 +28,12 @@ class Reading:
         self.lines: list[str] = []
         options = Options(slack=slack, is_direct=is_direct)
         self.roster = Roster([1], options, self.lines.append)
-        self.states = States(0, self.roster, options, 4, lambda *who: self.refused.append(who))
+        self.states = NeighbourMailbox(0, self.roster, options, 4, lambda *who: self.refused.append(who))
         self.admit("a")
         self.states.seek(1, (1,))
         self.posted: dict[int, PostedRound] = {}
         bus = {"look": lambda sought, timeout_s: self.posted, "leases": lambda server, peers: {}, **bus}
-        door, lease = SimpleNamespace(servers=((1,),), **bus), SimpleNamespace(heard=[1, 1], hear=list)
+        door, lease = SimpleNamespace(servers=((1,),), **bus), SimpleNamespace(heard=[1, 1], merge_heartbeats=list)
         decoder = Decoder(layout(), BufferPool())
         more = door, 0, decoder, self.states, 0.0, {1: "a"}, self.lines.append
         self.reader = NeighbourReader(self.states, lease, Reachability(0, 10.0), [1], *more)

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peers.neighbours.options import Options
-from peers.neighbours.states import States
+from peers.neighbours.states import NeighbourMailbox
 from peers.session.roster import Roster
 from peers.types import Lease, PeerMessage, RoundQuery
 from tests.support.averages import SIZE
@@ -22,7 +22,7 @@ class Near:
     def __init__(self, slack=0, lead=4, since=0, peers=BOTH):
         options, self.offenders = Options(slack=slack), []
         self.roster = Roster(peers, options)
-        self.states = States(0, self.roster, options, lead, lambda *sender: self.offenders.append(sender))
+        self.states = NeighbourMailbox(0, self.roster, options, lead, lambda *sender: self.offenders.append(sender))
         for peer in peers:
             self.admit(peer, since)
 

@@ -187,7 +187,7 @@ def test_the_newest_announcement_is_by_term_then_round_then_kind(make):
     for kind, round, term in said:
         first.session.publish(kind, round, {"term": term})
     first.session.drain()
-    wait(third, lambda: len(third.messages.all_of("round_start").get(0, [])) == 2)
+    wait(third, lambda: len(third.messages.messages_by_sender("round_start").get(0, [])) == 2)
 
     def newest():
         sender, received = third.newest()
@@ -200,7 +200,7 @@ def test_the_newest_announcement_is_by_term_then_round_then_kind(make):
     wait(third, lambda: newest() == (1, "round_end", 3, 2))
     # A leader goes on in its term, whatever later rounds others begin in an older term.
     first.session.publish("round_start", 6, {"term": 1})
-    wait(third, lambda: len(third.messages.all_of("round_start").get(0, [])) == 3)
+    wait(third, lambda: len(third.messages.messages_by_sender("round_start").get(0, [])) == 3)
     assert newest() == (1, "round_end", 3, 2) and third.leader() == 1
     # At the same term the first leader of the list counts; a worker that may not lead never does.
     first.session.publish("round_start", 2, {"term": 2})
@@ -208,7 +208,10 @@ def test_the_newest_announcement_is_by_term_then_round_then_kind(make):
     third.session.publish("round_start", 99, {"term": 9})
     wait(
         second,
-        lambda: second.messages.all_of("round_start").get(2) and len(second.messages.all_of("round_start")[0]) == 4,
+        lambda: (
+            second.messages.messages_by_sender("round_start").get(2)
+            and len(second.messages.messages_by_sender("round_start")[0]) == 4
+        ),
     )
     assert second.newest()[1].round == 2 and second.leader() == 0
     second.session.publish("round_end", 3, {"term": 3})
@@ -246,7 +249,7 @@ def test_a_worker_that_leaves_or_finishes_has_published_everything(make, buses):
         threading.Timer(0.2, hold.set).start()
         end(4)
         assert published == [True]
-    wait(first, lambda: first.roster.reached(4) == {1, 2} and not first.roster.live())
+    wait(first, lambda: first.roster.live_or_finished(4) == {1, 2} and not first.roster.live())
 
 
 def test_a_failed_publication_is_raised_by_the_next_wait(make, buses):

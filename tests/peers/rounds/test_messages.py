@@ -11,7 +11,7 @@ from peers.codecs.exact import Raw
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
-from peers.rounds.messages import REMEMBERED, Messages
+from peers.rounds.messages import MAX_TIMED_ROUNDS, RoundMailbox
 from peers.session.roster import Roster
 from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_fields, encode_vector
@@ -33,7 +33,7 @@ class Post:
     def __init__(self, deadline=None, now=time.monotonic):
         self.lines, self.offenders, self.sequences = [], [], {}
         self.roster = Roster((1, 2, 3), Options(), self.lines.append)
-        self.box = Messages(self.roster, deadline or AdaptiveDeadline(0.1, 60.0), self.refuse, now)
+        self.box = RoundMailbox(self.roster, deadline or AdaptiveDeadline(0.1, 60.0), self.refuse, now)
         self.feed_entry = Feed(LAYOUT, self.box)
 
     def refuse(self, sender, incarnation):
@@ -176,12 +176,12 @@ def test_answers_in_time_and_late_ones_are_measured_from_when_their_round_was_op
     post.box.note_answer("feedback", 1, 31.0)
     assert deadline.to_plain() == [3.0, 20.0]
     # The newest of many rounds are remembered.
-    for round in range(2, 2 + REMEMBERED):
+    for round in range(2, 2 + MAX_TIMED_ROUNDS):
         clock[0] += 1.0
         post.box.open_round("result", round)
     for round in (1, 2):
         post.box.note_answer("result", round, clock[0] + 1.0)
-    assert deadline.to_plain() == [3.0, 20.0, float(REMEMBERED)]
+    assert deadline.to_plain() == [3.0, 20.0, float(MAX_TIMED_ROUNDS)]
 
 
 def test_a_restarted_peer_neither_leads_nor_can_be_asked_until_its_hello():

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.codecs.exact import RAW_BYTES
+from peers.codecs.exact import RAW_CHUNK_BYTES
 from peers.codecs.registry import CODECS
 from peers.errors import BusError, MessageError, StalledError
 from peers.options import Options
-from peers.rounds.deadline import ENOUGH, AdaptiveDeadline
+from peers.rounds.deadline import MIN_SAMPLES, AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
-from peers.rounds.messages import KEPT, Messages
+from peers.rounds.messages import MAX_KEPT_MESSAGES, RoundMailbox
 from peers.rounds.rounds import LeaderRounds
 from peers.session.rendezvous import Start
 from peers.session.roster import Roster
@@ -28,7 +28,7 @@ from tests.support.fleets import HANG_S, in_threads, memory_buses, redis_buses
 from tests.support.gathers import gather
 
 RUNS = itertools.count()
-SIZE = RAW_BYTES // 4 + 1000  # A vector of this size has more than one entry.
+SIZE = RAW_CHUNK_BYTES // 4 + 1000  # A vector of this size has more than one entry.
 
 
 # --- the deadline ---------------------------------------------------------------------------------
@@ -85,12 +85,12 @@ def test_a_deadline_that_was_too_short_grows_with_what_came_late():
 
 def test_a_new_leader_begins_with_the_deadline_that_the_old_one_had():
     deadline = AdaptiveDeadline(1, 100)
-    deadline.suggest(7.0)
+    deadline.set_fallback(7.0)
     assert deadline.seconds == 7
     for wild, kept in ((0.001, 1), (1e9, 100)):
-        deadline.suggest(wild)
+        deadline.set_fallback(wild)
         assert deadline.seconds == kept
-    for _ in range(ENOUGH):
+    for _ in range(MIN_SAMPLES):
         deadline.note(2.0)
     assert deadline.seconds == 2
 
@@ -160,7 +160,7 @@ class Sender:
 def message_box():
     """The messages of a worker with two peers, their offences, and where entries go in."""
     offenders = []
-    box = Messages(Roster((1, 2), Options()), AdaptiveDeadline(0.1, 60.0), lambda *sender: offenders.append(sender))
+    box = RoundMailbox(Roster((1, 2), Options()), AdaptiveDeadline(0.1, 60.0), lambda *sender: offenders.append(sender))
     box.feed_entry, box.offenders = Feed(layout(), box), offenders
     return box
 
@@ -179,7 +179,9 @@ def test_only_the_newest_messages_of_a_kind_and_sender_are_kept():
     sender = Sender(box)
     for round in range(1, 20):
         sender.publish(fields("round_start", round, term=1))
-    assert [received.round for received in box.all_of("round_start")[1]] == list(range(20 - KEPT, 20))
+    assert [received.round for received in box.messages_by_sender("round_start")[1]] == list(
+        range(20 - MAX_KEPT_MESSAGES, 20)
+    )
     assert box.get("round_start", 1).round == 19
     assert box.get("round_start", 1, 3) is None and box.get("round_start", 2) is None
 
@@ -207,7 +209,9 @@ def test_membership_follows_the_messages_and_the_leases_of_the_readers():
     box.roster.drop(1, "its lease has expired")
     assert box.roster.live() == (2,)
     two.publish(fields("goodbye", 9))
-    assert box.roster.live() == () and box.roster.reached(9) == {2} and box.roster.reached(10) == set()
+    assert (
+        box.roster.live() == () and box.roster.live_or_finished(9) == {2} and box.roster.live_or_finished(10) == set()
+    )
     # The reader still sees the lease for a while, and its end later: the worker has left all the same.
     box.roster.back(2)
     assert box.roster.live() == ()
@@ -238,7 +242,7 @@ def test_a_misfit_is_counted_and_a_torn_beginning_is_no_offence():
 def test_nothing_that_a_peer_sends_gets_through_as_an_error(header, payload):
     box = message_box()
     box.feed_entry(StreamEntry(1, "a", 1, True, header, payload))
-    assert not box.all_of("round_start") and sum(box.counts().values()) == 1
+    assert not box.messages_by_sender("round_start") and sum(box.counts().values()) == 1
 
 
 # --- rounds ---------------------------------------------------------------------------------------
@@ -324,7 +328,7 @@ def test_answers_are_gathered_by_sender(make_rounds):
 def test_a_gather_ends_when_the_missing_are_gone_or_at_its_deadline(make_rounds):
     first, second, third = make_rounds(3)
     third.session.publish("stop", 0, {})
-    first.roster.until(lambda: first.messages.all_of("stop"), lambda: "the hello before it")
+    first.roster.until(lambda: first.messages.messages_by_sender("stop"), lambda: "the hello before it")
     second.session.send(0, "result", 1, np.ones(SIZE, np.float32))
     first.roster.until(lambda: first.messages.get("result", 1), lambda: "the answer")
     back = drop(first.roster, 2)
@@ -368,7 +372,7 @@ def test_a_worker_restarted_since_it_was_asked_is_not_awaited(make_rounds, buses
     assert incarnations == {bus.worker: bus.incarnation for bus in buses[1:]}
     second.session.send(0, "result", 1, np.ones(SIZE, np.float32))
     third.session.publish("stop", 0, {})
-    first.roster.until(lambda: first.messages.all_of("stop"), lambda: "the last words of that incarnation")
+    first.roster.until(lambda: first.messages.messages_by_sender("stop"), lambda: "the last words of that incarnation")
     # The worker is live in an incarnation that nobody has asked.
     ((header, payload),) = fields("hello", 7, is_joining=False, is_replaying=False)
     Feed(layout(), first.messages)(StreamEntry(2, "another", 1, True, header, payload))
@@ -397,7 +401,7 @@ def test_a_state_is_looked_up_and_trimmed(make_rounds, codec):
     assert extras == {"note": 7.0}
     np.testing.assert_allclose(vectors["model"], values, atol=0 if codec == "raw" else 0.01)
     np.testing.assert_allclose(vectors["small"], small, atol=0 if codec == "raw" else 0.02)
-    expected = sum(map(layout(states=states).on_boards.payload_bytes, states))
+    expected = sum(map(layout(states=states).board_layout.payload_bytes, states))
     assert 0 <= second.stats()["received_bytes"] - expected < 2048
     with pytest.raises(MessageError, match="^layout: .*model, got model, small"):
         second.look_up(announced, "round_end", 4, ["model"])
@@ -513,7 +517,7 @@ def test_memory_is_used_again_once_all_is_published(make_rounds, buses):
     first, _ = make_rounds(2)
     goes_on, vector = hold(buses[0]), np.ones(SIZE, np.float32)
     first.session.publish("result", 1, vector)
-    first.reuse([vector])
+    first.recycle([vector])
     assert first.buffers.take(SIZE) is not vector
     goes_on.set()
     first.session.drain()
@@ -537,7 +541,7 @@ def test_finish_waits_for_everybody(make_rounds):
     fleet = make_rounds(3)
     in_threads([lambda r=r: r.finish(5) for r in fleet])
     for worker, rounds in enumerate(fleet):
-        assert rounds.roster.reached(5) == {0, 1, 2} - {worker}
+        assert rounds.roster.live_or_finished(5) == {0, 1, 2} - {worker}
 
 
 def test_a_failed_publication_is_not_taken_for_published(make_rounds, buses):

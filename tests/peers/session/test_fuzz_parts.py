@@ -21,7 +21,7 @@ from peers.errors import AbsentError, BusError, DisagreementError, MessageError
 from peers.options import Options
 from peers.session import processes, rendezvous
 from peers.session.rendezvous import Rendezvous
-from peers.session.states import layout_of, post_state, read_state
+from peers.session.states import post_state, read_state, state_layout
 from peers.types import Lease, PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.wire.fields import decode_fields
@@ -144,7 +144,7 @@ def test_a_hello_agrees_or_does_not(blob):
 
 
 VECTORS = {"weights": np.arange(700, dtype=np.float32), "moments": np.ones(3, np.float32)}
-LAYOUT = layout_of(b"testtest", {name: vector.size for name, vector in VECTORS.items()})
+LAYOUT = state_layout(b"testtest", {name: vector.size for name, vector in VECTORS.items()})
 
 
 def state():

@@ -13,7 +13,7 @@ from peers.bus.redis.keys import Keys
 from peers.exchange.exchange import Exchange
 from peers.exchange.options import Options
 from peers.session.rendezvous import Rendezvous, Start
-from peers.session.states import layout_of, post_state
+from peers.session.states import post_state, state_layout
 from peers.types import Lease, Slice
 from peers.wire.encode import encode_fields, encode_vector
 from tests.degan.modes import test_federated as federated
@@ -204,7 +204,7 @@ def test_a_joiner_publishes_a_greeting_and_asks_its_helper():
             facts = {"round": 6, "applied": 6, "values": {"samples": 1}, "rule": {"offences": []}, "stop_at": 9}
             facts |= {"cursors": {"1": ["gone", 1, 1]}, "parts": {}, "sequence": 17}
             sizes = {name: vector.size for name, vector in vectors.items()}
-            post_state(helper, layout_of(b"testtest", sizes), "life-1", 0, vectors, facts)
+            post_state(helper, state_layout(b"testtest", sizes), "life-1", 0, vectors, facts)
         return plain(peer, sought, most_bytes)
 
     joiner.fetch = answer

@@ -109,7 +109,7 @@ def test_a_worker_that_ends_at_once_stays_until_its_peers_have_begun(town, monke
         peer.bus.renew(msgspec.structs.replace(peer.lease, phase="training"), 60)
 
     monkeypatch.setattr(rendezvous, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=let_one_begin))
-    meeting.stay_until_begun()
+    meeting.wait_for_peers_to_start()
     assert not peers
 
 

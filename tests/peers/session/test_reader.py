@@ -7,7 +7,7 @@ import pytest
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
 from peers.options import Options
 from peers.session import reader as reader_module
-from peers.session.reader import LAST_READS, ServerReader
+from peers.session.reader import MAX_DRAIN_READS, ServerReader
 from peers.session.roster import Roster
 from peers.types import Lease, StreamEntry
 
@@ -187,9 +187,9 @@ def test_a_peer_that_was_never_there_is_followed_without_a_word(notes, monkeypat
 
 
 def test_the_remaining_entries_are_read_to_their_end_but_not_for_ever(reader, notes, monkeypatch):
-    notes.entries = [[entry(1, k)] for k in range(10 * LAST_READS)]
+    notes.entries = [[entry(1, k)] for k in range(10 * MAX_DRAIN_READS)]
     play(reader, notes, [(100.0, ONE_GONE)], monkeypatch)
-    assert notes.told.index("worker 1 is gone: its lease has expired") == LAST_READS
+    assert notes.told.index("worker 1 is gone: its lease has expired") == MAX_DRAIN_READS
 
 
 # --- a server that is away -------------------------------------------------------------------------

@@ -79,7 +79,9 @@ def test_a_gone_peer_is_logged_once_unless_it_has_said_goodbye(told):
         "worker 2 left after round 7",
         "worker 1 is gone: its lease has expired; continuing without it",
     ]
-    assert told.roster.reached(7) == {2} and told.roster.reached(8) == set() and told.roster.live() == ()
+    assert (
+        told.roster.live_or_finished(7) == {2} and told.roster.live_or_finished(8) == set() and told.roster.live() == ()
+    )
     # Worker 1 was cut off for a time, and worker 2 has another incarnation after its goodbye.
     told.roster.back(1)
     told.roster.back(2)
@@ -87,7 +89,7 @@ def test_a_gone_peer_is_logged_once_unless_it_has_said_goodbye(told):
     told.hello(2, 7, "b")
     assert told.roster.live() == (1, 2)
     told.drop(2)
-    assert told.roster.reached(7) == {1}, "the new incarnation has not said goodbye"
+    assert told.roster.live_or_finished(7) == {1}, "the new incarnation has not said goodbye"
 
 
 def test_the_company_of_a_worker(told):
@@ -109,16 +111,16 @@ def test_the_company_of_a_worker(told):
 def test_a_minority_lacks_peers_until_one_has_finished():
     told = Told(min_peers=2)
     told.hello(1)
-    assert told.roster.lacking(9) == 1
+    assert told.roster.missing_peer_count(9) == 1
     assert told.roster.lacks(9) == "1 more peers (`min_peers` 2)"
     # A worker that has left in the middle of the run is not missing.
     told.hello(2)
     told.goodbye(2, 4)
-    assert told.roster.lacking(9) == 0
+    assert told.roster.missing_peer_count(9) == 0
     told.drop(1)
-    assert told.roster.lacking(9) == 1
+    assert told.roster.missing_peer_count(9) == 1
     told.goodbye(3, 9)
-    assert told.roster.lacking(9) == 0
+    assert told.roster.missing_peer_count(9) == 0
 
 
 def test_the_earliest_proposal_to_stop_counts(told):

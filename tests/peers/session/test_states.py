@@ -9,7 +9,7 @@ from peers.codecs.exact import Raw
 from peers.codecs.registry import CODECS
 from peers.errors import MessageError, PeersError, StalledError
 from peers.session import states
-from peers.session.states import JoinStates, await_state, fetch_state, layout_of, post_state, read_state
+from peers.session.states import JoinStates, await_state, fetch_state, post_state, read_state, state_layout
 from peers.types import Lease, PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from tests.support.memory_bus import MemoryHub
@@ -24,7 +24,7 @@ class Small(Raw):
 VECTORS = {"weights": np.arange(1, 8, dtype=np.float32), "moments": np.array([-1.5, 0.25], np.float32)}
 SIZES = {"weights": 7, "moments": 2}
 FACTS = {"round": 7, "cursors": {"1": ["a", 2, 3]}}
-LAYOUT = layout_of(b"testtest", SIZES, Small())
+LAYOUT = state_layout(b"testtest", SIZES, Small())
 SOUGHT = RoundQuery("giver", 0, None, "joiner")
 
 
@@ -61,7 +61,7 @@ def test_a_state_is_read_as_it_was_given(giver, joiner):
 
 
 def test_a_state_larger_than_the_expected_one_comes_without_its_entries(giver, joiner):
-    large = layout_of(b"testtest", {"weights": 10**6})
+    large = state_layout(b"testtest", {"weights": 10**6})
     post_state(giver, large, "joiner", 0, {"weights": np.ones(10**6, np.float32)}, {})
     with pytest.raises(MessageError, match="^layout: .*moments, weights, got nothing"):
         fetch_state(joiner, LAYOUT, 3, SOUGHT)
@@ -101,11 +101,11 @@ def test_missing_and_exchanged_chunks_are_refused(giver, joiner):
 @pytest.mark.parametrize(
     "layout",
     [
-        layout_of(b"testtest", {"weights": 7}, Small()),
-        layout_of(b"testtest", {**SIZES, "more": 1}, Small()),
-        layout_of(b"testtest", {**SIZES, "weights": 8}, Small()),
-        layout_of(b"anothers", SIZES, Small()),
-        layout_of(b"testtest", SIZES, CODECS["float16"]),
+        state_layout(b"testtest", {"weights": 7}, Small()),
+        state_layout(b"testtest", {**SIZES, "more": 1}, Small()),
+        state_layout(b"testtest", {**SIZES, "weights": 8}, Small()),
+        state_layout(b"anothers", SIZES, Small()),
+        state_layout(b"testtest", SIZES, CODECS["float16"]),
     ],
     ids=["fewer", "more", "another size", "another run", "another codec"],
 )
@@ -116,7 +116,7 @@ def test_other_vectors_than_the_expected_ones_are_refused(giver, joiner, layout)
 @pytest.mark.parametrize("name", ["float16", "int8"])
 def test_a_state_may_be_rounded_on_its_way(giver, joiner, name):
     codec, values = CODECS[name], np.linspace(-3, 3, 5000, dtype=np.float32)
-    layout = layout_of(b"testtest", {"model": 5000}, codec)
+    layout = state_layout(b"testtest", {"model": 5000}, codec)
     post_state(giver, layout, "joiner", 0, {"model": values}, {})
     vectors, facts = fetch_state(joiner, layout, 3, SOUGHT)
     size, expected = codec.chunk_values, np.empty(5000, np.float32)
@@ -188,9 +188,9 @@ def test_a_state_stays_for_two_leases(hub, giver, joiner, monkeypatch):
     shelf.put(LAYOUT, "joiner", VECTORS, FACTS)
     hours.now += 39.0
     shelf.put(LAYOUT, "later", VECTORS, FACTS)
-    shelf.tidy()
+    shelf.delete_expired()
     assert_is_the_state(fetch_state(joiner, LAYOUT, 3, SOUGHT))
     hours.now += 1.0
-    shelf.tidy()
+    shelf.delete_expired()
     assert fetch_state(joiner, LAYOUT, 3, SOUGHT) is None
     assert_is_the_state(fetch_state(joiner, LAYOUT, 3, RoundQuery("giver", 0, None, "later")))

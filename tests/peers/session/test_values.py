@@ -104,7 +104,7 @@ def test_an_error_of_a_thread_names_its_place():
 
 def test_refusals_are_counted_each_and_logged_once_for_sender_and_reason():
     lines = []
-    found = refusals.Refusals(lines.append)
+    found = refusals.RejectionCounter(lines.append)
     for sender, reason, how_many in (
         (1, "mac", 1),
         (1, "mac", 3),

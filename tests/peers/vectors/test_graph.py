@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from peers.errors import SetupError
 from peers.vectors import edges
-from peers.vectors.graph import DRAWN, KINDS, LARGE, ROUNDS, Graph, GraphError, build
-from peers.vectors.graph_file import edges_of
+from peers.vectors.graph import KINDS, LARGE, RANDOM_KINDS, ROUNDS, Graph, GraphError, build
+from peers.vectors.graph_file import parse_edges
 
 UNDIRECTED = tuple(kind for kind in KINDS if kind not in ("one_peer_exponential", "epidemic", "file"))
 
@@ -32,7 +32,7 @@ def graphs(draw, weights="metropolis"):
         "small_world": {"degree": 2 * draw(st.integers(1, (workers - 1) // 2)), "p": draw(st.floats(0, 1))},
         "erdos_renyi": {"p": draw(st.floats(0.5, 1))},
     }.get(kind, {})
-    if kind in DRAWN:
+    if kind in RANDOM_KINDS:
         options |= {"is_dynamic": draw(st.booleans())}
     return build(kind, workers, seed=draw(st.integers(0, 99)), weights=weights, **options)
 
@@ -54,7 +54,7 @@ def test_an_undirected_graph_is_symmetric_and_connected_in_every_round(graph, ro
         neighbours = graph.neighbours(worker, round)
         assert neighbours == graph.readers(worker, round) == tuple(sorted(set(neighbours) - {worker}))
         assert graph.degree(worker, round) == len(neighbours)
-        assert set(neighbours) <= set(graph.ever(worker))
+        assert set(neighbours) <= set(graph.all_neighbours(worker))
     assert nx.is_connected(seen(graph, round))
 
 
@@ -128,17 +128,17 @@ def test_the_chance_of_a_connected_graph_is_that_of_all_graphs(p):
         graph = nx.Graph(list(itertools.compress(pairs, present)))
         if len(graph) == 4 and nx.is_connected(graph):
             chance += math.prod(p if is_there else 1 - p for is_there in present)
-    assert edges.chance_connected(4, p) == pytest.approx(chance)
+    assert edges.connected_probability(4, p) == pytest.approx(chance)
 
 
 def test_an_epidemic_worker_sends_to_as_many_as_it_should():
     graph = build("epidemic", 20, degree=3, seed=5)
-    assert graph.is_dynamic and graph.is_directed and graph.ever(4) == (*range(4), *range(5, 20))
+    assert graph.is_dynamic and graph.is_directed and graph.all_neighbours(4) == (*range(4), *range(5, 20))
     heard = set()
     for round in range(60):
         assert all(len(graph.readers(worker, round)) == 3 for worker in range(20))
         heard |= set(graph.neighbours(4, round))
-    assert heard == set(graph.ever(4)), "each of the others sends to worker 4 in some round"
+    assert heard == set(graph.all_neighbours(4)), "each of the others sends to worker 4 in some round"
     worker = next(worker for worker in range(20) if graph.degree(worker) == 4)
     assert set(graph.weights(worker).values()) == {1 / 5}
 
@@ -146,7 +146,7 @@ def test_an_epidemic_worker_sends_to_as_many_as_it_should():
 def test_one_peer_a_round_at_growing_distances():
     graph = build("one_peer_exponential", 6)
     assert [graph.neighbours(5, round) for round in range(5)] == [(0,), (1,), (3,), (0,), (1,)]
-    assert graph.readers(0) == (5,) and graph.ever(5) == (0, 1, 3)
+    assert graph.readers(0) == (5,) and graph.all_neighbours(5) == (0, 1, 3)
     assert graph.weights(5) == {0: 0.5, 5: 0.5}
 
 
@@ -154,7 +154,7 @@ def test_one_peer_a_round_at_growing_distances():
 
 
 @settings(max_examples=12, deadline=None)
-@given(st.integers(0, 99), st.sampled_from([*DRAWN, "epidemic"]))
+@given(st.integers(0, 99), st.sampled_from([*RANDOM_KINDS, "epidemic"]))
 def test_every_worker_computes_the_same_rounds_in_any_order(seed, kind):
     options = {"degree": 4, "p": 0.4, "seed": seed, "is_dynamic": True}
     here, there = build(kind, 12, **options), build(kind, 12, **options)
@@ -253,15 +253,15 @@ def test_the_diameter_is_the_longest_way_of_a_message(graph, round):
                 for worker in range(graph.workers)
             ]
             round += 1
-        assert graph.rounds_to_all(start) == round - start
+        assert graph.broadcast_rounds(start) == round - start
         assert start >= ROUNDS or graph.diameter >= round - start
     else:
-        assert graph.diameter == graph.rounds_to_all(round) == nx.diameter(seen(graph))
+        assert graph.diameter == graph.broadcast_rounds(round) == nx.diameter(seen(graph))
 
 
 def test_the_diameter_of_a_graph_that_changes_counts_every_round():
     graph = build("regular", 8, degree=3, seed=1, is_dynamic=True)
-    assert graph.diameter == 3 > graph.rounds_to_all(0)
+    assert graph.diameter == 3 > graph.broadcast_rounds(0)
 
 
 def test_the_diameter_of_more_workers_than_a_word_has_bits():
@@ -314,7 +314,12 @@ def test_a_large_graph_takes_memory_by_its_edges(kind):
     tracemalloc.start()
     graph = build(kind, workers, degree=4, p=0.003)
     assert graph.is_large and graph.is_symmetric and graph.digest and graph.diameter > 1
-    assert graph.acquaintances(7) == graph.ever(7) == graph.readers(7) == tuple(sorted(graph.weights(7).keys() - {7}))
+    assert (
+        graph.rendezvous_peers(7)
+        == graph.all_neighbours(7)
+        == graph.readers(7)
+        == tuple(sorted(graph.weights(7).keys() - {7}))
+    )
     peak_bytes = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak_bytes < workers**2
@@ -331,25 +336,25 @@ def test_the_diameter_of_a_large_graph_is_a_bound(graph):
 
 
 def test_the_pieces_of_a_graph():
-    assert edges.pieces(edges.circulant(6, [1, -1])) == [(0, 1, 2, 3, 4, 5)]
-    assert edges.pieces(edges.Edges(6, [5, 2], [0, 3]).both_ways()) == [(0, 5), (1,), (2, 3), (4,)]
+    assert edges.connected_components(edges.circulant(6, [1, -1])) == [(0, 1, 2, 3, 4, 5)]
+    assert edges.connected_components(edges.Edges(6, [5, 2], [0, 3]).to_undirected()) == [(0, 5), (1,), (2, 3), (4,)]
 
 
 def test_the_workers_that_meet_at_the_start_are_connected():
     """A static graph has its neighbours for that; a dynamic one only as many rounds as it takes."""
     ring, peers = build("ring", 6), build("one_peer_exponential", 6)
-    assert [ring.acquaintances(worker) for worker in range(6)] == [ring.neighbours(worker) for worker in range(6)]
-    assert [peers.acquaintances(worker) for worker in range(6)] == [ring.neighbours(worker) for worker in range(6)]
+    assert [ring.rendezvous_peers(worker) for worker in range(6)] == [ring.neighbours(worker) for worker in range(6)]
+    assert [peers.rendezvous_peers(worker) for worker in range(6)] == [ring.neighbours(worker) for worker in range(6)]
     epidemic = build("epidemic", 30, degree=1, seed=1)
-    met = nx.Graph([(worker, peer) for worker in range(30) for peer in epidemic.acquaintances(worker)])
+    met = nx.Graph([(worker, peer) for worker in range(30) for peer in epidemic.rendezvous_peers(worker)])
     assert len(met) == 30 and nx.is_connected(met)
-    assert all(set(met[worker]) == set(epidemic.acquaintances(worker)) for worker in range(30))
+    assert all(set(met[worker]) == set(epidemic.rendezvous_peers(worker)) for worker in range(30))
 
 
 def test_many_pieces_are_cut_short():
-    assert edges.described([(0, 1, 2), (3, 4)]) == "2 components: 0, 1, 2 | 3, 4"
-    assert edges.described([tuple(range(9)), (9,)]) == "2 components: 0, 1, 2, 3, 4, 5, 6, 7, ... | 9"
-    assert edges.described([(n,) for n in range(20)]) == "20 components: 0 | 1 | 2 | 3 | 4 | 5 | 6 | 7 | ..."
+    assert edges.format_components([(0, 1, 2), (3, 4)]) == "2 components: 0, 1, 2 | 3, 4"
+    assert edges.format_components([tuple(range(9)), (9,)]) == "2 components: 0, 1, 2, 3, 4, 5, 6, 7, ... | 9"
+    assert edges.format_components([(n,) for n in range(20)]) == "20 components: 0 | 1 | 2 | 3 | 4 | 5 | 6 | 7 | ..."
 
 
 # --- files -----------------------------------------------------------------------------------------
@@ -358,7 +363,7 @@ def test_many_pieces_are_cut_short():
 def edges_in(text: str, workers: int):
     """The edges in a text with blanks between its words."""
     lines = enumerate((line.partition("#")[0].split() for line in text.splitlines()), 1)
-    return edges_of([(number, words) for number, words in lines if words], workers, "FILE")
+    return parse_edges([(number, words) for number, words in lines if words], workers, "FILE")
 
 
 @given(graphs())
@@ -490,6 +495,6 @@ def test_the_digest_is_that_of_the_whole_matrix():
 def test_a_worker_that_is_not_there():
     graph = build("complete", 3)
     for worker in (-1, 3):
-        for method in (graph.neighbours, graph.readers, graph.ever, graph.degree, graph.weights):
+        for method in (graph.neighbours, graph.readers, graph.all_neighbours, graph.degree, graph.weights):
             with pytest.raises(ValueError, match=r"outside 0\.\.2"):
                 method(worker)

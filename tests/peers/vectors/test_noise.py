@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peers.vectors.graph import build
-from peers.vectors.noise import cancelling, normal
+from peers.vectors.noise import normal, zero_sum_noise
 
 SIZE = 20_000
 WEIGHTS = st.dictionaries(st.integers(0, 99), st.floats(0.01, 1.0), min_size=2, max_size=8)
@@ -17,7 +17,7 @@ WEIGHTS = st.dictionaries(st.integers(0, 99), st.floats(0.01, 1.0), min_size=2, 
 @settings(deadline=None, max_examples=50)
 @given(WEIGHTS, st.floats(0.01, 100.0), st.integers(0, 2**63 - 1))
 def test_the_noises_of_a_worker_cancel_in_the_mean_and_none_is_weaker_than_asked(weights, std, seed):
-    found = cancelling(SIZE, std, weights, normal([seed]))
+    found = zero_sum_noise(SIZE, std, weights, normal([seed]))
     assert found.keys() == weights.keys() and all(noise.dtype == np.float32 for noise in found.values())
     largest = max(weights.values())
     total = sum(np.float64(weights[receiver]) * noise for receiver, noise in found.items())
@@ -35,7 +35,7 @@ def test_the_noises_of_all_workers_leave_the_mean_of_the_network_alone(kind):
     added = np.zeros((7, SIZE))
     for sender in range(7):
         weights = {to: graph.weights(to)[sender] for to in (*graph.readers(sender), sender)}
-        for receiver, noise in cancelling(SIZE, 1.0, weights, normal([sender])).items():
+        for receiver, noise in zero_sum_noise(SIZE, 1.0, weights, normal([sender])).items():
             added[receiver] += weights[receiver] * noise
     assert added.std(axis=1).min() > 0.1
     assert np.abs(added.mean(axis=0)).max() < 1e-5

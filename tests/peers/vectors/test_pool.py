@@ -61,7 +61,7 @@ def test_sums_over_slices_equal_those_of_whole_vectors_bitwise(threads, pooled):
     vectors = list(np.random.default_rng(0).standard_normal((5, 3 * SLICE_VALUES + 77), np.float32))
     plain = functools.reduce(np.add, vectors)
     total, scratch = np.empty_like(plain), np.empty_like(plain)
-    assert np.array_equal(robust.plain_sum(vectors), plain)
+    assert np.array_equal(robust.ordered_sum(vectors), plain)
     assert np.array_equal(robust.mean(vectors), plain / np.float32(5))
     assert np.array_equal(robust.median(vectors), np.median(vectors, axis=0))
     middle = np.sort(vectors, axis=0)[1:4]

@@ -322,10 +322,10 @@ def test_refused_messages_count_only_where_each_decides_for_itself():
     lines = []
     screen = UpdateFilter(9, most_offences=2, is_alike=False, log=lines.append)
     for _ in range(5):
-        screen.note_refused(1, "a")
+        screen.note_invalid(1, "a")
     assert screen.usable(PART, terms(1.0, 1.0)) == {0}
     # A term of a banned sender is no further offence, and a new incarnation begins anew.
     assert screen.stats() == {"offences": {"1": 2}, "banned": [1]} and len(lines) == 1
-    screen.note_refused(1, "b")
+    screen.note_invalid(1, "b")
     assert screen.usable(PART, terms(1.0, 1.0, incarnation="b")) == {0, 1}
     assert screen.stats() == {"offences": {"1": 1}, "banned": []}

@@ -131,15 +131,15 @@ def test_senders_below_half_do_not_move_the_bound():
 def test_refused_messages_are_offences_and_zero_never_bans():
     screen, alike = UpdateFilter(0, most_offences=2, is_alike=False), UpdateFilter(0, most_offences=2)
     for _ in range(2):
-        screen.note_refused(1, "a")
-        alike.note_refused(1, "a")
+        screen.note_invalid(1, "a")
+        alike.note_invalid(1, "a")
     assert screen.usable(PART, terms(1, 1)) == {0}
     # Where all decide alike, offences that only one worker may have seen are counted, and ban nobody.
     assert alike.usable(PART, terms(1, 1)) == {0, 1}
     assert alike.stats() == {"offences": {"1": 2}, "banned": []}
     patient = UpdateFilter(0, most_offences=0)
     for _ in range(100):
-        patient.note_refused(1, "a")
+        patient.note_invalid(1, "a")
     assert patient.usable(PART, terms(1, 1)) == {0, 1}
     assert patient.stats() == {"offences": {"1": 100}, "banned": []}
 

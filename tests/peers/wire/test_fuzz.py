@@ -21,7 +21,7 @@ from peers.exchange.inbox import Inbox
 from peers.options import Options
 from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
-from peers.rounds.messages import Messages
+from peers.rounds.messages import RoundMailbox
 from peers.session.roster import Roster
 from peers.types import Slice, StreamEntry
 from peers.wire.encode import encode_vector
@@ -69,7 +69,7 @@ class LeaderBased:
     def __init__(self, codec):
         self.layout = RoundLayout(b"testtest", {"result": (PART.size, CODECS[codec])})
         self.roster = Roster((1, 2), Options())
-        self.messages = Messages(self.roster, AdaptiveDeadline(0.1, 60.0), lambda sender, incarnation: None)
+        self.messages = RoundMailbox(self.roster, AdaptiveDeadline(0.1, 60.0), lambda sender, incarnation: None)
         self.feed, self.counts = Feed(self.layout, self.messages), self.messages.counts
 
     def check(self, rounds):

@@ -49,7 +49,8 @@ def test_each_kind_of_rounds_has_one_size_and_one_codec():
             expected = kind in layout.kinds and whole == (0, size)
             assert layout.allows(kind, 1, Slice(*whole)) == expected
     codecs = {
-        kind: [codec.name for codec in layout.carried.vectors.get(kind, ())] for kind in ("batch", "result", "swap")
+        kind: [codec.name for codec in layout.message_kinds.vectors.get(kind, ())]
+        for kind in ("batch", "result", "swap")
     }
     assert codecs == {"batch": ["raw"], "result": ["int8"], "swap": []}
 
@@ -59,8 +60,8 @@ def test_each_kind_of_rounds_has_one_size_and_one_codec():
 def test_states_are_exact_and_parts_may_be_where_they_travel_whole(codec, may_be_whole):
     layout = make_layout(2000, codec=codec, state_size=3, may_be_whole=may_be_whole)
     usual = [codec] if codec == "raw" or not may_be_whole else [codec, "raw"]
-    assert [one.name for one in layout.carried.vectors["part"]] == usual
-    assert [one.name for one in layout.carried.vectors["state"]] == ["raw"]
+    assert [one.name for one in layout.message_kinds.vectors["part"]] == usual
+    assert [one.name for one in layout.message_kinds.vectors["state"]] == ["raw"]
     values = np.array([1 / 3, 2 / 3, 1e-9], np.float32)
     ((head, payload),) = encode_vector(layout, "state", 1, Slice(0, 3), values)
     message = Assembler(layout).feed(StreamEntry(1, "a", 1, True, head, payload))

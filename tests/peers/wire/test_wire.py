@@ -9,12 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from peers.codecs.checksum import checksum
-from peers.codecs.exact import RAW_BYTES
+from peers.codecs.exact import RAW_CHUNK_BYTES
 from peers.errors import MessageError
 from peers.types import Slice, StreamEntry
 from peers.vectors.partition import balanced
 from peers.wire.assembler import Assembler
-from peers.wire.encode import encode_fields, encode_vector, read_back
+from peers.wire.encode import decode_own_entries, encode_fields, encode_vector
 from peers.wire.fields import decode_fields
 from tests.support.fleets import make_layout
 
@@ -35,7 +35,7 @@ def test_parts_are_balanced_to_one_element(size, parts, offset):
 
 @settings(deadline=None, max_examples=30)
 @given(
-    size=st.sampled_from([1, 2, 32_767, 32_768, 32_769, RAW_BYTES // 4, RAW_BYTES // 4 + 1, 600_000]),
+    size=st.sampled_from([1, 2, 32_767, 32_768, 32_769, RAW_CHUNK_BYTES // 4, RAW_CHUNK_BYTES // 4 + 1, 600_000]),
     parts=st.integers(1, 3),
     codec=st.sampled_from(["raw", "float16"]),
     round=st.integers(1, 9),
@@ -48,7 +48,7 @@ def test_a_message_survives_its_chunks(size, parts, codec, round):
     parts_sent = entries(encode_vector(layout, "part", round, piece, values.copy()))
     assert len(parts_sent) <= layout.entries_per_round()
     for entry in parts_sent:
-        assert len(entry.payload) <= min(RAW_BYTES, layout.largest_payload_bytes())
+        assert len(entry.payload) <= min(RAW_CHUNK_BYTES, layout.largest_payload_bytes())
         assert whole is None
         whole = assembler.feed(entry)
     assert (whole.kind, whole.round, whole.slice) == ("part", round, piece)
@@ -140,7 +140,7 @@ def test_a_changed_byte_a_short_payload_and_a_missing_chunk_are_refused():
 
 def test_a_changed_byte_of_a_later_chunk_is_refused_and_costs_nothing_of_the_message():
     """The chunk may come again, and the chunks before it count."""
-    size = RAW_BYTES // 4 + 100
+    size = RAW_CHUNK_BYTES // 4 + 100
     layout, values = make_layout(size), np.random.default_rng(3).standard_normal(size).astype(np.float32)
     first, last = entries(encode_vector(layout, "part", 1, Slice(0, size), values))
     assembler = Assembler(layout)
@@ -157,11 +157,11 @@ def test_a_changed_byte_of_a_later_chunk_is_refused_and_costs_nothing_of_the_mes
 
 @pytest.mark.parametrize("codec", ["raw", "float16", "int8", "topk", "sign"])
 def test_our_own_message_is_read_back_as_the_others_read_it(codec):
-    size = RAW_BYTES // 4 * 2 + 777
+    size = RAW_CHUNK_BYTES // 4 * 2 + 777
     layout, values = make_layout(size, 1, codec), np.random.default_rng(5).standard_normal(size).astype(np.float32)
     pairs, assembler = list(encode_vector(layout, "part", 1, Slice(0, size), values)), Assembler(layout)
     *_, message = [assembler.feed(entry) for entry in entries(pairs)]
-    found = read_back(pairs, layout.codec, size)
+    found = decode_own_entries(pairs, layout.codec, size)
     assert len(pairs) > 1 and np.array_equal(found, message.values)
 
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 from degan.algorithms import OnAll, OnEnd, OnGraph, OnRounds
 from degan.research.arena.world import all, alone, graph, rounds
 from degan.research.arena.world.workers import World
-from degan.runtime.driver import class_of
+from degan.runtime.driver import algorithm_class
 
-PLAYS = {OnAll: all.play, OnGraph: graph.play, OnRounds: rounds.play, OnEnd: alone.play_to_the_end}
+SIMULATIONS = {OnAll: all.play, OnGraph: graph.play, OnRounds: rounds.play, OnEnd: alone.play_on_end}
 
 
 def play(world: World) -> None:
     """Train all workers to the end. Raises UsageError: the algorithm fails; DivergedError; OverBudget."""
-    algorithm = class_of(world.settings)
-    next((play for base, play in PLAYS.items() if issubclass(algorithm, base)), alone.play)(world)
+    algorithm = algorithm_class(world.settings)
+    next((play for base, play in SIMULATIONS.items() if issubclass(algorithm, base)), alone.play)(world)
     world.check_budget()

@@ -13,7 +13,7 @@ import torch
 from degan.algorithms import AllExchange
 from degan.errors import UsageError
 from degan.research.arena.world.equals import LeaderlessWorker, run
-from degan.research.arena.world.wire import decoded
+from degan.research.arena.world.wire import decode_entries
 from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.runtime.on_all.exchange_options import layout_of, options_of
 from degan.runtime.on_all.runner import check_exchange
@@ -51,14 +51,14 @@ class Replica(LeaderlessWorker, AllExchange):
         self._layout = layout_of(world.settings, world.learner)
         self._options = options_of(world.settings, self._layout)
         # The latest published round, and the round after which this incarnation started.
-        self._round = self._since = 0
+        self._round = self._start_round = 0
         # The parts that are not applied yet, by sender; this worker's own parts are kept for a worker that rejoins.
         self._inbox: dict[int, list[ArrivingPart]] = defaultdict(list)
         # Our running statistics of the newest two sync points, by round.
         self._statistics: dict[int, np.ndarray] = {}
         # The statistics with which this worker continues training, while the learner holds the mean over all workers.
         self._own: np.ndarray | None = None
-        self._is_ending = False
+        self._is_flushing = False
 
     @property
     def _peers(self) -> list[Replica]:
@@ -72,7 +72,7 @@ class Replica(LeaderlessWorker, AllExchange):
         self._rule = make_rule(self._options, self._me, self._layout, weights, BufferPool(1))
         self.world.left_out.append(self._rule.screen.counts)
         self._rule.begin(0)
-        self._round = self._since = step
+        self._round = self._start_round = step
         self._own = None
         if helper is not None:
             arrays, values = helper._rule.shared()
@@ -90,13 +90,13 @@ class Replica(LeaderlessWorker, AllExchange):
         if not self.world.is_sync_point(step):
             return
         if self._options.slack is not None:
-            self._await(step)
+            self._wait_for_round(step)
             self.world.enter(self.worker)
         if self._layout.state_size:
             self._average_statistics()
 
     def finish(self) -> None:
-        self._is_ending = True
+        self._is_flushing = True
         self.driver.step(self._round + 1, None)
         self.training.end()
 
@@ -114,7 +114,7 @@ class Replica(LeaderlessWorker, AllExchange):
         # A gradient is in the learner's memory, which the next worker uses.
         vector = vector.copy()
         values = vector[: self.world.learner.size]
-        if self._is_ending:
+        if self._is_flushing:
             self._flush(values)
         else:
             self.training.is_fresh &= kind != "gradients" or self._options.own == "immediate"
@@ -122,7 +122,7 @@ class Replica(LeaderlessWorker, AllExchange):
             slack = self._options.slack
             is_synchronous = slack is not None and self._round == self.world.settings.run.steps
             if slack is not None:
-                self._await(self._round if is_synchronous else self._round - slack)
+                self._wait_for_round(self._round if is_synchronous else self._round - slack)
             self._collect(values, is_synchronous)
         self.world.enter(self.worker)
         return vector
@@ -131,18 +131,20 @@ class Replica(LeaderlessWorker, AllExchange):
         """After the last step: publish and apply what is outstanding."""
         for _ in range(self._rule.begin_flush()):
             self._publish(values)
-        self._await(self._round)
-        has_any = any(self._inbox[peer._me] for peer in self._peers)
+        self._wait_for_round(self._round)
+        has_pending = any(self._inbox[peer._me] for peer in self._peers)
         self._collect(values, is_synchronous=True)
-        if self._options.exchange == "gradients" and not (has_any or self._rule.has_rest()):
+        if self._options.exchange == "gradients" and not (has_pending or self._rule.has_flush_result()):
             values[:] = 0
 
     def _publish(self, values: np.ndarray) -> None:
         world, clock = self.world, self.world.clock
         clock.sleep_until(self.worker.time_s)
         self._round += 1
-        leaving = self._rule.offer(self._round, self._layout.schedule.slice(self._round), values)
-        (message,), size_bytes = decoded(self._layout, self._rule.encode(leaving, {}), self._me, str(self._since))
+        outgoing = self._rule.offer(self._round, self._layout.schedule.slice(self._round), values)
+        (message,), size_bytes = decode_entries(
+            self._layout, self._rule.encode(outgoing, {}), self._me, str(self._start_round)
+        )
         self._inbox[self._me].append(ArrivingPart(clock.now_s, message))
         for peer in self._peers:
             if peer.worker.is_here:
@@ -152,7 +154,7 @@ class Replica(LeaderlessWorker, AllExchange):
         # Workers that are done at the same moment publish before any of them collects.
         clock.sleep_until(clock.now_s)
 
-    def _await(self, round: int) -> None:
+    def _wait_for_round(self, round: int) -> None:
         """Wait until this round of each live peer has arrived."""
         arrivals_s = [self.world.clock.now_s]
         for peer in self._peers:
@@ -172,25 +174,26 @@ class Replica(LeaderlessWorker, AllExchange):
                 if sender != self._me:
                     # Copied, because a rule may modify the values in place.
                     messages.append(dataclasses.replace(message, values=message.values.copy()))
-        sharers = sum(
-            peer._since < self._round and (peer.worker.is_here or peer._round >= self._round) for peer in self._peers
+        contributors = sum(
+            peer._start_round < self._round and (peer.worker.is_here or peer._round >= self._round)
+            for peer in self._peers
         )
-        values[:] = self._rule.collect(through, values, messages, sharers)
+        values[:] = self._rule.collect(through, values, messages, contributors)
 
     def _average_statistics(self) -> None:
         """Load the mean of all workers' running statistics; without a staleness bound, use each worker's latest."""
         world, round = self.world, self._round
         self._statistics = dict([*self._statistics.items(), (round, world.learner.statistics())][-2:])
         world.clock.wake(self.worker.listeners)
-        terms = []
+        contributions = []
         for peer in self._replicas:
             if self._options.slack is None:
-                terms += list(peer._statistics.values())[-1:] if peer.worker.is_here else []
+                contributions += list(peer._statistics.values())[-1:] if peer.worker.is_here else []
                 continue
-            while max([peer._since, *peer._statistics]) < round and world.await_peer(peer.worker):
+            while max([peer._start_round, *peer._statistics]) < round and world.await_peer(peer.worker):
                 pass
             if round in peer._statistics:
-                terms.append(peer._statistics[round])
+                contributions.append(peer._statistics[round])
         world.enter(self.worker)
         self._own = self._statistics[round] if round < world.settings.run.steps else None
-        world.learner.load_statistics(np.asarray(sum(terms) / np.float32(len(terms)), np.float32))
+        world.learner.load_statistics(np.asarray(sum(contributions) / np.float32(len(contributions)), np.float32))

@@ -12,13 +12,13 @@ from degan.research.arena.world.equals import LeaderlessWorker, run
 from degan.research.arena.world.workers import SimulatedWorker, World
 from degan.runtime.on_end.bundles import BundleLayout
 from degan.runtime.on_rounds.selection import quorum
-from degan.runtime.rehearsal import copied
+from degan.runtime.rehearsal import copy_vectors
 from degan.runtime.requirements import float_bytes
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.training.codecs import build_codec
-from peers.codecs.base import round_off
+from peers.codecs.base import round_trip
 from peers.vectors.reduce import is_finite, weighted_sum
-from peers.wire.layout import payloads_of
+from peers.wire.layout import payload_sizes
 
 
 def play(world: World) -> None:
@@ -26,7 +26,7 @@ def play(world: World) -> None:
     run(world, [LeaderlessWorker(world, worker) for worker in world.workers])
 
 
-def play_to_the_end(world: World) -> None:
+def play_on_end(world: World) -> None:
     """Train the workers of an `OnEnd`."""
     bundles = SimulatedBundles(world)
     run(world, [BundleWorker(world, worker, bundles) for worker in world.workers])
@@ -41,7 +41,7 @@ class SimulatedBundles:
         self._codec = build_codec(world.settings.mode_as(AtTheEnd).codec)
         self._layout = BundleLayout(world.rehearsed.given, learner.sizes, (learner.size, learner.statistics().size))
         self.size_bytes = float_bytes(self._layout.rest)
-        self.size_bytes += sum(sum(payloads_of(size, self._codec)) for size in self._layout.weights.values())
+        self.size_bytes += sum(sum(payload_sizes(size, self._codec)) for size in self._layout.weights.values())
         # By sender; None for vectors that are not finite.
         self.vectors: dict[int, dict[str, np.ndarray] | None] = {}
         # Most workers ask for the same mean.
@@ -51,40 +51,40 @@ class SimulatedBundles:
         """Store the vectors of a worker; they are rounded in place."""
         parts = self._layout.split(vectors)
         for name in self._layout.weights:
-            round_off(self._codec, parts[name])
+            round_trip(self._codec, parts[name])
         rounded = {name: self._layout.joined(parts, name) for name in vectors}
         self.vectors[giver] = rounded if all(map(is_finite, rounded.values())) else None
         self._world.left_out.append(Counter(not_finite=int(self.vectors[giver] is None)))
 
-    def received(self, givers: list[int]) -> Received:
+    def received(self, senders: list[int]) -> Received:
         """The usable vectors of some workers."""
-        usable = {giver: vectors for giver in givers if (vectors := self.vectors[giver]) is not None}
+        usable = {sender: vectors for sender in senders if (vectors := self.vectors[sender]) is not None}
         is_weighted = self._world.settings.mode_as(AtTheEnd).share_histograms
-        samples = {giver: len(self._world.workers[giver].shard) if is_weighted else 1 for giver in usable}
+        samples = {sender: len(self._world.workers[sender].shard) if is_weighted else 1 for sender in usable}
         total = sum(samples.values())
-        weights = {giver: count / total for giver, count in samples.items()}
+        weights = {sender: count / total for sender, count in samples.items()}
 
         def mean(name: str) -> np.ndarray:
             key = name, tuple(usable)
             if key not in self._means:
                 self._means[key] = np.empty(self._world.rehearsed.given[name], np.float32)
-                terms = [(weights[giver], vectors[name]) for giver, vectors in usable.items()]
+                terms = [(weights[sender], vectors[name]) for sender, vectors in usable.items()]
                 weighted_sum(terms, self._means[key], np.empty_like(self._means[key]))
             return self._means[key].copy()
 
-        return Received(weights, dict.fromkeys(weights, 0), lambda giver: copied(usable[giver]), mean)
+        return Received(weights, dict.fromkeys(weights, 0), lambda sender: copy_vectors(usable[sender]), mean)
 
 
 class BundleWorker(LeaderlessWorker):
     """A worker of an `OnEnd`."""
 
-    def __init__(self, world: World, worker: SimulatedWorker, gifts: SimulatedBundles):
+    def __init__(self, world: World, worker: SimulatedWorker, bundles: SimulatedBundles):
         super().__init__(world, worker)
-        self._gifts = gifts
+        self._bundles = bundles
 
     def finish(self) -> None:
-        world, worker, bundles = self.world, self.worker, self._gifts
-        vectors = copied(self.driver.give())
+        world, worker, bundles = self.world, self.worker, self._bundles
+        vectors = copy_vectors(self.driver.give())
         world.clock.sleep_until(worker.time_s)
         bundles.add(worker.number, vectors)
         world.clock.wake(worker.listeners)

@@ -25,19 +25,19 @@ import numpy as np
 import torch
 from torch import nn
 
-MOST_BYTES, MAX_OBJECTS, MAX_SEARCHED = 4 * 1024**2, 20_000, 200
+MAX_COPIED_BYTES, MAX_OBJECTS, MAX_SEARCHED_ITEMS = 4 * 1024**2, 20_000, 200
 WRAPPERS = staticmethod, classmethod, property
-CODE = ModuleType, type, FunctionType, BuiltinFunctionType, *WRAPPERS
-PLAIN = bool, int, float, complex, str, bytes, type(None)
+CODE_TYPES = ModuleType, type, FunctionType, BuiltinFunctionType, *WRAPPERS
+SCALAR_TYPES = bool, int, float, complex, str, bytes, type(None)
 METHODS = MethodType, BuiltinFunctionType, MethodWrapperType
-CACHE: type = type(functools.cache(abs))
+CACHE_TYPE: type = type(functools.cache(abs))
 CONTAINERS = dict, list, tuple, set, frozenset, deque
 # A bound method of these types (`SEEN.append`) is state; one of a library's global object (`random.choice`) is not.
 STATEFUL = *CONTAINERS, np.ndarray, np.random.Generator, itertools.count, itertools.cycle
 # These may hold a function of the user's.
-HOLDERS = *CONTAINERS, *WRAPPERS, CACHE, functools.partial, functools.cached_property, MethodType
+HOLDERS = *CONTAINERS, *WRAPPERS, CACHE_TYPE, functools.partial, functools.cached_property, MethodType
 # The attributes that every network has.
-OF_TORCH = frozenset(vars(nn.Module()))
+MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
 class Namespace:
@@ -56,28 +56,30 @@ class Namespace:
             with contextlib.suppress(ValueError):
                 return {"cell_contents": owner.cell_contents}
             return {}
-        hidden = OF_TORCH if isinstance(owner, nn.Module) else ("_abc_impl",)
-        found = {name: one for name, one in vars(owner).items() if not name.startswith("__") and name not in hidden}
+        hidden = MODULE_ATTRIBUTES if isinstance(owner, nn.Module) else ("_abc_impl",)
+        values = {name: one for name, one in vars(owner).items() if not name.startswith("__") and name not in hidden}
         if isinstance(owner, FunctionType):
-            found |= {"__defaults__": owner.__defaults__, "__kwdefaults__": owner.__kwdefaults__}
-        return {name: one for name, one in found.items() if self._is_state(one)}
+            values |= {"__defaults__": owner.__defaults__, "__kwdefaults__": owner.__kwdefaults__}
+        return {name: one for name, one in values.items() if self._is_state(one)}
 
     def _is_state(self, value: Any) -> bool:
         if isinstance(value, METHODS):
             return isinstance(value.__self__, STATEFUL) or type(value.__self__).__module__ in self._modules
-        if isinstance(value, CACHE):
+        if isinstance(value, CACHE_TYPE):
             return value.__module__ in self._modules
         # Functions, imports and the slots of a class stay as they are.
-        return isinstance(value, functools.partial) or (not isinstance(value, CODE) and not hasattr(value, "__get__"))
+        return isinstance(value, functools.partial) or (
+            not isinstance(value, CODE_TYPES) and not hasattr(value, "__get__")
+        )
 
     def write(self, values: dict[str, Any]) -> None:
-        present = self.read()
+        current = self.read()
         # Bypass `nn.Module.__setattr__`, which would register parameters and submodules.
         kind: Any = object if isinstance(self._owner, nn.Module) else type(self._owner)
-        for name in present.keys() - values.keys():
+        for name in current.keys() - values.keys():
             kind.__delattr__(self._owner, name)
         for name, value in values.items():
-            if name not in present or present[name] is not value:
+            if name not in current or current[name] is not value:
                 kind.__setattr__(self._owner, name, value)
 
 
@@ -93,7 +95,7 @@ def modules_of(files: Collection[Path]) -> dict[str, ModuleType]:
     return modules
 
 
-def import_again(modules: Iterable[ModuleType]) -> None:
+def reload_modules(modules: Iterable[ModuleType]) -> None:
     """Execute modules again, to reset their globals to the state after import."""
     for module in modules:
         if module.__spec__ is not None and module.__spec__.loader is not None:
@@ -113,39 +115,39 @@ class CustomState:
         self._files = files
         modules = modules_of(files)
         layers = [layer for network in networks for layer in network.modules()]
-        self._spaces = list(_spaces_of(modules))
+        self._namespaces = list(_find_namespaces(modules))
         custom = [layer for layer in layers if type(layer).__module__ in modules]
-        self._spaces += [Namespace(layer, modules, f"{type(layer).__name__}.") for layer in custom]
+        self._namespaces += [Namespace(layer, modules, f"{type(layer).__name__}.") for layer in custom]
         tensors = (tensor for layer in layers for tensor in itertools.chain(layer.parameters(), layer.buffers()))
         self._kept: dict[int, Any] = {id(one): one for one in itertools.chain(layers, tensors)}
         self._shared: dict[str, tuple[Any, int]] = {}
 
     def aside(self) -> Callable[[], None]:
         """Save the current bindings; returns a function that restores them."""
-        bound = [(space, space.read()) for space in self._spaces]
+        bound = [(space, space.read()) for space in self._namespaces]
 
-        def bring_back() -> None:
+        def restore() -> None:
             for space, values in bound:
                 space.write(values)
 
-        return bring_back
+        return restore
 
     def renew(self) -> None:
         """Replace the current values by copies. Aliases stay aliases."""
         memo = dict(self._kept)
-        for space in self._spaces:
+        for space in self._namespaces:
             values = space.read()
             space.write({name: self._copy(space.prefix + name, one, memo) for name, one in values.items()})
 
     def _copy(self, name: str, value: Any, memo: dict[int, Any]) -> Any:
-        if isinstance(value, PLAIN) or id(value) in self._kept:
+        if isinstance(value, SCALAR_TYPES) or id(value) in self._kept:
             return value
         if isinstance(value, BuiltinFunctionType) and isinstance(value.__self__, STATEFUL):
             # `deepcopy` treats it as a function, and would not copy its object.
             return getattr(self._copy(name, value.__self__, memo), value.__name__)
         if _is_empty_cache(value):
             return memo.setdefault(id(value), functools.lru_cache(**value.cache_parameters())(value.__wrapped__))
-        if not isinstance(value, CACHE) and not self._is_large(value):
+        if not isinstance(value, CACHE_TYPE) and not self._is_large(value):
             # Copying fails for values such as an open file or a lock, with errors of many types.
             with contextlib.suppress(Exception):
                 return copy.deepcopy(value, memo)
@@ -159,54 +161,54 @@ class CustomState:
 
     def checksums(self) -> dict[str, int]:
         """The checksums of all values that are not shared, by name."""
-        named = ((space.prefix + name, one) for space in self._spaces for name, one in space.read().items())
-        copied = ((name, one) for name, one in named if id(one) not in self._kept and not isinstance(one, CACHE))
+        named = ((space.prefix + name, one) for space in self._namespaces for name, one in space.read().items())
+        copied = ((name, one) for name, one in named if id(one) not in self._kept and not isinstance(one, CACHE_TYPE))
         return {name: self._checksum(one) for name, one in copied}
 
     @contextlib.contextmanager
-    def untouched(self) -> Iterator[None]:
+    def isolated(self) -> Iterator[None]:
         """A context that works on copies, so it has no side effects, even on modules first imported in it."""
-        bring_back = self.aside()
+        restore = self.aside()
         imported = set(sys.modules)
         self.renew()
         try:
             yield
         finally:
-            bring_back()
+            restore()
         if sys.modules.keys() - imported:
-            import_again(module for name, module in modules_of(self._files).items() if name not in imported)
+            reload_modules(module for name, module in modules_of(self._files).items() if name not in imported)
 
     def _parts(self, value: Any) -> Iterator[Any]:
         """A value and the data in it, at any depth."""
         seen = {id(value)}
-        waiting = [value]
-        while waiting:
-            yield (one := waiting.pop())
-            for inner in () if isinstance(one, torch.Tensor) else gc.get_referents(one):
-                is_new = id(inner) not in seen and id(inner) not in self._kept and not isinstance(inner, CODE)
-                if is_new or isinstance(inner, PLAIN):
-                    seen.add(id(inner))
-                    waiting.append(inner)
+        stack = [value]
+        while stack:
+            yield (obj := stack.pop())
+            for child in () if isinstance(obj, torch.Tensor) else gc.get_referents(obj):
+                is_new = id(child) not in seen and id(child) not in self._kept and not isinstance(child, CODE_TYPES)
+                if is_new or isinstance(child, SCALAR_TYPES):
+                    seen.add(id(child))
+                    stack.append(child)
 
     def _is_large(self, value: Any) -> bool:
         parts = list(itertools.islice(self._parts(value), MAX_OBJECTS))
         size_bytes = sum(one.nbytes for one in parts if isinstance(one, np.ndarray) or _is_dense(one))
-        return len(parts) == MAX_OBJECTS or size_bytes > MOST_BYTES
+        return len(parts) == MAX_OBJECTS or size_bytes > MAX_COPIED_BYTES
 
     def _checksum(self, value: Any) -> int:
         checksum = 0
-        for one in self._parts(value):
-            if _is_dense(one):
-                one = one.detach().cpu().reshape(-1).contiguous().view(torch.uint8).numpy()
-            if isinstance(one, np.ndarray) and not one.dtype.hasobject:
-                checksum = zlib.crc32(np.ascontiguousarray(one).reshape(-1).view(np.uint8).data, checksum)
-            elif isinstance(one, (*PLAIN, np.generic)):
-                checksum = zlib.crc32(repr(one).encode(), checksum)
+        for obj in self._parts(value):
+            if _is_dense(obj):
+                obj = obj.detach().cpu().reshape(-1).contiguous().view(torch.uint8).numpy()
+            if isinstance(obj, np.ndarray) and not obj.dtype.hasobject:
+                checksum = zlib.crc32(np.ascontiguousarray(obj).reshape(-1).view(np.uint8).data, checksum)
+            elif isinstance(obj, (*SCALAR_TYPES, np.generic)):
+                checksum = zlib.crc32(repr(obj).encode(), checksum)
         return checksum
 
 
 def _is_empty_cache(value: Any) -> bool:
-    is_cache = isinstance(value, CACHE)
+    is_cache = isinstance(value, CACHE_TYPE)
     return is_cache and not value.cache_info().currsize
 
 
@@ -214,30 +216,30 @@ def _is_dense(value: Any) -> bool:
     return isinstance(value, torch.Tensor) and value.layout == torch.strided
 
 
-def _spaces_of(modules: dict[str, ModuleType]) -> Iterator[Namespace]:
+def _find_namespaces(modules: dict[str, ModuleType]) -> Iterator[Namespace]:
     """The modules, and the classes and functions that they define, even behind a decorator or in a container."""
     seen: dict[int, Any] = {}
-    waiting: list[Any] = []
+    stack: list[Any] = []
     for module in modules.values():
         yield Namespace(module, modules)
-        waiting += [one for name, one in vars(module).items() if name != "__builtins__"]
-    while waiting:
-        if isinstance(one := waiting.pop(), PLAIN) or id(one) in seen:
+        stack += [obj for name, obj in vars(module).items() if name != "__builtins__"]
+    while stack:
+        if isinstance(obj := stack.pop(), SCALAR_TYPES) or id(obj) in seen:
             continue
-        seen[id(one)] = one
-        if not isinstance(one, type | FunctionType):
-            is_holder = isinstance(one, HOLDERS) or type(one).__module__ in modules
+        seen[id(obj)] = obj
+        if not isinstance(obj, type | FunctionType):
+            is_holder = isinstance(obj, HOLDERS) or type(obj).__module__ in modules
             # A long container holds data, not code.
-            if is_holder and not (isinstance(one, CONTAINERS) and len(one) > MAX_SEARCHED):
-                waiting += gc.get_referents(one)
-        elif one.__module__ not in modules:
+            if is_holder and not (isinstance(obj, CONTAINERS) and len(obj) > MAX_SEARCHED_ITEMS):
+                stack += gc.get_referents(obj)
+        elif obj.__module__ not in modules:
             continue
-        elif isinstance(one, FunctionType):
-            yield Namespace(one, modules, f"{one.__name__}.")
-            cells = {id(cell): cell for cell in one.__closure__ or () if id(cell) not in seen}
-            yield from (Namespace(cell, modules, f"{one.__name__}.") for cell in cells.values())
+        elif isinstance(obj, FunctionType):
+            yield Namespace(obj, modules, f"{obj.__name__}.")
+            cells = {id(cell): cell for cell in obj.__closure__ or () if id(cell) not in seen}
+            yield from (Namespace(cell, modules, f"{obj.__name__}.") for cell in cells.values())
             seen |= cells
-            waiting += [*gc.get_referents(*cells.values()), one.__defaults__, one.__kwdefaults__, vars(one)]
-        elif type(one).__module__ != "enum":
-            yield Namespace(one, modules, f"{one.__name__}.")
-            waiting += vars(one).values()
+            stack += [*gc.get_referents(*cells.values()), obj.__defaults__, obj.__kwdefaults__, vars(obj)]
+        elif type(obj).__module__ != "enum":
+            yield Namespace(obj, modules, f"{obj.__name__}.")
+            stack += vars(obj).values()

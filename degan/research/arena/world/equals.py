@@ -37,42 +37,42 @@ class LeaderlessWorker:
         """Called after the last step."""
 
 
-def run(world: World, equals: Sequence[LeaderlessWorker]) -> None:
+def run(world: World, peers: Sequence[LeaderlessWorker]) -> None:
     """Let all workers take all steps."""
     steps = world.settings.run.steps
     # The last completed step of each dead worker.
     dead: dict[int, int] = {}
 
-    def live(equal: LeaderlessWorker, done: int) -> None:
-        worker = equal.worker
-        for step in range(done + 1, steps + 1):
+    def live(peer: LeaderlessWorker, last_step: int) -> None:
+        worker = peer.worker
+        for step in range(last_step + 1, steps + 1):
             if not world.is_up(worker, step):
                 world.kill(worker)
                 dead[worker.number] = step - 1
                 return
-            help_back(equal, step)
+            help_back(peer, step)
             world.begin_step(worker, step)
-            equal.step(step)
-            figures = equal.training.losses
+            peer.step(step)
+            losses = peer.training.losses
             if step == steps:
-                equal.finish()
+                peer.finish()
             if worker.time_s > world.clock.now_s:
                 world.clock.sleep_until(worker.time_s)
-            world.end_step(worker, step, figures | equal.training.losses)
+            world.end_step(worker, step, losses | peer.training.losses)
             if world.is_sync_point(step):
                 world.mark(worker, step)
 
     def help_back(helper: LeaderlessWorker, step: int) -> None:
         for number, last in list(dead.items()):
-            returning = equals[number]
+            returning = peers[number]
             if last < step and helper.can_help(number) and world.is_up(returning.worker, step):
                 del dead[number]
-                returning.worker.missed_s = None
+                returning.worker.lease_expiry_s = None
                 returning.begin(step - 1, helper)
                 world.clock.start(functools.partial(live, returning, step - 1))
 
-    for equal in equals:
-        world.enter(equal.worker)
-        equal.begin(0, None)
-        world.clock.start(functools.partial(live, equal, 0))
+    for peer in peers:
+        world.enter(peer.worker)
+        peer.begin(0, None)
+        world.clock.start(functools.partial(live, peer, 0))
     world.clock.run()

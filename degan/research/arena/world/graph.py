@@ -9,25 +9,25 @@ import torch
 
 from degan.algorithms import DETAILS, GraphExchange, Received, Vectors
 from degan.errors import UsageError
-from degan.research.arena.world.boards import TO_ALL, SimulatedBoard
+from degan.research.arena.world.boards import BROADCAST, SimulatedBoard
 from degan.research.arena.world.equals import LeaderlessWorker, run
-from degan.research.arena.world.wire import decoded
+from degan.research.arena.world.wire import decode_entries
 from degan.research.arena.world.workers import World
 from degan.runtime.on_graph import offers
 from degan.runtime.on_graph.averages import Averages
-from degan.runtime.rehearsal import copied, sizes_of
+from degan.runtime.rehearsal import copy_vectors, sizes_of
 from degan.settings.graph import graph_of
 from degan.settings.schema.modes.gossip import Gossip
 from degan.training import names
-from peers.codecs.base import round_off
+from peers.codecs.base import round_trip
 from peers.neighbours.states import NeighbourState
-from peers.neighbours.weighing import AcceptedStates, Weighing
+from peers.neighbours.weighing import AcceptedStates, StateMixer
 from peers.vectors.buffers import BufferPool
 from peers.vectors.graph import Graph
 from peers.vectors.reduce import is_finite
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_state
-from peers.wire.layout import payloads_of
+from peers.wire.layout import payload_sizes
 
 
 def play(world: World) -> None:
@@ -51,17 +51,17 @@ class Neighbour(LeaderlessWorker, GraphExchange):
         self._board, self._graph, self._gap, self._buffers = board, graph, gap, buffers
         self._me = board.worker.number
         self._exchanges = 0
-        self._acquaintances = frozenset(graph.acquaintances(self._me))
+        self._known_peers = frozenset(graph.rendezvous_peers(self._me))
 
     def can_help(self, other: int) -> bool:
-        return other in self._acquaintances
+        return other in self._known_peers
 
     def begin(self, step: int, helper: Neighbour | None) -> None:
         world, settings = self.world, self.world.settings
         rounds_per_step = world.rehearsed.exchanges * settings.mode_as(Gossip).averaging_rounds
-        screen = UpdateFilter(self._me, settings.bus.norm_gate, settings.bus.offences, is_alike=False)
-        world.left_out.append(screen.counts)
-        self._weighing = Weighing(self._me, self._graph, screen, rounds_per_step, self._buffers)
+        update_filter = UpdateFilter(self._me, settings.bus.norm_gate, settings.bus.offences, is_alike=False)
+        world.left_out.append(update_filter.counts)
+        self._weighing = StateMixer(self._me, self._graph, update_filter, rounds_per_step, self._buffers)
         self._averages = Averages(settings, world.learner, self._graph, self._gap, world.rehearsed, self._me)
         self._layout = self._averages.layout(bytes(8))
         self._incarnation = str(step)
@@ -94,30 +94,34 @@ class Neighbour(LeaderlessWorker, GraphExchange):
 
     # The others train while this worker waits, perhaps within its own `torch.no_grad()`.
     @torch.enable_grad()
-    def _exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors, is_offered: bool) -> Received:
+    def _exchange(self, vectors_for: Callable[[int], Vectors] | None, vectors: Vectors, is_offered: bool) -> Received:
         step, index = self.driver.algorithm.t, self._exchanges
         if index == self.world.rehearsed.exchanges:
             raise ValueError(f"too many exchanges: every step must make as many as the first step did ({index})")
         self._exchanges += 1
         if is_offered:
-            received = self._offer(self._checked(vectors))
-        elif each is None:
-            received = self._averages.exchange(step, index, None, self._checked(vectors))
+            received = self._offer(self._copy_checked(vectors))
+        elif vectors_for is None:
+            received = self._averages.exchange(step, index, None, self._copy_checked(vectors))
         else:
-            received = self._averages.exchange(step, index, lambda peer: self._checked(each(peer)), {})
+            received = self._averages.exchange(step, index, lambda peer: self._copy_checked(vectors_for(peer)), {})
         self.world.enter(self.worker)
         return received
 
-    def _checked(self, vectors: Vectors) -> dict[str, np.ndarray]:
+    def _copy_checked(self, vectors: Vectors) -> dict[str, np.ndarray]:
         if sizes_of(vectors) != self.world.rehearsed.given:
             raise ValueError(f"the first exchange had {self.world.rehearsed.given} values, not {sizes_of(vectors)}")
-        return copied(vectors)
+        return copy_vectors(vectors)
 
     def post(
-        self, round: int, vectors: Mapping[str, np.ndarray], extras: Mapping[str, float] | None = None, to: int = TO_ALL
+        self,
+        round: int,
+        vectors: Mapping[str, np.ndarray],
+        extras: Mapping[str, float] | None = None,
+        to: int = BROADCAST,
     ) -> None:
         entries = encode_state(self._layout, round, vectors, extras or {})
-        messages, size_bytes = decoded(self._layout, entries, self._me, self._incarnation)
+        messages, size_bytes = decode_entries(self._layout, entries, self._me, self._incarnation)
         read = {message.kind: message.values for message in messages}
         self._board.post(NeighbourState(round, self._incarnation, read, messages[0].extras), size_bytes, to)
 
@@ -133,24 +137,24 @@ class Neighbour(LeaderlessWorker, GraphExchange):
     def _offer(self, own: dict[str, np.ndarray]) -> Received:
         """Simulate `OnGraph.offer`: only the vectors that have changed count as sent bytes."""
         round = self._board.sought
-        parcels = offers.parcels_of(self.world.learner, self.world.rehearsed.given)
-        sent = copied(own)
+        parcels = offers.parcel_sizes(self.world.learner, self.world.rehearsed.given)
+        sent = copy_vectors(own)
         size_bytes = own[DETAILS].nbytes if DETAILS in own else 0
         for name, codec in offers.codecs_of(self.world.settings, parcels).items():
             sizes = parcels[name]
             for part in names.split(sent[name], sizes, sizes).values():
-                round_off(codec, part)
+                round_trip(codec, part)
             if not np.array_equal(own[name], self._offered.get(name, ())):
-                size_bytes += sum(sum(payloads_of(size, codec)) for size in sizes.values())
+                size_bytes += sum(sum(payload_sizes(size, codec)) for size in sizes.values())
         self._offered = own
         self._board.post(NeighbourState(round, self._incarnation, sent, {}), size_bytes)
 
         arrived = self._board.collect(round)
         states = {peer: state for peer, state in arrived.items() if all(map(is_finite, state.vectors.values()))}
-        taken = AcceptedStates(states, {}, self._graph.weights(self._me, round, states))
+        accepted = AcceptedStates(states, {}, self._graph.weights(self._me, round, states))
         return Received(
-            taken.weights,
-            {worker: round - states[worker].round if worker in states else 0 for worker in taken.weights},
-            lambda worker: copied(states[worker].vectors if worker in states else own),
-            lambda name: self.mix(taken, own[name], name),
+            accepted.weights,
+            {worker: round - states[worker].round if worker in states else 0 for worker in accepted.weights},
+            lambda worker: copy_vectors(states[worker].vectors if worker in states else own),
+            lambda name: self.mix(accepted, own[name], name),
         )

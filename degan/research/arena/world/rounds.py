@@ -23,23 +23,23 @@ from degan.runtime.on_rounds.layout import (
     MODEL,
     answer_kind,
     has_scale,
-    kinds_of,
-    moments_of,
-    states_of,
-    swapped_of,
+    message_kinds,
+    moment_names,
+    state_kinds,
+    swapped_network,
 )
 from degan.runtime.on_rounds.runner import deadline_of, stragglers
 from degan.runtime.on_rounds.selection import CohortPolicy
 from degan.runtime.on_rounds.shared_vectors import HeldVectors
 from degan.runtime.on_rounds.swaps import derangement
 from degan.runtime.requirements import leaders_of
-from degan.settings.schema.modes import in_rounds
+from degan.settings.schema.modes import as_round_settings
 from degan.training import names, scaling
-from peers.codecs.base import round_off
+from peers.codecs.base import round_trip
 from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
 from peers.vectors.update_filter import UpdateFilter
-from peers.wire.layout import payloads_of
+from peers.wire.layout import payload_sizes
 
 
 def play(world: World) -> None:
@@ -58,16 +58,16 @@ class SimulatedMember:
     def __init__(self, world: World, worker: SimulatedWorker, local_steps: int):
         settings = world.settings
         self._world, self.worker = world, worker
-        self._optimiser_state = in_rounds(settings.mode).optimiser_state
+        self._optimiser_state = as_round_settings(settings.mode).optimiser_state
         world.enter(worker)
-        self._names = names.of_model(world.learner.sizes, self._optimiser_state == "average")
+        self._names = names.model_vectors(world.learner.sizes, self._optimiser_state == "average")
         self.training = world.training_of(worker, self._names, local_steps)
         # The simulated clock decides how many steps fit into the time.
         self._time_s = self.training.time_s
         self.training.time_s = None
         self.driver = Driver(settings, worker.number, self.training)
         self.shared = HeldVectors(settings, world.rehearsed, self.training)
-        self.shared.model = self.shared.rounded("start", self.driver.start({}))
+        self.shared.model = self.shared.join_and_round("start", self.driver.start({}))
 
     def hold(self, model: np.ndarray) -> None:
         """Load shared vectors into this worker's networks."""
@@ -92,7 +92,7 @@ class SimulatedMember:
         if self._optimiser_state == "reset":
             world.learner.reset_optimisers()
         if self._time_s is not None:
-            self.training.steps = math.ceil(self._time_s * self.worker.fate.at(self.worker.time_s).speed)
+            self.training.steps = math.ceil(self._time_s * self.worker.timeline.at(self.worker.time_s).speed)
         self.training.counters = {names.network_of(name): steps for name in self._names if names.is_moment(name)}
         answer = self.driver.answer(self.shared.split(question, rehearsed.asked or rehearsed.given))
         self.training.counters = {}
@@ -106,10 +106,11 @@ class SimulatedRounds:
     def __init__(self, world: World):
         settings, learner = world.settings, world.learner
         self._world = world
-        self._mode = in_rounds(settings.mode)
-        weak = stragglers(settings)
+        self._mode = as_round_settings(settings.mode)
+        straggler_steps = stragglers(settings)
         self._members = [
-            SimulatedMember(world, worker, weak.get(worker.number, self._mode.local_steps)) for worker in world.workers
+            SimulatedMember(world, worker, straggler_steps.get(worker.number, self._mode.local_steps))
+            for worker in world.workers
         ]
         self._leaders = [self._members[number] for number in leaders_of(settings)]
         self._leader = self._leaders[0]
@@ -117,28 +118,28 @@ class SimulatedRounds:
         self._steps = 0
 
         peer_infos = [{"samples": sum(row), "histogram": row} for row in world.counts.tolist()]
-        self._choices = CohortPolicy(settings, dict(enumerate(peer_infos)))
+        self._cohort_policy = CohortPolicy(settings, dict(enumerate(peer_infos)))
         self._deadline = deadline_of(settings)
-        screen = UpdateFilter(
+        update_filter = UpdateFilter(
             0, norm_gate(settings), settings.bus.offences, gates_early=begin_with(settings) is not None
         )
-        self._aggregation = Aggregation(settings, world.rehearsed, screen, self._choices, BufferPool())
+        self._aggregation = Aggregation(settings, world.rehearsed, update_filter, self._cohort_policy, BufferPool())
         self._unmerged = Counter[str]()
-        world.left_out += [screen.counts, self._unmerged]
-        states = states_of(settings, learner, world.rehearsed)
+        world.left_out += [update_filter.counts, self._unmerged]
+        states = state_kinds(settings, learner, world.rehearsed)
         self._question_codec = states.get(ASKED, states[MODEL])[1]
-        size, self._answer_codec = kinds_of(settings, learner, world.rehearsed)[answer_kind(settings)]
-        self._answer_bytes = sum(payloads_of(size, self._answer_codec))
+        size, self._answer_codec = message_kinds(settings, learner, world.rehearsed)[answer_kind(settings)]
+        self._answer_bytes = sum(payload_sizes(size, self._answer_codec))
         self._secure = SecureSums(world, self._aggregation) if settings.privacy.has_secure_sum else None
-        swapped = swapped_of(settings, learner)
-        self._swapped = swaps.names_of(learner, settings, swapped) if swapped else []
+        swapped = swapped_network(settings, learner)
+        self._swapped_names = swaps.vector_names(learner, settings, swapped) if swapped else []
 
     def run(self) -> None:
         """Run all rounds."""
         world = self._world
         for step in range(1, world.settings.run.steps + 1):
-            self._note_fates(step)
-            if not self._leader.worker.is_here and not self._succeed():
+            self._apply_outages(step)
+            if not self._leader.worker.is_here and not self._promote_successor():
                 return
             self._round(step)
             for member in self._members:
@@ -153,7 +154,7 @@ class SimulatedRounds:
         world, leader, learner = self._world, self._leader, self._world.learner
         leader.settle(leader)
         leader.hold(leader.shared.model)
-        average, counters = learner.state(names.of_average(learner.sizes))
+        average, counters = learner.state(names.ema_vectors(learner.sizes))
         counters |= learner.state([name for name in learner.sizes if name.endswith(names.BUFFERS)])[1]
         for member in self._members:
             if member.worker.is_here:
@@ -162,21 +163,21 @@ class SimulatedRounds:
                 learner.load(average, counters)
                 world.mark(member.worker, step)
 
-    def _note_fates(self, step: int) -> None:
+    def _apply_outages(self, step: int) -> None:
         for worker in self._world.workers:
             if self._world.is_up(worker, step):
-                worker.missed_s = None
+                worker.lease_expiry_s = None
             elif worker.is_here:
                 self._world.kill(worker)
 
-    def _succeed(self) -> bool:
+    def _promote_successor(self) -> bool:
         """Make the next live candidate the leader; returns False if there is none."""
         world, dead = self._world, self._leader
         successor = next((member for member in self._leaders if member.worker.is_here), None)
         if successor is None:
             return False
         world.await_peer(dead.worker)
-        extra_vectors = [*names.of_average(world.learner.sizes), *moments_of(world.learner, world.rehearsed)]
+        extra_vectors = [*names.ema_vectors(world.learner.sizes), *moment_names(world.learner, world.rehearsed)]
         world.hand_over(dead.worker, successor.worker, extra_vectors)
         successor.hold(dead.shared.model)
         successor.shared.receipts.rounds = list(dead.shared.receipts.rounds)
@@ -208,7 +209,7 @@ class SimulatedRounds:
             self._steps += self._mode.local_steps
         else:
             self._unmerged["void"] += len(aggregator.counted)
-        if self._swapped and self._choices.swaps_after(step, len(cohort)):
+        if self._swapped_names and self._cohort_policy.swaps_after(step, len(cohort)):
             self._swap(step, cohort)
 
     def _choose(self, step: int) -> list[int]:
@@ -217,12 +218,12 @@ class SimulatedRounds:
         live = [
             worker.number
             for worker in self._world.workers
-            if (worker.missed_s is None or worker.missed_s > now_s)
+            if (worker.lease_expiry_s is None or worker.lease_expiry_s > now_s)
             and (self._mode.leader_trains or worker is not leader.worker)
         ]
         if not live:
             return []
-        cohort = sorted(set(live).intersection(leader.driver.choose(live, self._choices)))
+        cohort = sorted(set(live).intersection(leader.driver.choose(live, self._cohort_policy)))
         if not cohort:
             raise UsageError(f"{self._mode.algorithm}.choose returns no live worker; choose among `live`")
         leader.driver.set_cohort(cohort)
@@ -232,55 +233,55 @@ class SimulatedRounds:
         """Let the cohort answer, and wait; returns the answers that came before the deadline, in worker order."""
         world, leader = self._world, self._leader.worker
         began_s = leader.time_s
-        own = {leader.number: self._leader.answer(question, self._steps)} if leader.number in cohort else {}
-        until_s = max(began_s + self._deadline.seconds, leader.time_s + self._mode.deadline.floor_s)
+        own_answer = {leader.number: self._leader.answer(question, self._steps)} if leader.number in cohort else {}
+        deadline_s = max(began_s + self._deadline.seconds, leader.time_s + self._mode.deadline.floor_s)
 
-        read = round_off(self._question_codec, question.copy())
+        decoded = round_trip(self._question_codec, question.copy())
         answers = {}
         ends_s = [leader.time_s]
         for member in (self._members[number] for number in cohort if number != leader.number):
             worker = member.worker
-            if worker.missed_s is not None or worker.time_s >= until_s:
-                ends_s.append(worker.missed_s or until_s)
+            if worker.lease_expiry_s is not None or worker.time_s >= deadline_s:
+                ends_s.append(worker.lease_expiry_s or deadline_s)
                 continue
-            asked_s = world.send(leader, worker, sum(payloads_of(read.size, self._question_codec)), began_s)
+            asked_s = world.send(leader, worker, sum(payload_sizes(decoded.size, self._question_codec)), began_s)
             worker.time_s = max(worker.time_s, asked_s)
-            answers[worker.number] = self._answer(member, step, cohort, read)
+            answers[worker.number] = self._answer(member, step, cohort, decoded)
 
         for number in sorted(answers, key=lambda number: world.workers[number].time_s):
             worker = world.workers[number]
             ends_s.append(world.send(worker, leader, self._answer_bytes, worker.time_s))
             self._deadline.note(ends_s[-1] - began_s)
-            if ends_s[-1] > until_s:
+            if ends_s[-1] > deadline_s:
                 del answers[number]
                 self._unmerged["late"] += 1
-        world.clock.sleep_until(min(until_s, max(ends_s)))
-        return dict(sorted((answers | own).items()))
+        world.clock.sleep_until(min(deadline_s, max(ends_s)))
+        return dict(sorted((answers | own_answer).items()))
 
     def _answer(self, member: SimulatedMember, step: int, cohort: list[int], question: np.ndarray) -> np.ndarray:
         """A member's answer as the leader reads it."""
         member.begin(step)
         member.settle(self._leader)
         member.driver.set_cohort(cohort)
-        if self._steps and not member.shared.is_apart and member in self._leaders:
+        if self._steps and not member.shared.is_separate and member in self._leaders:
             member.hold(self._leader.shared.model)
         answer = member.answer(question, self._steps)
         if not has_scale(self._world.settings, self._world.rehearsed):
-            return round_off(self._answer_codec, answer)
-        scaled, exponent = scaling.scaled(answer)
-        return scaling.unscaled(round_off(self._answer_codec, scaled), float(exponent))
+            return round_trip(self._answer_codec, answer)
+        scaled, exponent = scaling.scale_for_float16(answer)
+        return scaling.unscale(round_trip(self._answer_codec, scaled), float(exponent))
 
     def _swap(self, step: int, cohort: list[int]) -> None:
         """Swap networks among the members of the cohort."""
         world = self._world
         sent = []
-        for one, other in derangement(world.settings.seed, step, cohort).items():
-            giver, taker = world.workers[one], world.workers[other]
-            if giver.is_here and taker.is_here:
-                world.enter(giver)
-                sent.append((giver, taker, world.learner.state(self._swapped)))
-        size_bytes = 4 * names.size_of(world.learner.sizes, self._swapped)
-        for giver, taker, (vectors, counters) in sent:
-            world.enter(taker)
+        for source, target in derangement(world.settings.seed, step, cohort).items():
+            sender, receiver = world.workers[source], world.workers[target]
+            if sender.is_here and receiver.is_here:
+                world.enter(sender)
+                sent.append((sender, receiver, world.learner.state(self._swapped_names)))
+        size_bytes = 4 * names.size_of(world.learner.sizes, self._swapped_names)
+        for sender, receiver, (vectors, counters) in sent:
+            world.enter(receiver)
             world.learner.load(vectors, counters)
-            taker.time_s = max(taker.time_s, world.send(giver, taker, size_bytes, world.clock.now_s))
+            receiver.time_s = max(receiver.time_s, world.send(sender, receiver, size_bytes, world.clock.now_s))

@@ -16,7 +16,7 @@ from degan.runtime.on_rounds.layout import MASKED, fixed_point_of
 from degan.runtime.secure_sum.aggregator import SEED, SecureAggregator
 from degan.runtime.secure_sum.fixed_point import RangeError
 from degan.runtime.secure_sum.masks import SEED_BYTES, Attempt, Masker
-from degan.runtime.secure_sum.sites import keyring_of
+from degan.runtime.secure_sum.sites import create_keyring
 from degan.training import names
 from peers.types import PeerMessage
 
@@ -30,7 +30,7 @@ class SecureSums:
         self._encoding = fixed_point_of(settings, world.learner, world.rehearsed)
         samples = world.counts.sum(axis=1).tolist()
         self._keyrings = [
-            keyring_of(settings, number, one, None, lambda line: None) for number, one in enumerate(samples)
+            create_keyring(settings, number, one, None, lambda line: None) for number, one in enumerate(samples)
         ]
         self._maskers = [Masker(keyring, self._encoding) for keyring in self._keyrings]
 
@@ -61,8 +61,8 @@ class SecureSums:
 
         attempt = Attempt.among(cards.values())
         for number in cards:
-            words = self._maskers[number].mask(attempt, step, np.empty(self._encoding.size, np.float32))
-            aggregator.add(PeerMessage(MASKED, number, "", step, values=words))
+            masked = self._maskers[number].mask(attempt, step, np.empty(self._encoding.size, np.float32))
+            aggregator.add(PeerMessage(MASKED, number, "", step, values=masked))
             aggregator.add(PeerMessage(SEED, number, "", step, fields={"seed": self._maskers[number].open(attempt)}))
         return aggregator
 

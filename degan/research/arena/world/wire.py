@@ -10,7 +10,7 @@ from peers.vectors.buffers import BufferPool
 from peers.wire.layout import Layout
 
 
-def decoded(
+def decode_entries(
     layout: Layout, entries: Iterable[tuple[bytes, Buffer]], sender: int, incarnation: str
 ) -> tuple[list[PeerMessage], int]:
     """Decode stream entries; returns the messages and the total payload bytes."""

@@ -19,12 +19,12 @@ from degan.data.splits import class_counts, split
 from degan.errors import UsageError
 from degan.reports import text
 from degan.research.arena.budget import Work
-from degan.research.arena.conditions import Conditions, MachineTimeline, fates
+from degan.research.arena.conditions import Conditions, MachineTimeline, sample_timelines
 from degan.research.arena.world.clock import Clock, Event
 from degan.research.arena.world.custom_state import CustomState
 from degan.runtime.rehearsal import rehearse
 from degan.runtime.training import Training
-from degan.runtime.unshared import as_run
+from degan.runtime.unshared import effective_settings
 from degan.settings.schema.experiment import Experiment
 from degan.training import build
 from degan.training.device import pick_device
@@ -32,7 +32,7 @@ from degan.training.schedule import share
 from degan.utils.seeds import save_global_generators, seed_libraries, spawn_seed
 
 # The text for each reason for which the update filter or a round drops a message.
-LEFT_OUT = {
+DROP_REASONS = {
     "gated": "left out by the update filter as too large (bus.norm_gate=0 turns that off)",
     "banned": "left out by the update filter because their sender was banned (bus.offences)",
     "not_finite": "left out by the update filter as not finite",
@@ -60,7 +60,7 @@ def printable(name: str) -> str:
     return name if name.isprintable() else repr(name)[1:-1]
 
 
-def silent(line: str) -> None:
+def null_log(line: str) -> None:
     """The log of a simulated worker."""
 
 
@@ -69,7 +69,7 @@ class SimulatedWorker:
 
     Attributes:
         time_s: the simulated time at which its computation so far ends.
-        missed_s: the time at which the others notice its death; None while it is alive.
+        lease_expiry_s: the time at which the others notice its death; None while it is alive.
         listeners: tasks that wait for its next message, or its death.
         sends_until_s, receives_until_s: until when its link is busy.
         aside: functions that restore its state in the learner.
@@ -78,18 +78,18 @@ class SimulatedWorker:
     """
 
     def __init__(self, number: int, shard: Shard, fate: MachineTimeline):
-        self.number, self.shard, self.fate = number, shard, fate
+        self.number, self.shard, self.timeline = number, shard, fate
         self.time_s = self.sends_until_s = self.receives_until_s = 0.0
         self.batches = self.received_bytes = 0
         self.notes: dict[str, float] = {}
         self.noted: set[str] = set()
-        self.missed_s: float | None = None
+        self.lease_expiry_s: float | None = None
         self.listeners: list[Event] = []
         self.aside: list[Callable[[], None]] = []
 
     @property
     def is_here(self) -> bool:
-        return self.missed_s is None
+        return self.lease_expiry_s is None
 
     def next_batch(self) -> Batch:
         """The next batch, which counts as work."""
@@ -98,7 +98,7 @@ class SimulatedWorker:
 
     def compute(self) -> None:
         """Count a pass over a batch, and its time."""
-        self.time_s += 1 / self.fate.at(self.time_s).speed
+        self.time_s += 1 / self.timeline.at(self.time_s).speed
         self.batches += 1
 
 
@@ -127,7 +127,7 @@ class World:
 
     Attributes:
         look: called with a worker, whose networks are in the learner, and a step at which the run is measured.
-        left_out: the counts of messages that were not used, by the keys of `LEFT_OUT`; one for each filter.
+        left_out: the counts of messages that were not used, by the keys of `DROP_REASONS`; one for each filter.
         parts: for each worker the indices of its samples.
         counts: for each worker the number of its samples of each class.
 
@@ -149,9 +149,9 @@ class World:
         self.left_out: list[Counter[str]] = []
         device = pick_device(settings.device, 0)
         self.learner = build.of_source(settings, source, 0, device)
-        self.settings = as_run(settings, self.learner)
+        self.settings = effective_settings(settings, self.learner)
         self._custom = CustomState(files, self.learner.modules.values())
-        with self._custom.untouched():
+        with self._custom.isolated():
             before = self._custom.checksums()
             self.rehearsed = rehearse(self.settings, self.learner)
             self._rehearsed_state = [name for name, now in self._custom.checksums().items() if before.get(name) != now]
@@ -160,13 +160,13 @@ class World:
         self.counts = class_counts(source.labels, parts, len(source.classes))
         self.workers = [
             SimulatedWorker(number, Shard(source, parts[number], settings.seed, number, settings.data.batch_size), fate)
-            for number, fate in enumerate(fates(conditions, settings.workers, settings.seed))
+            for number, fate in enumerate(sample_timelines(conditions, settings.workers, settings.seed))
         ]
-        self._first_state = [self.learner.put_aside(), self._custom.aside()]
+        self._initial_state = [self.learner.stash_state(), self._custom.aside()]
         # Only user code draws from the generators of numpy and Python.
-        self._has_user_code = settings.mode.is_own or bool(user_code.facts())
-        self._inside: SimulatedWorker | None = None
-        self._done: dict[int, list[Work]] = defaultdict(list)
+        self._has_user_code = settings.mode.is_own or bool(user_code.code_metadata())
+        self._active: SimulatedWorker | None = None
+        self._work_by_step: dict[int, list[Work]] = defaultdict(list)
         self._notes: dict[int, list[dict[str, float]]] = defaultdict(list)
 
     # --- the learner --------------------------------------------------------------------------
@@ -174,18 +174,18 @@ class World:
     def enter(self, worker: SimulatedWorker) -> None:
         """Swap a worker's networks, optimisers and random generators into the learner."""
         worker.time_s = max(worker.time_s, self.clock.now_s)
-        if worker is self._inside:
+        if worker is self._active:
             return
-        if self._inside is not None:
-            self._inside.aside = [self.learner.put_aside()]
+        if self._active is not None:
+            self._active.aside = [self.learner.stash_state()]
             if self._has_user_code:
-                self._inside.aside += [save_global_generators(), self._custom.aside()]
-        self._inside = worker
-        for bring_back in worker.aside:
-            bring_back()
+                self._active.aside += [save_global_generators(), self._custom.aside()]
+        self._active = worker
+        for restore in worker.aside:
+            restore()
         if not worker.aside:
-            for bring_back in self._first_state:
-                bring_back()
+            for restore in self._initial_state:
+                restore()
             self._custom.renew()
             self.learner.reset_optimisers()
             self.learner.seed_worker(worker.number)
@@ -204,7 +204,7 @@ class World:
         """Build a worker's local `Training`; see that class for the arguments."""
         self.enter(worker)
         self.learner.samples = len(worker.shard)
-        training = Training(self.settings, self.learner, silent, vectors, steps)
+        training = Training(self.settings, self.learner, null_log, vectors, steps)
         training.on_repeat = worker.compute
         worker.noted = training.noted
         self.left_out.append(training.guard.counts)
@@ -217,40 +217,40 @@ class World:
         if optimiser.schedule or optimiser.warm_up:
             self.learner.scale_rates(share(optimiser, step, self.settings.run.steps))
 
-    def hand_over(self, giver: SimulatedWorker, taker: SimulatedWorker, names: list[str]) -> None:
+    def hand_over(self, giver: SimulatedWorker, receiver: SimulatedWorker, names: list[str]) -> None:
         """Send these vectors of one worker's learner to another, which waits for them."""
         self.enter(giver)
         vectors, counters = self.learner.state(names)
-        self.enter(taker)
+        self.enter(receiver)
         self.learner.load(vectors, counters)
-        taker.time_s = self.send(giver, taker, sum(vector.nbytes for vector in vectors.values()), taker.time_s)
+        receiver.time_s = self.send(giver, receiver, sum(vector.nbytes for vector in vectors.values()), receiver.time_s)
 
     # --- links and deaths ---------------------------------------------------------------------
 
     def send(self, sender: SimulatedWorker, receiver: SimulatedWorker, size_bytes: int, time_s: float) -> float:
         """Send a message; returns its arrival time. Each worker sends and receives one message at a time."""
-        near, far = sender.fate.at(time_s), receiver.fate.at(time_s)
+        source, target = sender.timeline.at(time_s), receiver.timeline.at(time_s)
         megabits = 8 * size_bytes / 1e6
-        sender.sends_until_s = max(time_s, sender.sends_until_s) + megabits / near.bandwidth
-        receiver.receives_until_s = max(time_s, receiver.receives_until_s) + megabits / far.bandwidth
+        sender.sends_until_s = max(time_s, sender.sends_until_s) + megabits / source.bandwidth
+        receiver.receives_until_s = max(time_s, receiver.receives_until_s) + megabits / target.bandwidth
         receiver.received_bytes += size_bytes
-        return max(sender.sends_until_s, receiver.receives_until_s) + near.delay / 1000
+        return max(sender.sends_until_s, receiver.receives_until_s) + source.delay / 1000
 
     def is_up(self, worker: SimulatedWorker, step: int) -> bool:
         """Whether a worker's outage timeline lets it begin a step now."""
-        return worker.fate.is_up(self.clock.now_s, (step - 1) / self.settings.run.steps)
+        return worker.timeline.is_up(self.clock.now_s, (step - 1) / self.settings.run.steps)
 
     def kill(self, worker: SimulatedWorker) -> None:
         """Kill a worker; the others notice when its lease expires."""
-        worker.missed_s = self.clock.now_s + self.settings.bus.lease_s
+        worker.lease_expiry_s = self.clock.now_s + self.settings.bus.lease_s
         self.clock.wake(worker.listeners)
 
     def await_peer(self, peer: SimulatedWorker) -> bool:
         """Wait for the next message of a peer; if it is dead, wait until its lease expires and return False."""
-        if peer.missed_s is None:
+        if peer.lease_expiry_s is None:
             self.clock.wait(peer.listeners)
             return True
-        self.clock.sleep_until(peer.missed_s)
+        self.clock.sleep_until(peer.lease_expiry_s)
         return False
 
     # --- metrics ------------------------------------------------------------------------------
@@ -265,24 +265,24 @@ class World:
         """Record that a worker is done with a step. Raises OverBudget."""
         losses = {*self.learner.losses} - (worker.noted if self.settings.mode.is_own else set())
         worker.notes |= {f"train_{name}" if name in losses else printable(name): one for name, one in figures.items()}
-        self._done[step].append(Work(worker.batches, worker.received_bytes, self.clock.now_s))
-        if len(self._done[step]) == len(self.workers):
+        self._work_by_step[step].append(Work(worker.batches, worker.received_bytes, self.clock.now_s))
+        if len(self._work_by_step[step]) == len(self.workers):
             self._check(step)
 
     def check_budget(self) -> None:
         """After the run, check the steps that not all workers have taken. Raises OverBudget."""
-        for step in sorted(self._done):
+        for step in sorted(self._work_by_step):
             self._check(step)
 
     def _check(self, step: int) -> None:
         if self._work(step).exceeds(self._budget if step > 1 else self._budget._replace(batches=math.inf)):
-            before = self._work(step - 1) if step - 1 in self._done else Work(0, 0, 0)
+            before = self._work(step - 1) if step - 1 in self._work_by_step else Work(0, 0, 0)
             amounts = zip(self._work(step), self._budget, before, strict=True)
             excess = [(used - allowed) * (step - 1) / earlier for used, allowed, earlier in amounts if earlier]
             raise OverBudget(step, math.ceil(max([1, *excess])))
 
     def _work(self, step: int) -> Work:
-        batches, sizes_bytes, times_s = zip(*self._done[step], strict=True)
+        batches, sizes_bytes, times_s = zip(*self._work_by_step[step], strict=True)
         return Work(statistics.fmean(batches), statistics.fmean(sizes_bytes), max(times_s))
 
     def mark(self, worker: SimulatedWorker, step: int) -> None:
@@ -294,13 +294,13 @@ class World:
 
     def moments(self) -> list[StepSummary]:
         """The steps at which the run was measured."""
-        moments = []
+        summaries = []
         for step, notes in sorted(self._notes.items()):
             names = dict.fromkeys(name for one in notes for name in one)
             with np.errstate(all="ignore"):
                 means = {name: float(np.mean([one[name] for one in notes if name in one])) for name in names}
-            moments.append(StepSummary(step, self._work(step), len(notes), means))
-        return moments
+            summaries.append(StepSummary(step, self._work(step), len(notes), means))
+        return summaries
 
     def shared(self) -> list[str]:
         """After the run: the variables of the user's code that all workers have shared, and that have changed."""
@@ -309,7 +309,9 @@ class World:
     def remarks(self) -> list[str]:
         """After the run: caveats about its results, each as the rest of a sentence about the algorithm."""
         counts = sum(self.left_out, Counter())
-        caveats = [f"had {text.many(counts[why], 'message')} {what}" for why, what in LEFT_OUT.items() if counts[why]]
+        caveats = [
+            f"had {text.many(counts[why], 'message')} {what}" for why, what in DROP_REASONS.items() if counts[why]
+        ]
         if skipped := counts["own_not_finite"]:
             caveats.append(f"skipped {text.many(skipped, 'step')} whose gradient was not finite")
         if shared := self.shared():

@@ -17,14 +17,14 @@ import numpy as np
 # Scores mixture weights, float64 (members,) with a sum of 1; lower is better, and infinite or NaN means unusable.
 Score = Callable[[np.ndarray], float]
 # The weights that `greedy` tries for a new member.
-SHARES = (0.05, 0.1, 0.2, 0.35, 0.5, 0.7)
+CANDIDATE_WEIGHTS = (0.05, 0.1, 0.2, 0.35, 0.5, 0.7)
 
 
-def normalised(weights: np.ndarray) -> np.ndarray:
+def normalise(weights: np.ndarray) -> np.ndarray:
     """Clip negative weights to 0 and normalise to a sum of 1, as float64; uniform if none is positive."""
-    kept = np.maximum(np.asarray(weights, dtype=np.float64), 0.0)
-    total = kept.sum()
-    return kept / total if 0 < total < math.inf else np.full(len(kept), 1 / len(kept))
+    clipped = np.maximum(np.asarray(weights, dtype=np.float64), 0.0)
+    total = clipped.sum()
+    return clipped / total if 0 < total < math.inf else np.full(len(clipped), 1 / len(clipped))
 
 
 def evolve(
@@ -40,10 +40,10 @@ def evolve(
     if len(weights) == 1:
         return weights, best
     for _ in range(generations):
-        changed = normalised(weights + random.normal(0.0, sigma, len(weights)))
-        found = score(changed)
-        if found < best or math.isnan(best):
-            weights, best = changed, found
+        candidate = normalise(weights + random.normal(0.0, sigma, len(weights)))
+        new_score = score(candidate)
+        if new_score < best or math.isnan(best):
+            weights, best = candidate, new_score
     return weights, best
 
 
@@ -57,23 +57,23 @@ def greedy(score: Score, members: int, size: int) -> np.ndarray:
     while True:
         is_full = np.count_nonzero(weights) == size
         candidates = [
-            (score(changed), changed)
+            (score(candidate), candidate)
             for member in range(members)
             if weights[member] or not is_full
-            for share in (SHARES if weights.any() else (1.0,))
-            for changed in [(1 - share) * weights + share * np.eye(members)[member]]
+            for share in (CANDIDATE_WEIGHTS if weights.any() else (1.0,))
+            for candidate in [(1 - share) * weights + share * np.eye(members)[member]]
         ]
-        lowest, changed = min(candidates, key=lambda one: (math.isnan(one[0]), one[0]))
+        lowest, candidate = min(candidates, key=lambda one: (math.isnan(one[0]), one[0]))
         if weights.any() and not lowest < best:
             return weights
-        weights, best = changed, lowest
+        weights, best = candidate, lowest
 
 
 def counts(weights: Sequence[float], total: int) -> list[int]:
     """How many of `total` samples each member draws: its share rounded down, and the rest by largest remainder."""
-    shares = normalised(np.asarray(weights)) * total
+    shares = normalise(np.asarray(weights)) * total
     # A share may lie a rounding error below its integer value.
-    found = np.floor(np.round(shares, 9)).astype(int)
-    for member in np.argsort(found - shares, kind="stable")[: total - found.sum()]:
-        found[member] += 1
-    return [int(count) for count in found]
+    rounded = np.floor(np.round(shares, 9)).astype(int)
+    for member in np.argsort(rounded - shares, kind="stable")[: total - rounded.sum()]:
+        rounded[member] += 1
+    return [int(count) for count in rounded]

@@ -24,7 +24,7 @@ Population = dict[str, list["Individual"]]
 # cell and the generation of its parent, and the steps of its optimiser.
 DETAIL_VALUES = 5
 # Integers up to this are exact in float32.
-EXACT = 2**24
+MAX_EXACT_INT = 2**24
 
 
 class Origin(NamedTuple):
@@ -67,7 +67,9 @@ class Individual:
 def check_details(details: np.ndarray, most_rate: float) -> None:
     """Refuse invalid details. Raises ValueError, OverflowError."""
     for rate, *numbers in details.reshape(-1, DETAIL_VALUES).tolist():
-        if not 0 <= rate <= most_rate or not all(0 <= number < EXACT and number == int(number) for number in numbers):
+        if not 0 <= rate <= most_rate or not all(
+            0 <= number < MAX_EXACT_INT and number == int(number) for number in numbers
+        ):
             raise ValueError(f"invalid details of an individual: rate {rate}, lineage {numbers}")
 
 
@@ -78,8 +80,8 @@ def fitness(losses: np.ndarray, rule: Rule) -> np.ndarray:
         losses: float (individuals, opponents).
         rule: the reduction over the opponents: the mean loss, the largest one (`worst`), or the smallest one (`best`).
     """
-    known = np.where(np.isfinite(losses), losses, np.inf).astype(np.float64)
-    by_rule: dict[Rule, np.ndarray] = {"mean": known.mean(1), "worst": known.max(1), "best": known.min(1)}
+    finite = np.where(np.isfinite(losses), losses, np.inf).astype(np.float64)
+    by_rule: dict[Rule, np.ndarray] = {"mean": finite.mean(1), "worst": finite.max(1), "best": finite.min(1)}
     return by_rule[rule]
 
 
@@ -89,8 +91,8 @@ def tournament(fitness: np.ndarray, size: int, random: np.random.Generator) -> i
     Individuals with an infinite fitness take part only if no fitness is finite, so that no neighbour can submit weights
     that ruin a generation. With fewer individuals than `size` all of them take part.
     """
-    fit = np.flatnonzero(np.isfinite(fitness))
-    eligible = fit if fit.size else np.arange(len(fitness))
+    finite = np.flatnonzero(np.isfinite(fitness))
+    eligible = finite if finite.size else np.arange(len(fitness))
     drawn = np.sort(random.choice(eligible, min(size, eligible.size), replace=False))
     return int(drawn[np.argmin(fitness[drawn])])
 
@@ -100,7 +102,7 @@ def replace(
     own: Sequence[Individual],
     own_fitness: Sequence[float],
     children: Sequence[Individual],
-    fitness_of_children: Sequence[float],
+    child_fitness: Sequence[float],
 ) -> list[Individual]:
     """The next individuals of a cell; those that stay keep their places.
 
@@ -110,15 +112,15 @@ def replace(
     if rule == "comma":
         return list(children)
     if rule == "elitist":
-        pairs = zip(own, own_fitness, children, fitness_of_children, strict=True)
-        return [child if its < mine else old for old, mine, child, its in pairs]
-    both = [*own_fitness, *fitness_of_children]
+        pairs = zip(own, own_fitness, children, child_fitness, strict=True)
+        return [child if child_loss < old_loss else old for old, old_loss, child, child_loss in pairs]
+    both = [*own_fitness, *child_fitness]
     fittest = sorted(range(len(both)), key=both.__getitem__)[: len(own)]
     new = iter([children[index - len(own)] for index in fittest if index >= len(own)])
     return [old if place in fittest else next(new) for place, old in enumerate(own)]
 
 
-def mutated_rate(rate: float, first: float, probability: float, alpha: float, random: np.random.Generator) -> float:
+def mutate_rate(rate: float, first: float, probability: float, alpha: float, random: np.random.Generator) -> float:
     """A learning rate after a mutation: rate + alpha N(-first / 10, first), at least 0; or the unchanged rate.
 
     Args:

@@ -14,7 +14,7 @@ import numpy as np
 Loss = Callable[[np.ndarray], float]
 
 
-def mutated(
+def mutate(
     weights: np.ndarray, loss_at: Loss, sigma: float, probability: float, random: np.random.Generator
 ) -> tuple[np.ndarray, float]:
     """Mutate the weights, and keep the change if it lowers the loss; returns the weights and their loss.
@@ -29,7 +29,7 @@ def mutated(
     return (weights + change, after) if after < before else (weights, before)
 
 
-def estimated(
+def estimate_gradient(
     weights: np.ndarray, loss_at: Loss, sigma: float, pairs: int, random: np.random.Generator
 ) -> tuple[np.ndarray, float]:
     """Estimate the gradient by finite differences along random directions; returns it with the loss.

@@ -26,7 +26,7 @@ import torch
 import degan.settings
 from degan import models
 from degan.errors import UsageError
-from degan.research.cellular.coevolution.mixture import normalised
+from degan.research.cellular.coevolution.mixture import normalise
 from degan.settings import Experiment
 from degan.settings.loading import FILE as SETTINGS
 from degan.storage.artifacts import mixture
@@ -42,7 +42,7 @@ EXPERIMENT = {
 }
 
 
-def bring_over(folder: Path, out: Path) -> dict[str, float]:
+def import_ensemble(folder: Path, out: Path) -> dict[str, float]:
     """Write the mixture of a client of Lipizzaner as an ensemble.
 
     Args:
@@ -56,12 +56,12 @@ def bring_over(folder: Path, out: Path) -> dict[str, float]:
         UsageError: the mixture or a generator cannot be read, or a generator has a different architecture.
         OSError: `out` cannot be written.
     """
-    listed = _read_weights(folder)
-    shares = normalised(np.array(list(listed.values()))).tolist()
-    weights = {name: share for name, share in zip(listed, shares, strict=True) if share}
+    raw_weights = _read_weights(folder)
+    shares = normalise(np.array(list(raw_weights.values()))).tolist()
+    weights = {name: share for name, share in zip(raw_weights, shares, strict=True) if share}
     settings = degan.settings.build(EXPERIMENT)
     members = [
-        mixture.MixtureMember(weight, number, 0, 0, _tensors(settings, folder / name))
+        mixture.MixtureMember(weight, number, 0, 0, _load_generator(settings, folder / name))
         for number, (name, weight) in enumerate(weights.items())
     ]
     out.mkdir(parents=True, exist_ok=True)
@@ -75,11 +75,11 @@ def _read_weights(folder: Path) -> dict[str, float]:
     """The weights in `mixture.yml` by the name of the generator's file. Raises UsageError."""
     path = folder / FILE
     if not path.exists():
-        inner = min(folder.glob(f"*/{FILE}"), default=None)
+        nested = min(folder.glob(f"*/{FILE}"), default=None)
         hint = (
             "Lipizzaner's master writes it for each client; for a lone generator.pkl write the line generator.pkl: 1"
-            if inner is None
-            else f"give the folder of one client, such as {inner.parent}"
+            if nested is None
+            else f"give the folder of one client, such as {nested.parent}"
         )
         raise UsageError(f"{folder} has no {FILE}; {hint}")
     weights = degan.settings.parse(text_files.read(path, str(path)), str(path))
@@ -96,7 +96,7 @@ def _read_weights(folder: Path) -> dict[str, float]:
     return weights
 
 
-def _tensors(settings: Experiment, path: Path) -> dict[str, torch.Tensor]:
+def _load_generator(settings: Experiment, path: Path) -> dict[str, torch.Tensor]:
     """Load a generator's state dict, with the keys of the `mlp` model. Raises UsageError."""
     try:
         with warnings.catch_warnings():

@@ -22,7 +22,7 @@ from degan.errors import UsageError
 from degan.metrics import frechet
 from degan.metrics.evaluate import Evaluator
 from degan.models.input_forms import latent_of
-from degan.research.cellular.coevolution.mixture import Score, evolve, greedy, normalised
+from degan.research.cellular.coevolution.mixture import Score, evolve, greedy, normalise
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.artifacts import mixture
@@ -59,7 +59,7 @@ class GeneratorPool:
 
     def __init__(self, run: Path, overrides: Sequence[str], inception: str | None, samples: int | None, seed: int):
         self._run, self._seed = run, seed
-        self._cells = mixture.of_cells(run)
+        self._cells = mixture.load_cell_mixtures(run)
         self._settings = degan.settings.load(run / SETTINGS, list(overrides), is_start=False)
         self._rules = self._settings.mode_as(Cellular).mixture
         evaluator = Evaluator(self._settings, inception)
@@ -92,7 +92,7 @@ class GeneratorPool:
         return WeightedGenerators(dict(zip(chosen, weights.tolist(), strict=True)), score, time.monotonic() - began)
 
     def _distance(self, origins: Sequence[Origin]) -> Score:
-        return frechet.of_mixtures([self._moments[origin] for origin in origins], self._reference)
+        return frechet.mixture_distance_fn([self._moments[origin] for origin in origins], self._reference)
 
     def best_cell(self) -> tuple[int | None, float]:
         """The cell whose own mixture is best, by the same samples, and its distance."""
@@ -102,7 +102,7 @@ class GeneratorPool:
                 one: weight for one, weight in zip(cell.origins, cell.weights, strict=True) if one in self._moments
             }
             if shares:
-                weights = normalised(np.array(list(shares.values())))
+                weights = normalise(np.array(list(shares.values())))
                 scored.append((self._distance(list(shares))(weights), cell.cell))
         score, best = min(scored)
         return best, score

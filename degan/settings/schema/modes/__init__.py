@@ -13,10 +13,10 @@ from degan.settings.schema.modes.partial_exchange import PartialExchange
 
 Mode = Local | PartialExchange | Federated | MultiDiscriminator | Gossip | Cellular | OneShot
 # The settings of every algorithm with a leader and a cohort.
-InRounds = Federated | MultiDiscriminator
+RoundSettings = Federated | MultiDiscriminator
 
 
-def in_rounds(mode: Mode) -> InRounds:
+def as_round_settings(mode: Mode) -> RoundSettings:
     """The settings of a mode, for code that only runs in modes with rounds."""
-    assert isinstance(mode, InRounds), f"{mode.algorithm} has no rounds"
+    assert isinstance(mode, RoundSettings), f"{mode.algorithm} has no rounds"
     return mode

@@ -90,10 +90,10 @@ class Federated(ModeSettings, frozen=True, tag="federated"):
             )
         check_leaders(self.leaders, self.leader_trains, self.deadline, experiment.workers)
         if self.cohort is not None and self.cohort > experiment.workers - (not self.leader_trains):
-            those = f"only {experiment.workers} workers" + (
+            available = f"only {experiment.workers} workers" + (
                 "" if self.leader_trains else ", and the leader does not train"
             )
-            raise SettingsError(f"mode.cohort: {self.cohort} workers per round, but there are {those}")
+            raise SettingsError(f"mode.cohort: {self.cohort} workers per round, but there are {available}")
         needs = "weighting: kl" if self.weighting == "kl" else ""
         needs = "sampling: balanced" if self.sampling == "balanced" else needs
         if needs and not self.share_histograms:

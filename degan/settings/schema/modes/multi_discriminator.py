@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 # Rounds in which all answers have the same weight.
-EQUAL = Federated(weighting="uniform")
+EQUAL_WEIGHTS = Federated(weighting="uniform")
 
 
 class MultiDiscriminator(ModeSettings, frozen=True, tag="multi_discriminator"):
@@ -31,9 +31,9 @@ class MultiDiscriminator(ModeSettings, frozen=True, tag="multi_discriminator"):
     sampling = "uniform"
     share_histograms = False
     local_steps = 1
-    weighting = EQUAL.weighting
-    scheme = EQUAL.scheme
-    sign = EQUAL.sign
+    weighting = EQUAL_WEIGHTS.weighting
+    scheme = EQUAL_WEIGHTS.scheme
+    sign = EQUAL_WEIGHTS.sign
     optimiser_state = "keep"
     stragglers = Stragglers()
 

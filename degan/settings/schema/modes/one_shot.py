@@ -66,8 +66,8 @@ class Inversion(Settings, frozen=True, tag_field="kind", tag="inversion"):
     @property
     def recipe(self) -> Recipe:
         """The preset, overridden by any values that are set explicitly."""
-        given = {name: getattr(self, name) for name in Recipe._fields}
-        return PRESETS[self.preset]._replace(**{name: value for name, value in given.items() if value is not None})
+        explicit = {name: getattr(self, name) for name in Recipe._fields}
+        return PRESETS[self.preset]._replace(**{name: value for name, value in explicit.items() if value is not None})
 
 
 class Generators(Settings, frozen=True, tag_field="kind", tag="generators"):

@@ -26,7 +26,7 @@ class OptionalSettings(NamedTuple):
         return self.updates or ("alternating" if self.order == "discriminator_first" else "simultaneous")
 
 
-def optional(mode: ModeSettings) -> OptionalSettings:
+def optional_settings(mode: ModeSettings) -> OptionalSettings:
     """The optional settings of a mode or an algorithm."""
     fields = msgspec.structs.asdict(mode)
     return OptionalSettings(**{name: fields[name] for name in OptionalSettings._fields if name in fields})

@@ -8,7 +8,7 @@ import pytest
 
 from degan.cli.arena import main
 from degan.errors import UsageError
-from degan.research.arena.conditions import Change, read_trace
+from degan.research.arena.conditions import TraceChange, read_trace
 from tests.support.workers import wait_for
 
 MINE = """
@@ -75,7 +75,7 @@ def test_a_run_that_diverges_is_a_result(capsys):
 )
 def test_a_trace_as_people_save_it(folder, content):
     (folder / "trace.csv").write_bytes(content)
-    assert read_trace(folder / "trace.csv", 2) == (Change(0, 0, {"speed": 7}), Change(2.5, 1, {"up": 0}))
+    assert read_trace(folder / "trace.csv", 2) == (TraceChange(0, 0, {"speed": 7}), TraceChange(2.5, 1, {"up": 0}))
 
 
 @pytest.mark.parametrize(

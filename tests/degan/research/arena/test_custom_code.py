@@ -73,7 +73,7 @@ def test_the_digest_of_degan_is_that_of_its_source(folder, monkeypatch):
     digests = set()
     for text in ("a = 1", "a = 2"):
         (folder / "peers/sums.py").write_text(text)
-        digests.add(provenance.of_degan.__wrapped__())
+        digests.add(provenance.degan_digest.__wrapped__())
     assert len(digests) == 2
 
 

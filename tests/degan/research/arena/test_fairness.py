@@ -7,14 +7,14 @@ import pytest
 
 from degan import HOME
 from degan.cli.arena import main
-from degan.research.arena.budget import Work, read_bytes
+from degan.research.arena.budget import Work, parse_bytes
 from degan.research.arena.cells import AVERAGED, ArenaCell, CellResult, Point
-from degan.research.arena.claims import claims_of
+from degan.research.arena.claims import evaluate_claims
 from degan.research.arena.conditions import Conditions
-from degan.research.arena.entries import entries_of, task_file
+from degan.research.arena.entries import parse_entries, task_file
 from degan.research.arena.standings import Standing, Standings
 from degan.research.arena.tuning import Search, TrialSettings
-from degan.settings.algorithms import in_library
+from degan.settings.algorithms import library_names
 from degan.settings.graph import kind_of
 from tests.degan.research.arena.commands import TINY, arena, ends
 
@@ -25,19 +25,19 @@ QUICK = "dpsgd", "fedprox"
 
 
 def test_baselines_begin_as_in_their_papers():
-    entries = entries_of([], task_file("digits"), ["mode.graph.kind=torus"])
+    entries = parse_entries([], task_file("digits"), ["mode.graph.kind=torus"])
     modes = {entry.label: entry.settings.mode for entry in entries}
     assert [kind_of(modes[name].graph) for name in ("dpsgd", "epidemic_learning")] == ["torus", "epidemic"]
     assert (modes["diloco"].outer_lr, modes["fedavg"].fraction, modes["fedavg"].local_steps) == (0.7, 1, 10)
     assert {modes[name].local_steps for name in ("dpsgd", "choco", "gradient_tracking", "push_sum")} == {1}
-    assert entries_of(["dpsgd"], task_file("digits"), ["mode.local_steps=7"])[0].settings.mode.local_steps == 7
+    assert parse_entries(["dpsgd"], task_file("digits"), ["mode.local_steps=7"])[0].settings.mode.local_steps == 7
 
 
 @pytest.mark.parametrize(
     "name",
     [
         pytest.param(name, marks=[] if name in QUICK else [pytest.mark.slow])
-        for name in in_library()
+        for name in library_names()
         if name != "mixture"
     ],
 )
@@ -158,12 +158,12 @@ def test_a_budget_of_bytes_or_time_ends_a_run_and_its_schedule(capsys):
 
 @pytest.mark.parametrize(("given", "size"), [("500kB", 5e5), ("1.5 MB", 1.5e6), ("2e6", 2e6), ("1KiB", 1024)])
 def test_sizes(given, size):
-    assert read_bytes(given) == size
+    assert parse_bytes(given) == size
 
 
 def standing(name, curves, batches=10):
     """A row with an accuracy for each seed and point; ten steps lie between two points."""
-    (entry,) = entries_of([name], task_file("digits"), [])
+    (entry,) = parse_entries([name], task_file("digits"), [])
     results = [
         CellResult(
             "accuracy",
@@ -190,7 +190,9 @@ def standing(name, curves, batches=10):
 )
 def test_a_claim_is_weighed_seed_by_seed(values, batches, outcome, words):
     ours, theirs = [[value] for value in values], [[0.5], [0.8]][: len(values)]
-    (claim,) = claims_of(Standings([standing("fedprox", ours, batches), standing("fedavg", theirs)], AVERAGED, None))
+    (claim,) = evaluate_claims(
+        Standings([standing("fedprox", ours, batches), standing("fedavg", theirs)], AVERAGED, None)
+    )
     assert claim.outcome == outcome and words in claim.sentence
 
 
@@ -200,14 +202,14 @@ def test_a_claim_is_weighed_seed_by_seed(values, batches, outcome, words):
 )
 def test_no_claim_holds_or_fails_by_the_gap_between_two_points(ours, theirs, outcome):
     rows = [standing("scaffold", [ours] * 2, batches=15), standing("fedavg", [theirs] * 2)]
-    assert [claim.outcome for claim in claims_of(Standings(rows, AVERAGED, 0.9))] == [outcome]
+    assert [claim.outcome for claim in evaluate_claims(Standings(rows, AVERAGED, 0.9))] == [outcome]
 
 
 def test_a_graph_algorithm_starts_with_the_baselines_local_steps_unless_the_task_is_the_users(folder):
     (folder / "mine.py").write_text(AVERAGING.replace("    local_steps = 1\n", ""))
     (folder / "task.yaml").write_text(task_file("digits").read_text())
     for task, expected in ((task_file("digits"), [1, 1]), (folder / "task.yaml", [10, 1])):
-        assert [entry.settings.mode.local_steps for entry in entries_of(["mine.py", "dpsgd"], task, [])] == expected
+        assert [entry.settings.mode.local_steps for entry in parse_entries(["mine.py", "dpsgd"], task, [])] == expected
 
 
 @pytest.mark.parametrize(

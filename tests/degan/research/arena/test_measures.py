@@ -13,7 +13,7 @@ from degan.data.base import PointSource
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.data.splits import split
-from degan.research.arena.entries import entries_of, task_file
+from degan.research.arena.entries import parse_entries, task_file
 from degan.research.arena.scores import own_test_samples
 from degan.training import build
 from tests.degan.research.arena.commands import arena, ends
@@ -63,7 +63,7 @@ def fedavg(models, shards, batches):
 # CHOCO runs for less: sooner or later a rounding difference changes which values are the largest.
 @pytest.mark.parametrize(("algorithm", "batches"), [(dpsgd, 30), (choco, 10), (fedavg, 30)])
 def test_a_baseline_scores_as_an_independent_implementation(algorithm, batches):
-    (entry,) = entries_of(["local"], task_file("digits"), ["classifier.hidden=16"])
+    (entry,) = parse_entries(["local"], task_file("digits"), ["classifier.hidden=16"])
     data, seed = entry.settings.data, entry.settings.seed
     train, test = load(data, 8, "train"), load(data, 8, "test")
     parts = split(data.split, train.labels, WORKERS, seed)

@@ -31,7 +31,7 @@ def folder(tmp_path, monkeypatch):
 
 def compare_gans_in_forks() -> None:
     backend_registration._setup_privateuseone_for_python_backend()
-    processes.in_new_processes = None
+    processes.run_in_new_processes = None
     gans = ["--task", "digits-gan", "--set", "run.evaluate_samples=100", "--seeds", "2"]
     os._exit(main([*SMALL, *gans, "--at-once", "2", "--out", "out"]))
 
@@ -45,9 +45,9 @@ def test_the_classifier_of_the_metrics_is_trained_and_forks_still_train(folder, 
 
 def ask_before_and_after_a_backward_pass() -> None:
     backend_registration._setup_privateuseone_for_python_backend()
-    before = forking.why_not_forked(forking.descriptors())
+    before = forking.why_fork_is_unsafe(forking.descriptors())
     torch.ones((), requires_grad=True).backward()
-    Path("reasons").write_text(f"{before},{forking.why_not_forked(forking.descriptors())}")
+    Path("reasons").write_text(f"{before},{forking.why_fork_is_unsafe(forking.descriptors())}")
     os._exit(0)
 
 
@@ -69,4 +69,4 @@ def test_macos_gets_the_same_results_without_a_fork(folder, monkeypatch):
 
 def test_an_error_of_a_new_process_is_the_arenas():
     with pytest.raises(UsageError, match=r"missing\.py"):
-        list(processes.in_new_processes(["missing.py"], [processes.Job(0, 1.0, 1, "cell.json")], 2))
+        list(processes.run_in_new_processes(["missing.py"], [processes.Job(0, 1.0, 1, "cell.json")], 2))

@@ -10,7 +10,7 @@ import config
 from degan import user_code
 from degan.data.sources import load
 from degan.research.arena import world
-from degan.research.arena.conditions import Change, Conditions, Range
+from degan.research.arena.conditions import Conditions, Range, TraceChange
 from degan.research.arena.world.workers import World
 from degan.storage.artifacts.learner_state import model_tensors
 from launch.__main__ import main as launch
@@ -150,13 +150,13 @@ def test_slack_hides_the_delay(name):
 
 
 def test_a_death_costs_a_lease_and_a_trace_changes_a_speed():
-    trace = Change(0.015, 1, {"up": 0}), Change(1.0, 0, {"speed": 1})
+    trace = TraceChange(0.015, 1, {"up": 0}), TraceChange(1.0, 0, {"speed": 1})
     end = simulated(experiment({"name": "dpsgd"}, workers=2), INSTANT._replace(trace=trace)).moments()[-1]
     assert (end.workers, end.work.time_s) == (1, pytest.approx(0.02 + 30 + 3))
 
 
 def test_a_late_answer_is_left_out():
-    slow = INSTANT._replace(trace=(Change(0, 3, {"speed": 1e-6}),))
+    slow = INSTANT._replace(trace=(TraceChange(0, 3, {"speed": 1e-6}),))
     mode = {"name": "fedavg", "local_steps": 1, "fraction": 1, "deadline": {"floor_s": 2, "ceiling_s": 2}}
     assert simulated(experiment(mode), slow).moments()[-1].work.time_s == pytest.approx(6 * 2.01)
 

@@ -12,7 +12,7 @@ from safetensors.numpy import load_file, save_file
 
 import config
 from degan.cli import attack
-from degan.research.attack import KINDS, module_of, usual
+from degan.research.attack import KINDS, default_kinds, module_of
 from degan.storage.runs.attacks import FILE, AttackFinding, read_findings, write_findings
 from tests.support.attacked import GAN, make_run, settings_of
 
@@ -84,9 +84,9 @@ def test_damaged_lines_are_told_and_removed(run, call):
 
 
 def test_the_usual_attacks_are_those_that_fit():
-    assert list(usual(settings_of())) == ["threshold", "precision", "linkability", "series", "averaging"]
+    assert list(default_kinds(settings_of())) == ["threshold", "precision", "linkability", "series", "averaging"]
     zip_noise = settings_of(GAN, noise={"kind": "zip", "std": 1})
-    assert set(KINDS) - set(usual(zip_noise)) == {"lira"}
+    assert set(KINDS) - set(default_kinds(zip_noise)) == {"lira"}
 
 
 @pytest.mark.parametrize("kind", KINDS)

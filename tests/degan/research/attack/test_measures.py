@@ -11,12 +11,12 @@ from degan.research.attack.measures import (
     area,
     auc,
     counted,
-    exchanged,
+    filter_by_label,
     membership,
-    of_label,
     precision,
-    ranked,
-    rate_at,
+    rank_scores,
+    swap_membership,
+    tpr_at,
 )
 
 MEMBERS = np.array([True, False, True, True, False, False])
@@ -46,7 +46,7 @@ def test_the_roc_of_six_samples():
     assert false.tolist() == pytest.approx([0, 0, 1 / 3, 1 / 3, 1 / 3, 2 / 3, 1])
     assert true.tolist() == pytest.approx([0, 1 / 3, 1 / 3, 2 / 3, 1, 1, 1])
     assert area(false, true) == pytest.approx(7 / 9)
-    assert [rate_at(false, true, fpr) for fpr in (0, 0.3, 1 / 3, 1)] == pytest.approx([1 / 3, 1 / 3, 1, 1])
+    assert [tpr_at(false, true, fpr) for fpr in (0, 0.3, 1 / 3, 1)] == pytest.approx([1 / 3, 1 / 3, 1, 1])
 
 
 def test_the_auc_is_the_share_of_right_pairs():
@@ -58,7 +58,7 @@ def test_the_auc_is_the_share_of_right_pairs():
 
 def test_equal_scores_tell_nothing():
     ranking = Ranking(np.zeros(6), MEMBERS)
-    assert area(*ranking.roc()) == 0.5 and rate_at(*ranking.roc(), 0.5) == 0
+    assert area(*ranking.roc()) == 0.5 and tpr_at(*ranking.roc(), 0.5) == 0
 
 
 def test_weights_count_as_repeated_samples():
@@ -86,7 +86,7 @@ def test_a_vector_is_held_against_itself():
 
 
 def test_scores_that_are_not_finite_are_lowest_and_are_told():
-    assert ranked(np.array([[2.0, np.nan, 1, np.inf, -np.inf]])).tolist() == [[1.0, 0.4, 0.8, 0.4, 0.4]]
+    assert rank_scores(np.array([[2.0, np.nan, 1, np.inf, -np.inf]])).tolist() == [[1.0, 0.4, 0.8, 0.4, 0.4]]
     lost = trial_of([np.nan, 1, np.nan, 2], [True, True, False, False])
     measures = found([lost])
     assert measures["not_finite"].value == 0.5 and measures["auc"].value == pytest.approx(0.375)
@@ -123,14 +123,14 @@ def test_a_sample_under_several_vectors_is_one_sample():
 
 def test_exchanged_members_are_found_by_chance():
     trial = normal_trial(4.0, 500)
-    mixed = exchanged(trial, np.random.default_rng(1))
+    mixed = swap_membership(trial, np.random.default_rng(1))
     assert auc([trial]) > 0.99 and auc([mixed]) == pytest.approx(0.5, abs=0.05)
     assert mixed.is_member.sum() == 500 and (mixed.is_member & trial.is_member).sum() == 250
 
 
 def test_the_samples_of_a_class_stay_together():
     trial = trial_of([[1, 2, 3, 4], [5, 6, 7, 8]], [True, False, True, False], labels=[0, 1, 1, 0], ids=[9, 8, 7, 6])
-    some = of_label(trial, 1)
+    some = filter_by_label(trial, 1)
     assert some.scores.tolist() == [[2, 3], [6, 7]]
     assert (some.is_member.tolist(), some.ids.tolist()) == ([False, True], [8, 7])
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from degan.metrics import frechet
-from degan.research.cellular.coevolution.mixture import counts, evolve, greedy, normalised
+from degan.research.cellular.coevolution.mixture import counts, evolve, greedy, normalise
 
 
 def test_evolution_finds_the_weights_and_never_gets_worse():
@@ -32,8 +32,8 @@ def test_a_lone_generator_has_all_the_weight():
 
 
 def test_weights_without_a_positive_one_are_uniform():
-    assert normalised(np.array([-1.0, 0.0])).tolist() == [0.5, 0.5]
-    assert normalised(np.array([1.0, -5.0, 3.0])).tolist() == [0.25, 0.0, 0.75]
+    assert normalise(np.array([-1.0, 0.0])).tolist() == [0.5, 0.5]
+    assert normalise(np.array([1.0, -5.0, 3.0])).tolist() == [0.25, 0.0, 0.75]
 
 
 def test_greedy_begins_with_the_best_and_stops_where_nobody_helps():
@@ -58,14 +58,14 @@ def test_counts_by_largest_remainder():
 def test_counts_add_up_and_are_within_one_of_the_shares(weights, total):
     found = counts(weights, total)
     assert sum(found) == total and min(found) >= 0
-    assert np.abs(np.array(found) - normalised(np.array(weights)) * total).max() < 1
+    assert np.abs(np.array(found) - normalise(np.array(weights)) * total).max() < 1
 
 
 def test_the_distance_of_a_mixture_is_that_of_pooled_samples():
     random = np.random.default_rng(3)
     samples = [random.normal(size=(n, 4)) @ random.normal(size=(4, 4)) + random.normal(size=4) for n in (9000, 3000)]
     reference = frechet.fit(random.normal(size=(5000, 4)) @ random.normal(size=(4, 4)))
-    found = frechet.of_mixtures([frechet.fit(some) for some in samples], reference)
+    found = frechet.mixture_distance_fn([frechet.fit(some) for some in samples], reference)
     pooled = frechet.distance(frechet.fit(np.concatenate(samples)), reference)
     assert found(np.array([0.75, 0.25])) == pytest.approx(pooled, rel=1e-3)
     for one in range(2):

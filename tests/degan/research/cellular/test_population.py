@@ -13,7 +13,7 @@ from degan.research.cellular.coevolution.population import (
     Individual,
     Origin,
     fitness,
-    mutated_rate,
+    mutate_rate,
     replace,
     tournament,
 )
@@ -63,9 +63,9 @@ def test_plus_keeps_the_fittest_of_both(fit):
 
 def test_a_rate_mutates_by_chance_and_is_never_negative():
     random = np.random.default_rng(2)
-    assert mutated_rate(0.3, 0.3, 0.0, 1.0, random) == 0.3
-    found = np.array([mutated_rate(0.2, 0.2, 0.5, 0.01, random) for _ in range(4000)])
+    assert mutate_rate(0.3, 0.3, 0.0, 1.0, random) == 0.3
+    found = np.array([mutate_rate(0.2, 0.2, 0.5, 0.01, random) for _ in range(4000)])
     assert (found == 0.2).mean() == pytest.approx(0.5, abs=0.03)
     moved = found[found != 0.2] - 0.2
     assert moved.mean() == pytest.approx(-0.01 * 0.02, abs=1.5e-4) and moved.std() == pytest.approx(0.002, rel=0.05)
-    assert min(mutated_rate(0.0, 1.0, 1.0, 1.0, random) for _ in range(50)) == 0.0
+    assert min(mutate_rate(0.0, 1.0, 1.0, 1.0, random) for _ in range(50)) == 0.0

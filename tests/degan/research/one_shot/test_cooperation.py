@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from degan.research.one_shot import cooperation
-from degan.research.one_shot.cooperation import AT, BATCH, Cooperation
+from degan.research.one_shot.cooperation import BATCH_FIELD, POSITION_FIELD, Cooperation
 from degan.research.one_shot.makers import SyntheticBatch
 from peers.types import Lease
 from tests.support.memory_bus import MemoryHub
@@ -41,14 +41,14 @@ class Student:
 
 @pytest.fixture
 def pair(tmp_path, monkeypatch):
-    monkeypatch.setattr(cooperation, "LOOK_S", 0.01)
+    monkeypatch.setattr(cooperation, "POLL_S", 0.01)
     hub = MemoryHub()
     return [Student(hub, tmp_path, worker) for worker in (0, 1)]
 
 
 def test_a_student_makes_its_share_where_it_would_wait(pair):
     one, other = pair
-    other.bus.put_state({AT: b"0"})
+    other.bus.put_state({POSITION_FIELD: b"0"})
     waits = iter(range(50))
     assert [one.take(number, is_leaving=lambda: next(waits, None) is None) for number in range(LAST)][-1] is None
     share = one.made
@@ -59,11 +59,11 @@ def test_a_student_makes_its_share_where_it_would_wait(pair):
 
 
 def test_a_batch_that_its_maker_does_not_keep_any_more_is_made_again(pair, monkeypatch):
-    monkeypatch.setattr(cooperation, "KEPT", 2)
+    monkeypatch.setattr(cooperation, "MAX_SHARED_BATCHES", 2)
     one, other = pair
     for number in range(LAST):
         one.take(number)
-    one.bus.put_state({AT: b"%d" % LAST})
+    one.bus.put_state({POSITION_FIELD: b"%d" % LAST})
     assert one.made == [*range(LAST)]
     for number in range(LAST):
         other.take(number)
@@ -82,23 +82,23 @@ def test_a_batch_that_its_maker_does_not_keep_any_more_is_made_again(pair, monke
 def test_images_that_cannot_be_used_are_left_out(pair, spoil, why):
     one, other = pair
     one.take(0, last=1)
-    name = BATCH.format(0)
-    one.bus.put_state({name: spoil(other.bus.get_state(0, "a0", [name])[name]), AT: b"1"})
+    name = BATCH_FIELD.format(0)
+    one.bus.put_state({name: spoil(other.bus.get_state(0, "a0", [name])[name]), POSITION_FIELD: b"1"})
     other.take(0, last=1)
     assert other.made == [0] and any(why in line for line in other.lines)
 
 
 def test_a_student_makes_what_another_one_promises_and_never_brings(pair, monkeypatch):
-    monkeypatch.setattr(cooperation, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(cooperation, "MIN_WAIT_S", 0.05)
     one, other = pair
-    other.bus.put_state({AT: b"0"})
+    other.bus.put_state({POSITION_FIELD: b"0"})
     assert all(one.take(number) for number in range(LAST))
     assert sorted(one.made) == [*range(LAST)]
 
 
 def test_what_was_made_ahead_is_there_after_a_restart(pair, tmp_path):
     one, other = pair
-    other.bus.put_state({AT: b"0"})
+    other.bus.put_state({POSITION_FIELD: b"0"})
     waits = iter(range(50))
     number = 0
     while one.take(number, is_leaving=lambda: next(waits, None) is None) is not None:

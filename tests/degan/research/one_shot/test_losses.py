@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from degan.research.one_shot.losses import KeptStatistics, disagreement, variation
+from degan.research.one_shot.losses import BatchNormDistance, disagreement, total_variation
 
 IMAGES = torch.sin(torch.arange(96.0)).view(2, 3, 4, 4)
 TEACHER = 5 * torch.cos(torch.arange(20.0)).view(2, 10)
@@ -19,9 +19,9 @@ def sure(*logits: float) -> torch.Tensor:
 
 
 def test_the_variation_of_pictures():
-    assert float(variation(IMAGES)) == pytest.approx(33.31835, abs=1e-4)
+    assert float(total_variation(IMAGES)) == pytest.approx(33.31835, abs=1e-4)
     flat = torch.ones(2, 3, 4, 4)
-    assert float(variation(flat)) == 0
+    assert float(total_variation(flat)) == 0
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_the_true_disagreement_is_the_jensen_shannon_divergence():
 def test_the_whole_loss_with_and_without_other_heads(first, expected):
     """The terms of two BatchNorm layers are 0.1 and 0.2."""
     teacher, student, labels = TEACHER[:, first:], STUDENT[:, first:], torch.tensor([5, 9]) - first
-    loss = F.cross_entropy(teacher, labels) + 1e-3 * variation(IMAGES) + 3e-8 * torch.linalg.vector_norm(IMAGES)
+    loss = F.cross_entropy(teacher, labels) + 1e-3 * total_variation(IMAGES) + 3e-8 * torch.linalg.vector_norm(IMAGES)
     loss = loss + 10 * (0.1 + 0.2) + 10 * (1 - disagreement(teacher, student))
     assert float(loss) == pytest.approx(expected, abs=1e-4)
 
@@ -64,7 +64,7 @@ def test_the_kept_statistics_are_those_of_every_layer():
     for layer in (network[0], network[2]):
         layer.running_mean.normal_()
         layer.running_var.uniform_(0.5, 2)
-    statistics = KeptStatistics(network)
+    statistics = BatchNormDistance(network)
     images = torch.randn(4, 3, 6, 6, requires_grad=True)
     network(images)
     expected = 0.0

@@ -8,7 +8,7 @@ import pytest
 
 from degan.research.one_shot.pool import FOLDER as POOL
 from degan.research.one_shot.stages import RESULTS
-from degan.research.one_shot.student import FOLDER, LAST
+from degan.research.one_shot.student import FOLDER, LAST_FILE
 from degan.storage.runs.lines import read_object
 from tests.support.distilled import World, experiment
 from tests.support.leaves import leaves
@@ -76,7 +76,7 @@ def outcome(tmp_path_factory):
         if key not in known:
             home = tmp_path_factory.mktemp("home")
             assert world.stages(home, experiment(**changes)).run()
-            files = [home / POOL / "images.u8", home / FOLDER / LAST]
+            files = [home / POOL / "images.u8", home / FOLDER / LAST_FILE]
             sums = [hashlib.sha256(path.read_bytes()).hexdigest() for path in files]
             known[key] = sums, read_object(home / FOLDER / RESULTS)["rows"]
         return known[key]

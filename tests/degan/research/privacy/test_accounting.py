@@ -150,8 +150,8 @@ def test_zip_on_a_graph_that_changes_has_no_bound():
 
 def test_a_run_without_noise_logs_nothing():
     lines = []
-    assert start.at_start(experiment({"kind": "none"}), lines.append) is None
-    assert start.at_start(config.load("smoke"), lines.append) is None
+    assert start.log_guarantee(experiment({"kind": "none"}), lines.append) is None
+    assert start.log_guarantee(config.load("smoke"), lines.append) is None
     assert lines == []
 
 
@@ -161,10 +161,10 @@ def test_a_start_waits_for_the_guarantee_and_not_for_the_pairs(monkeypatch):
         "degan.research.privacy.accounting.TimeLimit", lambda wait_s: TimeLimit(wait_s, count().__next__)
     )
     lines = []
-    assert start.at_start(experiment(), lines.append, wait_s=100)["worst"] is not None
-    assert start.at_start(experiment(), lines.append, wait_s=3)["pairs"] is None
+    assert start.log_guarantee(experiment(), lines.append, wait_s=100)["worst"] is not None
+    assert start.log_guarantee(experiment(), lines.append, wait_s=3)["pairs"] is None
     own = experiment(GAUSSIAN | {"kind": "zip", "own_noise": True})
-    assert start.at_start(own, lines.append, wait_s=3) is None
+    assert start.log_guarantee(own, lines.append, wait_s=3) is None
     found = [re.findall(r"worst single worker|that takes long|guarantee takes long", line) for line in lines]
     assert found == [["worst single worker"], ["that takes long"], ["guarantee takes long"]]
 

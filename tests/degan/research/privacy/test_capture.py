@@ -195,5 +195,5 @@ def test_the_checkpoints_in_a_hello_do_not_tell_which_one_scored_best(tmp_path, 
     checkpoints, tensors = Checkpoints(tmp_path, keep=2, hides_best=True), {"w": torch.zeros(1)}
     for step in range(1, 5):
         checkpoints.save(Checkpoint(step, tensors, tensors, {"score": float(step != best)}, {}))
-    assert checkpoints.whole_steps() == [3, 4]
+    assert checkpoints.intact_steps() == [3, 4]
     assert checkpoints.best_step() == best

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from scipy.stats import norm
 
 from degan.research.privacy.accounting import AttackerExposure, together
-from degan.research.privacy.exposure import NEVER, TimeLimit, TooLongError
+from degan.research.privacy.exposure import NO_TIME_LIMIT, TimeLimit, TooLongError
 from degan.research.privacy.view import Mixing
 from peers.vectors.graph import build
 from tests.support.linear_gossip import Messages
@@ -56,7 +56,7 @@ def messages_of(mixing, steps, absences=()):
 
 
 def seen(mixing, steps, every=1, absences=()):
-    return AttackerExposure(mixing, steps, every, absences, NEVER)
+    return AttackerExposure(mixing, steps, every, absences, NO_TIME_LIMIT)
 
 
 def dense(messages, attackers, worker, every=1):

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from degan.research.privacy.accounting import AttackerExposure
-from degan.research.privacy.exposure import NEVER
+from degan.research.privacy.exposure import NO_TIME_LIMIT
 from degan.runtime.on_graph.outgoing_pipeline import Release
 from peers.neighbours.sharing import MODEL
 from tests.degan.research.privacy.test_exposure import EDGES, KINDS, WHERE, messages_of, mixing_of
@@ -78,5 +78,5 @@ def test_the_best_attacker_reaches_the_signal(graph, kind, tmp_path):
     signal = (scores[is_moved].mean() - scores[~is_moved].mean()) / scores[~is_moved].std()
     expected = CHANGE * np.linalg.norm(np.linalg.lstsq(noise, shown, rcond=1e-9)[0])
     assert signal == pytest.approx(expected, abs=0.025)
-    computed = CHANGE * AttackerExposure(mixing, STEPS, 1, [], NEVER).by([attacker])[target]
+    computed = CHANGE * AttackerExposure(mixing, STEPS, 1, [], NO_TIME_LIMIT).by([attacker])[target]
     assert signal <= computed + 0.025

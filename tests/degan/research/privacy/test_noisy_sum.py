@@ -13,8 +13,8 @@ from degan.research.privacy import noisy_sum
 from degan.research.privacy.classifier_recipe import ClassifierRecipe
 from degan.research.privacy.gaussian import mu_of
 from degan.research.privacy.generator_recipe import GeneratorRecipe
-from degan.research.privacy.noisy_sum import NoisySum, Term, clipped_sum, secret_normal, weights_of
-from degan.research.privacy.recipe import NoisedSum, tensors_of
+from degan.research.privacy.noisy_sum import NoisySum, Term, clipped_sum, patient_weights, secret_normal
+from degan.research.privacy.recipe import NoisedSum, trainable_tensors
 from degan.settings.private_defaults import ROUNDS
 from degan.settings.schema.models import PrivateGenerator
 from tests.support.pretrained import RANDOM, random_resnet
@@ -38,7 +38,7 @@ def seeded_system(monkeypatch):
 
 def test_a_sum_is_that_of_the_clipped_contributions():
     rows, columns = np.array([[3.0, 4], [0.3, 0], [0, 8], [np.nan, 1]]), np.array([[2.0], [1], [-1], [1]])
-    found = clipped_sum(Term(1, rows, columns, np.array([0, 0, 2, 2]), 3), weights_of(np.array([7, 5, 7, 9])))
+    found = clipped_sum(Term(1, rows, columns, np.array([0, 0, 2, 2]), 3), patient_weights(np.array([7, 5, 7, 9])))
     np.testing.assert_allclose(found[..., 0], [[0.3 + 0.3, 0.4], [0, 0], [0, -0.5]])
 
 
@@ -53,7 +53,7 @@ def test_no_patient_moves_a_release_by_more_than_one(recipes, block):
         inputs = recipe.inputs(torch.cat([others, extremes[:, None]]))
     np.testing.assert_allclose(inputs[:6], recipe.inputs(others), atol=1e-4)
 
-    first = recipe.start() | tensors_of(network)
+    first = recipe.start() | trainable_tensors(network)
     crafted = [{name: scale * random.normal(size=one.shape) for name, one in first.items()} for scale in (1e-9, 1e9)]
     patients = [*([6 + one] for one in range(6)), [6] * 1000, [6, 7, 8, 9, 10, 11] * 20]
     largest = 0.0
@@ -64,7 +64,7 @@ def test_no_patient_moves_a_release_by_more_than_one(recipes, block):
                 for rows in (np.arange(6), np.array([*range(6), *images])):
                     with np.errstate(all="ignore"):
                         terms = recipe.terms(stage, state, inputs[rows], rows % 3)
-                    sums.append([clipped_sum(term, weights_of(np.minimum(rows, 6))) for term in terms])
+                    sums.append([clipped_sum(term, patient_weights(np.minimum(rows, 6))) for term in terms])
                 assert [(term.share, one.size) for term, one in zip(terms, sums[1], strict=True)] == [
                     (release.share, release.size) for release in releases
                 ]
@@ -104,7 +104,7 @@ def test_spectrum_place_and_colour_of_the_variance_are_found_where_noise_drowns_
     fields[labels == 0] *= np.where(is_central, 1, 0.3)
     fields[labels == 1] = gaussian_filter(fields[labels == 1], (0, 0, 1, 1))
     codes = (fields * np.array([1, 0.1, 0.5])[:, None, None]).reshape(600, -1) @ basis.encoder
-    state = recipe.start() | tensors_of(network) | {"counts": np.full((2, 1), 300.0), "radius": np.array([50.0])}
+    state = recipe.start() | trainable_tensors(network) | {"counts": np.full((2, 1), 300.0), "radius": np.array([50.0])}
     for stage, deviation in ((3, 0.01), (4, 100.0)):
         terms = recipe.terms(stage, state, codes, labels)
         total = np.concatenate([clipped_sum(one, np.ones(600)).ravel() for one in terms])
@@ -131,7 +131,7 @@ def test_a_canary_recovers_what_is_charged(seeded_system, noise_sites):
         sites = [np.full((images, trials), 1e9), *[np.zeros((0, trials))] * (noise_sites - 1)]
         total = sum(
             NoisySum(
-                weights_of(np.zeros(len(rows))), mu * trials**0.5, noise_sites, lambda now, _: charged.append(now)
+                patient_weights(np.zeros(len(rows))), mu * trials**0.5, noise_sites, lambda now, _: charged.append(now)
             ).release([Term(share, rows) for share in shares])
             for rows in sites
         )

@@ -70,10 +70,10 @@ def test_a_saved_checkpoint_is_read_back(checkpoints):
 
 
 def test_the_newest_stay(checkpoints):
-    assert checkpoints.steps() == checkpoints.whole_steps() == []
+    assert checkpoints.steps() == checkpoints.intact_steps() == []
     for step in (5, 10, 15, 20, 1_000_000):
         checkpoints.save(make(step))
-    assert checkpoints.steps() == checkpoints.whole_steps() == [15, 20, 1_000_000]
+    assert checkpoints.steps() == checkpoints.intact_steps() == [15, 20, 1_000_000]
 
 
 @pytest.mark.parametrize("keeps_best", [True, False])
@@ -123,7 +123,7 @@ def test_one_without_a_readable_manifest_is_never_the_best(tmp_path):
     for step, score in ((5, 1.0), (10, 2.0), (15, 3.0)):
         checkpoints.save(scored(step, score))
     (tmp_path / "000005" / MANIFEST).write_text("{")
-    assert checkpoints.best_step() == 10 and checkpoints.whole_steps() == [10, 15]
+    assert checkpoints.best_step() == 10 and checkpoints.intact_steps() == [10, 15]
     (tmp_path / "000010" / MANIFEST).unlink()
     assert checkpoints.best_step() == 15 and checkpoints.steps() == [5, 10, 15]
 
@@ -165,7 +165,7 @@ def test_each_file_is_reported_while_it_counts_for_nothing_and_a_full_disk_is_on
 def test_the_remains_of_a_killed_process_are_no_checkpoint_and_go_with_the_next(checkpoints):
     checkpoints.save(make(5)).rename(checkpoints.folder / ".000005.4711")
     (checkpoints.folder / "notes").mkdir()
-    assert checkpoints.steps() == checkpoints.whole_steps() == [] and checkpoints.best_step() is None
+    assert checkpoints.steps() == checkpoints.intact_steps() == [] and checkpoints.best_step() is None
     checkpoints.save(make(10))
     assert sorted(path.name for path in checkpoints.folder.iterdir()) == ["000010", "notes"]
 
@@ -199,7 +199,7 @@ def test_a_torn_write_counts_for_nothing_and_is_cleared_away(checkpoints, monkey
     with pytest.raises(UsageError, match=" 10 .*power"):
         checkpoints.save(make(10))
     assert len(list(checkpoints.folder.iterdir())) == 1
-    assert checkpoints.steps() == checkpoints.whole_steps() == [5]
+    assert checkpoints.steps() == checkpoints.intact_steps() == [5]
     monkeypatch.undo()
     checkpoints.save(make(15))
     assert sorted(path.name for path in checkpoints.folder.iterdir()) == ["000005", "000015"]
@@ -211,7 +211,7 @@ def test_a_missing_file_is_refused(checkpoints, logged, name):
     (checkpoints.save(make(10)) / name).unlink()
     with pytest.raises(UsageError, match="000010 .*complete"):
         checkpoints.load(10)
-    assert checkpoints.whole_steps() == [5] and "skipping a damaged" in logged[0]
+    assert checkpoints.intact_steps() == [5] and "skipping a damaged" in logged[0]
 
 
 @pytest.mark.parametrize("where", [0.0, 0.2, 0.5, 0.8, 1.0])
@@ -221,7 +221,7 @@ def test_a_changed_bit_is_refused(checkpoints, logged, name, where):
     flip(checkpoints.save(make(10)) / name, where)
     with pytest.raises(UsageError, match="damaged|not a complete checkpoint|checkpoint format"):
         checkpoints.load(10)
-    assert checkpoints.whole_steps() == [5] and len(logged) == 1
+    assert checkpoints.intact_steps() == [5] and len(logged) == 1
 
 
 @pytest.mark.parametrize("text", ["", "[]", "5", "{}", '{"format": 1}', "[" * 100_000, '{"format": 2}', "\udcff"])
@@ -376,7 +376,7 @@ def test_a_file_that_may_not_be_read_is_told_as_that(checkpoints, logged, monkey
     monkeypatch.setattr("builtins.open", refuse)
     monkeypatch.setattr("io.open", refuse)
     message = f"cannot read the checkpoint: {folder / name}: Permission denied; let this user read its files"
-    calls = [lambda: checkpoints.load(1), checkpoints.whole_steps, lambda: read_manifest(folder)]
+    calls = [lambda: checkpoints.load(1), checkpoints.intact_steps, lambda: read_manifest(folder)]
     for call in calls + ([checkpoints.best_step] if name == MANIFEST else []):
         with pytest.raises(UsageError) as caught:
             call()

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from degan.storage.artifacts.class_grid import class_grid, legible
+from degan.storage.artifacts.class_grid import class_grid, drawable_name
 
 
 def sheet_of(names, absent=()):
@@ -46,5 +46,5 @@ def test_long_names_keep_their_end():
 
 
 def test_a_name_that_the_font_lacks_becomes_the_number():
-    assert legible("two\nlines") == "two lines" and legible("Blüte") in ("Blüte", "Blute")
+    assert drawable_name("two\nlines") == "two lines" and drawable_name("Blüte") in ("Blüte", "Blute")
     assert np.array_equal(sheet_of(["白血球", " "]), sheet_of(["class 0", "class 1"]))

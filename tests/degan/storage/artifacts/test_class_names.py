@@ -15,7 +15,7 @@ from degan.data.folder.tree import Folder, ImageFile
 from degan.data.guesses import Guesses
 from degan.data.history import Rules
 from degan.settings.schema.data import Data
-from degan.storage.artifacts.class_names import portable
+from degan.storage.artifacts.class_names import safe_folder_names
 
 # The folders that Hugging Face `datasets` takes for splits.
 SPLIT = re.compile(r"(^|[-._ 0-9])(train|training|validation|valid|dev|val|test|testing|eval|evaluation)($|[-._ 0-9])")
@@ -31,7 +31,7 @@ SPLIT = re.compile(r"(^|[-._ 0-9])(train|training|validation|valid|dev|val|test|
     ],
 )
 def test_usual_names_stay(names):
-    assert portable(names) == names
+    assert safe_folder_names(names) == names
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_usual_names_stay(names):
     ],
 )
 def test_names_that_a_reader_would_misread_change(names, folders):
-    assert portable(names) == folders
+    assert safe_folder_names(names) == folders
 
 
 PIECES = [
@@ -78,7 +78,7 @@ PIECES = [
 
 @given(st.lists(st.lists(st.sampled_from(PIECES), max_size=4).map("".join) | st.text(), min_size=2, max_size=6))
 def test_any_names_become_distinct_folders_that_are_read_as_classes(names):
-    folders = portable(names)
+    folders = safe_folder_names(names)
     assert len({folder.casefold() for folder in folders}) == len(names)
     for folder in folders:
         assert folder[0].isalnum() and len(folder.encode()) < 200 and folder == folder.rstrip(" .")

@@ -58,7 +58,7 @@ def test_a_checkpoint_of_the_same_step_is_never_lost(tmp_path):
 
     for _ in at_each_operation(begin, lambda: save(2)):
         checkpoints = Checkpoints(tmp_path / "c", 1)
-        assert checkpoints.whole_steps() == [5] and checkpoints.values(5)["counted"] in (1, 2)
+        assert checkpoints.intact_steps() == [5] and checkpoints.values(5)["counted"] in (1, 2)
 
 
 def test_the_lines_before_a_resume_stay(tmp_path):

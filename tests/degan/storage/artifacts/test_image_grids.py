@@ -6,7 +6,7 @@ import torch
 from PIL import Image
 
 from degan.storage.artifacts import image_grids
-from degan.storage.artifacts.image_grids import GAP, PLOT_PIXELS, grid, save_png, to_uint8
+from degan.storage.artifacts.image_grids import GAP_GREY, PLOT_PIXELS, grid, save_png, to_uint8
 
 
 def test_bytes_of_known_values():
@@ -49,8 +49,8 @@ def test_tiles_stand_in_reading_order_with_a_gap_of_one_pixel():
         top, left = index // 3 * 65, index % 3 * 65
         tile = sheet[top : top + 64, left : left + 64]
         assert (tile == round(index / 4 * 255 + 1e-6)).all()
-    assert (sheet[64] == GAP).all() and (sheet[:, 64] == GAP).all()
-    assert (sheet[65:, 130:] == GAP).all()  # The sixth place is empty.
+    assert (sheet[64] == GAP_GREY).all() and (sheet[:, 64] == GAP_GREY).all()
+    assert (sheet[65:, 130:] == GAP_GREY).all()  # The sixth place is empty.
 
 
 def test_fewer_samples_than_columns_make_no_empty_columns():

@@ -8,10 +8,10 @@ from degan.storage.runs.attacks import (
     CONTROL,
     FILE,
     AttackFinding,
-    Counts,
+    TprCounts,
     as_line,
     read_findings,
-    success,
+    strongest_finding,
     write_findings,
 )
 from degan.storage.runs.folder import read_run
@@ -21,7 +21,7 @@ CURVE = AttackFinding("threshold", "", "roc", None, step=3, points=((0.1, 0.5), 
 
 def test_findings_come_back_as_they_were(tmp_path):
     found = [CURVE, AttackFinding("threshold", "last round", "auc", 0.75, 0.5, 0.7, 0.8, 3, 2, "cat")]
-    found.append(AttackFinding("threshold", "", "tpr_at_fpr_0.1", 0.75, 0.1, counts=Counts(75, 100, 10, 100)))
+    found.append(AttackFinding("threshold", "", "tpr_at_fpr_0.1", 0.75, 0.1, counts=TprCounts(75, 100, 10, 100)))
     write_findings(tmp_path, "threshold", found)
     assert read_findings(tmp_path) == (found, 0)
     assert as_line(CURVE) == (
@@ -63,5 +63,5 @@ def test_the_success_is_the_largest_auc_of_all_workers():
         AttackFinding("threshold", "", "auc", 0.9, label="7"),
         AttackFinding("lira", "", "auc", 0.95),
     ]
-    assert success(found) == found[1] and success(found, "lira") == found[5]
-    assert success(found, "linkability", "top_1") is None
+    assert strongest_finding(found) == found[1] and strongest_finding(found, "lira") == found[5]
+    assert strongest_finding(found, "linkability", "top_1") is None

@@ -45,12 +45,12 @@ def test_a_stored_run_has_its_steps_from_the_statistics(tmp_path):
 
 def test_a_site_that_was_away_at_the_end_has_finished_and_its_report_names_its_rounds(tmp_path):
     home = stored_site(tmp_path, [(2, 16)])
-    assert state.of_run(read_run(tmp_path))[:3] == ("stopped", "", 2)
+    assert state.run_state(read_run(tmp_path))[:3] == ("stopped", "", 2)
 
     (home / "checkpoints/000009").mkdir(parents=True)
     Attendance([(1, 2), (4, 4)], [(4, 4)], giver=0, giver_alone_steps=3).write(home)
     run = read_run(tmp_path)
-    assert state.of_run(run)[:3] == ("finished", "", 9)
+    assert state.run_state(run)[:3] == ("finished", "", 9)
     (text,) = sentences(run)
     for part in ("bonn", "rounds 1 to 2, 4 (3 of 9)", "alone in round 4", "from ulm", "3 of the rounds alone"):
         assert part in text

@@ -12,7 +12,7 @@ REDIS = {"kind": "redis", "path": "/usr/bin/redis-server", "version": "7.0.15", 
 
 
 def test_the_record_of_a_start(monkeypatch):
-    monkeypatch.setattr(environment, "_git", lambda: None)
+    monkeypatch.setattr(environment, "_git_state", lambda: None)
     record = json.loads(environment.describe(["python", "-m", "launch"], REDIS))
     assert record["redis"] == REDIS
     assert record["command"] == ["python", "-m", "launch"] and record["host"] == socket.gethostname()
@@ -21,7 +21,7 @@ def test_the_record_of_a_start(monkeypatch):
 
 
 def test_no_record_has_a_password(monkeypatch):
-    monkeypatch.setattr(environment, "_git", lambda: None)
+    monkeypatch.setattr(environment, "_git_state", lambda: None)
     urls = ["redis://:secret@a:1", "REDISS://me:sec@ret@b:2", "unix://me:secret@/run/redis.sock"]
     text = environment.describe(["degan", "worker", "--set", f"peers=[{urls[0]}, {urls[1]}]"], {"urls": urls})
     record = json.loads(text)
@@ -33,9 +33,9 @@ def test_no_record_has_a_password(monkeypatch):
 def test_the_state_of_the_code_that_was_started(tmp_path, monkeypatch):
     answers = {"rev-parse": "abc", "status": " M file"}
     monkeypatch.setattr(environment, "ROOT", tmp_path)
-    assert environment._git.__wrapped__() is None
+    assert environment._git_state.__wrapped__() is None
     (tmp_path / ".git").mkdir()
-    monkeypatch.setattr(environment, "_ask_git", lambda word, *rest: answers[word])
-    assert environment._git.__wrapped__() == {"commit": "abc", "changed": True}
+    monkeypatch.setattr(environment, "_run_git", lambda word, *rest: answers[word])
+    assert environment._git_state.__wrapped__() == {"commit": "abc", "changed": True}
     answers["status"] = ""
-    assert environment._git.__wrapped__() == {"commit": "abc", "changed": False}
+    assert environment._git_state.__wrapped__() == {"commit": "abc", "changed": False}

@@ -21,7 +21,7 @@ def settings_of(fold, lr=0.1):
 
 
 def run_of(fold, right, cases, pooled=60, lr=0.1):
-    line = {"step": 4, "value": right / cases, "cases": cases, folds.POOLED: pooled}
+    line = {"step": 4, "value": right / cases, "cases": cases, folds.POOLED_CASES_KEY: pooled}
     verdict = Verdict(step=4, overall=Comparison(cases, 0.5, right / cases, -1, 1))
     return FoldRun(settings_of(fold, lr), {"0": {"accuracy": line, "auroc": line | {"value": None}}}, {"0": verdict})
 
@@ -43,7 +43,7 @@ def test_missing_folds_and_changed_data_make_the_result_incomplete():
 
 def test_only_the_folds_of_one_experiment_are_combined():
     grid = [settings_of(0), settings_of(0, 0.2), settings_of(None), settings_of(1), settings_of(1, 0.2), settings_of(0)]
-    assert folds.grouped(grid) == [[3, 5], [1, 4]]
+    assert folds.group_runs(grid) == [[3, 5], [1, 4]]
     for other, key in ((run_of(1, 5, 10, lr=0.2), r"optimiser\.lr"), (run_of(0, 5, 10), r"data\.fold")):
         with pytest.raises(UsageError, match=key):
             folds.combine([run_of(0, 5, 10), other])
@@ -54,6 +54,6 @@ def test_the_matrix_leaves_out_the_test_of_an_outdated_lone_model():
         metrics = {"accuracy": Estimate(0.5)}
         return ModelTest(model="alone", owner=owner, weights=weights, step=1, cases=9, patients=9, metrics=metrics)
 
-    found = model_tests.matrix({"a": [lone("a", "new"), lone("b", "b")], "b": [lone("a", "old")], "c": []})
+    found = model_tests.build_matrix({"a": [lone("a", "new"), lone("b", "b")], "b": [lone("a", "old")], "c": []})
     assert (found.owners, found.sites, found.conflicts) == (["a", "b"], ["a", "b"], ["a"])
     assert found.cells.keys() == {("a", "a"), ("b", "a")}

@@ -75,10 +75,10 @@ def test_a_file_that_was_replaced_is_read_from_its_beginning(tmp_path):
     file = tmp_path / "stats.jsonl"
     file.write_text('{"step": 1}\n{"step": 2}\n')
     tail = Tail(file)
-    assert len(read(tail)) == 2 and tail.beginnings == 0
+    assert len(read(tail)) == 2 and tail.generation == 0
     (tmp_path / "new").write_text('{"step": 1}\n{"step": 9}\n')
     os.replace(tmp_path / "new", file)
-    assert read(tail) == [{"step": 1}, {"step": 9}] and read(tail) == [] and tail.beginnings == 1
+    assert read(tail) == [{"step": 1}, {"step": 9}] and read(tail) == [] and tail.generation == 1
 
 
 def test_a_last_line_without_its_end_counts_where_the_file_has_ended(tmp_path):

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from degan.storage.runs import facts, images, lines, symptoms, thinning
-from degan.storage.runs.folder import RunReader, glance, read_run, stamp
+from degan.storage.runs.folder import RunReader, change_stamp, read_latest, read_run
 from degan.storage.runs.records import COUNTERS
 from tests.support.run_folders import make_run, stats_line, write_lines
 
@@ -38,11 +38,11 @@ def figures(run) -> dict:
     return {
         "last": {key: worker.last(key) for key in (*COUNTERS, "score", "rare", "d_loss")},
         "keys": {key for line in worker.lines for key in line},
-        "faults": (worker.dropped, worker.restarts, facts.alone(worker), facts.lost_peers(run, worker)),
+        "faults": (worker.dropped, worker.restarts, facts.solo_intervals(worker), facts.lost_peers(run, worker)),
         "events": facts.events(run),
-        "rates": (facts.rate(worker), facts.rate(worker, facts.RECENT)),
-        "sums": (round(facts.waiting_share(worker), 10), facts.lags(worker)),
-        "symptoms": symptoms.of_run(run, run.experiment),
+        "rates": (facts.rate(worker), facts.rate(worker, facts.RATE_WINDOW)),
+        "sums": (round(facts.wait_fraction(worker), 10), facts.lags(worker)),
+        "symptoms": symptoms.detect(run, run.experiment),
     }
 
 
@@ -54,8 +54,8 @@ def folder(tmp_path):
 @pytest.fixture
 def parsed(monkeypatch):
     """The lines that were parsed."""
-    seen, decode = [], lines._json
-    monkeypatch.setattr(lines, "_json", lambda data: seen.append(data) or decode(data))
+    seen, decode = [], lines._parse_json
+    monkeypatch.setattr(lines, "_parse_json", lambda data: seen.append(data) or decode(data))
     return seen
 
 
@@ -77,7 +77,7 @@ def test_all_workers_keep_the_same_steps(folder):
         write_lines(folder / f"w{worker}" / "stats.jsonl", [stats_line(worker, 10 * n) for n in range(1, 20_001)])
     first, second = ([line["step"] for line in worker.lines] for worker in read_run(folder).workers.values())
     assert first == second and first[0] == 10 and first[-1] == 200_000
-    assert thinning.WHOLE + thinning.STRETCHES / 2 <= len(first) <= thinning.MOST
+    assert thinning.KEEP_NEWEST + thinning.STRETCHES / 2 <= len(first) <= thinning.MAX_LINES
 
 
 def test_many_events_are_few_marks_with_the_right_sums(folder):
@@ -96,14 +96,14 @@ def test_many_events_are_few_marks_with_the_right_sums(folder):
 def test_a_reader_reads_each_line_once(folder, parsed):
     stats, written = folder / "w0" / "stats.jsonl", eventful(0, range(1, STEPS + 1))
     write_lines(stats, written[:-2])
-    reader, before = RunReader(folder), stamp(folder)
+    reader, before = RunReader(folder), change_stamp(folder)
     reader.read()
-    assert stamp(folder) == before
+    assert change_stamp(folder) == before
     parsed.clear()
     with open(stats, "a") as file:
         file.writelines(json.dumps(line) + "\n" for line in written[-2:])
     run = reader.read()
-    assert len(parsed) == 2 and stamp(folder) != before
+    assert len(parsed) == 2 and change_stamp(folder) != before
     assert run == read_run(folder)
 
 
@@ -120,11 +120,11 @@ def test_a_reader_forgets_what_was_replaced_or_removed(folder):
 
 def test_a_glance_reads_the_last_lines(folder, parsed):
     write_lines(folder / "w0" / "stats.jsonl", eventful(0, range(1, STEPS + 1)))
-    brief = glance(folder)
+    brief = read_latest(folder)
     assert sum(b"offences" in line for line in parsed) < STEPS / 5
     whole = read_run(folder)
     assert brief.workers[0].line == whole.workers[0].line and brief.measures == whole.measures
-    assert symptoms.of_run(brief, brief.experiment) == symptoms.of_run(whole, whole.experiment) != []
+    assert symptoms.detect(brief, brief.experiment) == symptoms.detect(whole, whole.experiment) != []
 
 
 @pytest.mark.parametrize("resumed_at", [20, 1000, 3000, 5900])
@@ -132,7 +132,7 @@ def test_a_glance_has_the_bytes_of_a_resumed_run(folder, resumed_at):
     written = eventful(0, range(1, resumed_at)) + eventful(0, range(resumed_at, STEPS + 1))
     write_lines(folder / "w0" / "stats.jsonl", written)
     sent = written[resumed_at - 2]["sent_bytes"] + written[-1]["sent_bytes"]
-    assert glance(folder).workers[0].last("sent_bytes") == sent
+    assert read_latest(folder).workers[0].last("sent_bytes") == sent
 
 
 def test_the_newest_samples_are_found_without_reading(tmp_path):

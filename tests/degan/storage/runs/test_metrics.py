@@ -4,7 +4,7 @@ import typing
 
 import pytest
 
-from degan.reports.text import pretty, word
+from degan.reports.text import metric_label, word
 from degan.settings.schema.run import Run
 from degan.storage.runs import metrics
 
@@ -36,14 +36,14 @@ def test_the_parts_of_a_name(name, parts):
     ],
 )
 def test_words_and_directions(name, title, is_lower):
-    assert (pretty(name), metrics.is_lower_better(name)) == (title, is_lower)
+    assert (metric_label(name), metrics.is_lower_better(name)) == (title, is_lower)
     assert word(f"{name}_floor") == word(name)
 
 
 def test_the_metric_that_ranks_models():
     order = ["fd9_dinov2", "fid9_inception", "fid9_classifier", "accuracy", "rmse"]
     others = ["fd9_dinov2_floor", "copies9_dinov2", "searched_dinov2", "accuracy_by_class", "loss"]
-    assert [metrics.deciding(others + order[at:][::-1]) for at in range(6)] == [*order, None]
+    assert [metrics.primary_metric(others + order[at:][::-1]) for at in range(6)] == [*order, None]
 
 
 def test_the_table_and_the_setting_have_the_same_words():

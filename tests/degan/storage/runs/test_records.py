@@ -52,7 +52,7 @@ def test_a_list_is_a_value_too():
         line = {"step": step, "worker": 3, "metric": "accuracy_by_class", "value": values}
         assert records.add_metric(line)
     assert facts.by_class(records) == {3: (2, [0.5, None, None])} and records.measures == {}
-    assert facts.measured(records) == []
+    assert facts.metric_names(records) == []
 
 
 def test_dropped_messages_without_late_answers_that_are_counted_apart():

@@ -7,8 +7,8 @@ import io
 import pytest
 
 from degan.storage.runs import lock, state
-from degan.storage.runs.folder import glance
-from degan.utils.logs import Log, dated
+from degan.storage.runs.folder import read_latest
+from degan.utils.logs import Log, add_timestamps
 from degan.utils.pid_files import hold
 from degan.worker.console import Console
 from tests.support.run_folders import make_run, stats_line, write_lines
@@ -27,24 +27,24 @@ def folder(tmp_path):
 
 def test_a_finished_run(tmp_path):
     folder = make_run(tmp_path / "run")
-    now = state.of_run(glance(folder))
+    now = state.run_state(read_latest(folder))
     assert now[:5] == ("finished", "", 1000, 1000, None)
     assert now.changed_s == pytest.approx((folder / "w1" / "stats.jsonl").stat().st_mtime, abs=1e-3)
 
 
 def test_a_running_run_has_the_time_of_its_slowest_worker_left(folder):
     with hold(folder / "w0" / "pid"):
-        assert state.of_run(glance(folder))[:5] == ("running", "", 500, 1000, pytest.approx(50))
+        assert state.run_state(read_latest(folder))[:5] == ("running", "", 500, 1000, pytest.approx(50))
         with hold(folder / "w1" / "pid"):
-            assert state.of_run(glance(folder)).left_s == pytest.approx(100)
+            assert state.run_state(read_latest(folder)).left_s == pytest.approx(100)
 
 
 def test_workers_that_have_ended_without_a_word_were_killed(folder):
     (folder / "w1" / "pid").write_text("999999999")
-    now = state.of_run(glance(folder))
+    now = state.run_state(read_latest(folder))
     assert now.name == "failed" and now.why.startswith("worker 1 has ended without a message")
-    (folder / "log.txt").write_text(dated("worker 1 was killed: on request; its newest checkpoint stands"))
-    assert state.of_run(glance(folder))[:5] == ("stopped", "", 500, 1000, None)
+    (folder / "log.txt").write_text(add_timestamps("worker 1 was killed: on request; its newest checkpoint stands"))
+    assert state.run_state(read_latest(folder))[:5] == ("stopped", "", 500, 1000, None)
 
 
 @pytest.mark.parametrize(
@@ -73,20 +73,20 @@ def test_workers_that_have_ended_without_a_word_were_killed(folder):
 )
 def test_the_logs_of_a_stored_run_tell_how_it_has_ended(folder, launcher, first, second, name, why):
     for place, text in ((".", launcher), ("w0", first), ("w1", second)):
-        (folder / place / "log.txt").write_text(dated(text))
-    assert state.of_run(glance(folder))[:2] == (name, why)
+        (folder / place / "log.txt").write_text(add_timestamps(text))
+    assert state.run_state(read_latest(folder))[:2] == (name, why)
 
 
 def test_a_run_of_other_hosts_runs_while_its_folder_is_held_and_no_worker_has_ended(folder):
     with lock.held(folder, print):
-        assert state.of_run(glance(folder)).name == "running"
+        assert state.run_state(read_latest(folder)).name == "running"
         for worker in ("w0", "w1"):
-            (folder / worker / "log.txt").write_text(dated("stopped after step 500"))
+            (folder / worker / "log.txt").write_text(add_timestamps("stopped after step 500"))
         # The launcher still holds the folder when it writes the report.
-        assert state.of_run(glance(folder)).name == "stopped"
+        assert state.run_state(read_latest(folder)).name == "stopped"
         (folder / "w1" / "log.txt").unlink()
-        (folder / "log.txt").write_text(dated("worker 1 had died: SIGKILL"))
-        assert state.of_run(glance(folder)).name == "failed"
+        (folder / "log.txt").write_text(add_timestamps("worker 1 had died: SIGKILL"))
+        assert state.run_state(read_latest(folder)).name == "failed"
 
 
 def logs_of(folder):
@@ -103,9 +103,9 @@ def test_no_sentence_of_a_log_changes_the_state(folder):
     launcher.note("worker 1 had died: SIGKILL")
     first.log("finished after 500 steps, says the user's code")
     second.log("degan.worker: prints the user's code")
-    assert state.of_run(glance(folder))[:2] == ("stopped", "")
+    assert state.run_state(read_latest(folder))[:2] == ("stopped", "")
     first.record("finished")
-    assert state.of_run(glance(folder))[:2] == ("finished", "")
+    assert state.run_state(read_latest(folder))[:2] == ("finished", "")
 
 
 def test_the_first_failure_is_the_cause_however_much_is_logged_after_it(folder):
@@ -113,18 +113,18 @@ def test_the_first_failure_is_the_cause_however_much_is_logged_after_it(folder):
     second.error("no Redis at redis://:secret@host:1\n" + "a line of a traceback\n" * 50)
     launcher.record("failed", 1, "worker 1 failed (exit code 2)")
     first.error("no peer is left")
-    assert state.of_run(glance(folder))[:2] == ("failed", "worker 1: no Redis at redis://:***@host:1")
+    assert state.run_state(read_latest(folder))[:2] == ("failed", "worker 1: no Redis at redis://:***@host:1")
 
 
 def test_a_new_start_ends_the_earlier_events_also_behind_half_a_line(folder):
     launcher, first, _ = logs_of(folder)
     launcher.record("failed", 1, "worker 1 had died: SIGKILL")
-    assert state.of_run(glance(folder))[:2] == ("failed", "worker 1 had died: SIGKILL")
+    assert state.run_state(read_latest(folder))[:2] == ("failed", "worker 1 had died: SIGKILL")
     first.error("the disk is full")
     with open(folder / "w0" / "events.jsonl", "a") as file:
         file.write('{"event": "fai')
     logs_of(folder)
-    assert state.of_run(glance(folder))[:2] == ("stopped", "")
+    assert state.run_state(read_latest(folder))[:2] == ("stopped", "")
 
 
 def test_an_early_error_is_recorded_only_under_a_launcher(folder):
@@ -135,4 +135,4 @@ def test_an_early_error_is_recorded_only_under_a_launcher(folder):
         launched = Console(stream=stream)
         launched.adopt(folder / "w1")
         launched.error("the shard is empty")
-    assert state.of_run(glance(folder))[:2] == ("failed", "worker 1: the shard is empty")
+    assert state.run_state(read_latest(folder))[:2] == ("failed", "worker 1: the shard is empty")

@@ -23,7 +23,7 @@ def records_of(steps=1000, d_loss=lambda step: 1.0, values=None, batches=1, **mo
 
 def told(records: Records, *words: str) -> list[str]:
     settings = config.load("smoke", ["peers=2", "data.batch_size=16", *words])
-    return [symptom.sentence for symptom in symptoms.of_run(records, settings)]
+    return [symptom.sentence for symptom in symptoms.detect(records, settings)]
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_a_worker_alone_need_not_draw_classes_that_it_lacks():
 )
 def test_copies_are_above_twice_the_floor(share, floor, count):
     records = records_of(10, values={"copies500_dinov2": share, "copies500_dinov2_floor": floor})
-    assert len(told(records)) == len(symptoms.of_run(records, None)) == count
+    assert len(told(records)) == len(symptoms.detect(records, None)) == count
 
 
 def test_the_value_of_an_earlier_leader_does_not_count():
@@ -93,7 +93,7 @@ def test_the_value_of_an_earlier_leader_does_not_count():
 def test_no_golden_run_has_a_symptom():
     paths = (Path(__file__).parents[3] / "golden").rglob("metrics.jsonl")
     runs = [read_run(path.parent, with_images=False) for path in paths]
-    assert runs and not [run.folder for run in runs if symptoms.of_run(run, run.experiment)]
+    assert runs and not [run.folder for run in runs if symptoms.detect(run, run.experiment)]
 
 
 @pytest.mark.parametrize(("steps", "variety", "count"), [(1000, 0.4, 1), (1000, 0.7, 0), (100, 0.1, 0)])

@@ -46,9 +46,9 @@ def test_a_second_variable_may_change_while_the_model_is_trained():
     model = best = nn.Linear(1, 1)
     call = RoundsCall(model)
     best = copy.deepcopy(best)
-    call.check_kept(is_idle=False)
+    call.check_not_replaced(is_idle=False)
     with pytest.raises(degan.UsageError, match=r"^best is replaced"):
-        call.check_kept(is_idle=True)
+        call.check_not_replaced(is_idle=True)
 
 
 def test_a_replaced_entry_of_the_dict_is_refused():
@@ -56,4 +56,4 @@ def test_a_replaced_entry_of_the_dict_is_refused():
     call = RoundsCall(networks)
     networks["generator"] = nn.Linear(1, 1)
     with pytest.raises(degan.UsageError, match="the network 'generator' is replaced"):
-        call.check_kept(is_idle=False)
+        call.check_not_replaced(is_idle=False)

@@ -83,9 +83,11 @@ def test_the_personal_model_is_the_best_candidate(again, tmp_path, how, joint, c
 
 def test_the_rows_by_class_need_the_same_labels_in_both_runs():
     labels = torch.tensor([0, 0, 1])
-    alone, together = (scores.scores_of(torch.tensor(one), labels, "accuracy") for one in ([2.0, -2, 2], [-2.0] * 3))
+    alone, together = (
+        scores.compute_scores(torch.tensor(one), labels, "accuracy") for one in ([2.0, -2, 2], [-2.0] * 3)
+    )
     assert verdict._by_class(alone, together) == [OfClass("0", None, 2, 0.5, 1), OfClass("1", None, 1, 1, 0)]
-    assert verdict._by_class(alone, scores.scores_of(torch.full((3,), 2.0), 1 - labels, "accuracy")) == []
+    assert verdict._by_class(alone, scores.compute_scores(torch.full((3,), 2.0), 1 - labels, "accuracy")) == []
 
 
 def test_a_script_with_other_data_than_before_is_refused(again):
@@ -122,7 +124,7 @@ def test_a_copy_with_other_weights_and_a_trainers_validation_are_no_test():
         model[0][0].bias.data += 1
 
     degan.score({"dice": best(inputs)[:, 0]})
-    assert (loop.evidence.test, loop.evidence.why_no_test) == (None, evidence.OF_COPY)
+    assert (loop.evidence.test, loop.evidence.why_no_test) == (None, evidence.SCORED_COPY)
     loop.evidence.is_validating = True
     degan.score({"dice": model(inputs)[:, 0]})
     assert loop.evidence.test is None

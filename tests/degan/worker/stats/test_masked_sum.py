@@ -9,8 +9,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from degan.runtime.gate import Gate, UnlistedError
-from degan.runtime.secure_sum.before_training import LIMBS, total_of
+from degan.runtime.gate import Gate, UnlistedMessageError
+from degan.runtime.secure_sum.before_training import LIMBS, sum_masked
 from degan.storage.runs import outgoing, statistics
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.statistics import Refusal, Statistics, StatsAnswer, SumOffer
@@ -87,7 +87,7 @@ def test_the_sum_is_that_of_the_pooled_images_without_each_sites_small_classes(a
     np.testing.assert_allclose(found.total.histograms[0], np.histogram(red, 32, (0, 256))[0] / red.size, atol=1e-4)
 
     terms = [np.frombuffer(answers[seat].masked, "<u4").reshape(LIMBS, -1) for seat in SEATS[:3]]
-    assert total_of(terms[:1]) is None and total_of(terms[:2]) is None
+    assert sum_masked(terms[:1]) is None and sum_masked(terms[:2]) is None
     assert not any(answers[seat].summary for seat in SEATS[:3])
     recorded = [{line["kind"] for line in read_lines(tmp_path / seat / "sent.jsonl")} for seat in ("paris", "porto")]
     assert recorded == [{"stats_offer", "masked_stats"}, {"stats"}]
@@ -150,7 +150,7 @@ def test_the_cohort_has_only_sites_that_accept_it():
 def test_the_gate_of_a_site_that_shares_only_a_sum_refuses_its_summary(data):
     settings, marks = settings_of(data[0]), {}
     board = site.RelayBoard(Gate(Marks(0, marks), settings, None, outgoing.of_statistics("sum")), settings, list)
-    with pytest.raises(UnlistedError):
+    with pytest.raises(UnlistedMessageError):
         board.post(StatsAnswer(summary=summary_of(data[0] / "porto")))
     assert not marks
 

@@ -76,7 +76,7 @@ class Starter:
     def start(self, job, output):
         return Worker(job)
 
-    def tend(self, has_worker):
+    def close_if_idle(self, has_worker):
         pass
 
     def close(self):
@@ -92,7 +92,7 @@ class Study:
         Path(FILE).write_text(STUDY.format(port=free_port()))
         settings = degan.settings.load(FILE)
         self.folder = Path("study.study")
-        study_folder.make(settings, self.folder, datetime.datetime.now(datetime.timezone.utc))
+        study_folder.create_folder(settings, self.folder, datetime.datetime.now(datetime.timezone.utc))
         study_folder.save(settings, self.folder, study_folder.read_passwords(self.folder, FILE), Log())
         self.organiser = RelayQueue(drafts.relay_of(settings), *study_folder.organiser_login(FILE))
         stack.callback(self.organiser.close)
@@ -114,11 +114,11 @@ class Study:
         self.server.wait()
 
     def keeper(self):
-        password = study_folder.read_passwords(self.folder, FILE)[study_folder.MARKS]
+        password = study_folder.read_passwords(self.folder, FILE)[study_folder.MARKS_ENTRY]
         access = study_folder._access(self.folder, finish_marks.USER, password)
         relay = RelayQueue(self.organiser._url, access, b"")
         self.stack.callback(relay.close)
-        return finish_marks.QueueKeeper(relay.client, self.folder / "relay" / finish_marks.QUEUE)
+        return finish_marks.QueueSaver(relay.client, self.folder / "relay" / finish_marks.QUEUE)
 
     def invite(self, site, *words):
         Path(f"{site}.invite").unlink(missing_ok=True)
@@ -130,17 +130,17 @@ class Study:
             folder = ServiceFolder.of(invited, out)
             site = self.stack.enter_context(serve.open_site(invited, name, folder, None, []))
             service_id = folder.open(invited, out or name)
-            serve.introduce(site, False, Log())
+            serve.init_policy(site, False, Log())
             relay = RelayQueue(drafts.relay_of(site.settings), *access_of(site.settings, invited.worker))
             self.stack.callback(relay.close)
             self.relays[out or name] = relay
             self.services[out or name] = loop.Service(site, service_id, relay, Starter(), Log(), lambda: self.clock_s)
 
-    def turn(self, after_s=0.0):
+    def poll_once(self, after_s=0.0):
         self.clock_s += after_s
         for _ in range(3):
             for service in self.services.values():
-                service.turn()
+                service.poll_once()
 
     def running(self):
         return {name: service.run.number for name, service in self.services.items() if service.run}
@@ -148,7 +148,7 @@ class Study:
     def end(self, sites, code=0):
         for site in sites:
             self.services[site].run.process.returncode = code
-        self.turn()
+        self.poll_once()
 
     def states(self, number):
         return " ".join(site.state for site in organiser.overview(FILE).experiments[number - 1].sites.values())
@@ -158,12 +158,12 @@ class Study:
 
     def submit(self, *words):
         assert main(["submit", FILE, *words]) == 0
-        self.turn()
+        self.poll_once()
 
     def set_policy(self, site, **values):
         path = Path(f"runs/s-{site}-service/policy.yaml")
         policy.write(path, msgspec.structs.replace(policy.read(path), **values))
-        self.turn()
+        self.poll_once()
 
     def resign(self, number, **changes):
         """Replace an experiment at the relay by one that the organiser's key signs, and that `submit` would refuse."""
@@ -186,7 +186,7 @@ def study(tmp_path, monkeypatch, processes):
     parse = functools.cache(loading.parse)
     monkeypatch.setattr(loading, "parse", lambda text, where="": copy.deepcopy(parse(text)))
     # The services renew their presence by the test's clock, and Redis expires it by its own.
-    monkeypatch.setattr(relay_queue, "PRESENCE_S", 3600.0)
+    monkeypatch.setattr(relay_queue, "PRESENCE_TTL_S", 3600.0)
     with contextlib.ExitStack() as stack:
         yield Study(stack)
 
@@ -203,7 +203,7 @@ def test_a_grid_runs_in_turn_and_a_failure_or_a_stop_ends_only_its_experiment(st
     assert (study.states(1), study.running()) == ("finished finished failed", dict.fromkeys("abc", 2))
 
     assert main(["stop", FILE]) == 0
-    study.turn()
+    study.poll_once()
     assert (study.states(2), study.running()) == ("stopped stopped stopped", dict.fromkeys("abc", 3))
     for _ in range(loop.MAX_CRASHES):
         assert study.running()["a"] == 3
@@ -227,10 +227,10 @@ def test_new_code_waits_for_each_site_and_holds_up_no_other_experiment(study, ca
     assert "def classifier" in shown
     assert main(["approve", "a.invite", organiser.submission(FILE, 1).code_digest[:16]]) == 0
     assert main(["approve", "c.invite", "1", "--decline"]) == 0
-    study.turn()
+    study.poll_once()
     assert (study.states(2), study.running()) == ("accepted waiting declined", {})
     assert main(["approve", "runs/s-b-service", "1"]) == 0
-    study.turn()
+    study.poll_once()
     assert study.running() == {"a": 1, "b": 1} and not Path("ran").exists()
     assert study.services["a"].run.process.job.environment["HF_HUB_OFFLINE"] == "1"
 
@@ -260,7 +260,7 @@ def test_the_approval_of_an_algorithm_covers_its_text_and_not_its_numbers(study)
     study.serve("a")
     study.submit("--code", "mine.py", "--grid", "mode.rate=1,2", "--grid", "mode.file=a,b")
     assert main(["approve", "a.invite", "1"]) == 0
-    study.turn()
+    study.poll_once()
     assert [study.states(number).split()[0] for number in (1, 2, 3, 4)] == ["accepted", "waiting"] * 2
 
 
@@ -274,7 +274,7 @@ def test_a_model_to_evaluate_reaches_each_site_with_its_manifest(study):
     study.serve("a")
     study.submit("--set", "run.evaluate_only=true", "--set", "init_from=model.safetensors")
     assert main(["approve", "a.invite", "1"]) == 0
-    study.turn()
+    study.poll_once()
     (weights,) = [Path(json.loads(word[10:])) for word in study.overrides("a") if word.startswith("init_from=")]
     assert weights.read_bytes() == Path("model.safetensors").read_bytes()
     assert weights.with_name("manifest.json").exists() and organiser.settings_of(FILE, 1).run.evaluate_only
@@ -295,7 +295,7 @@ def test_the_policy_decides_and_also_stops_a_running_experiment(study):
     assert study.states(2) == "declined running declined" and "min_sites" in study.reason(2)
     assert main(["approve", "a.invite", "2"]) == 2
     Path("runs/s-b-service/policy.yaml").write_text("min_site: 1")
-    study.turn()
+    study.poll_once()
     assert (study.states(2), study.running()) == ("declined waiting declined", {})
 
 
@@ -321,13 +321,13 @@ def test_a_site_declines_bad_experiments_and_runs_the_next_good_one(study):
     study.organiser._set(f"degan-queue:file:{organiser.submission(FILE, 7).weights}:0", b"other weights")
 
     study.serve(*"ab")
-    study.turn()
+    study.poll_once()
     words = ["altered", "replay", "clock", "99.0.0", "data.root", "absent_package", "attached"]
     assert [word in study.reason(number) for number, word in enumerate(words, 1)] == [True] * 7
     assert study.running() == {"a": 8, "b": 8}
 
     study.submit()
-    study.turn(after_s=inbox.RETRY_S + 1)
+    study.poll_once(after_s=inbox.RETRY_S + 1)
     assert [study.states(number) for number in (2, 7)] == ["accepted accepted unseen"] * 2, "the originals are back"
 
 
@@ -350,17 +350,17 @@ def test_the_queue_outlives_the_relay_and_a_site_its_reboot(study):
     study.serve(*"ab")
     study.submit("--grid", "seed=1,2")
     study.end("ab")
-    study.keeper().turn()
+    study.keeper().poll_once()
     assert study.organiser.is_saved()
     study.kill_relay()
-    study.turn(after_s=1000)
+    study.poll_once(after_s=1000)
     assert study.running() == {"a": 2, "b": 2}
     assert main(["submit", FILE]) == 2 and len(organiser.submissions(FILE)) == 2
 
     study.start_relay()
-    study.keeper().turn()
+    study.keeper().poll_once()
     study.serve(*"abc")
-    study.turn()
+    study.poll_once()
     assert study.running() == dict.fromkeys("abc", 2)
     study.end("abc")
     assert (study.states(1), study.running()) == ("finished finished missed", {})
@@ -372,9 +372,9 @@ def test_a_waiting_worker_gives_way_once_its_experiment_lacks_sites(study):
     study.submit()
     study.services.pop("c")
     study.relays["c"].leave("c")
-    study.turn(after_s=loop.PRESENCE_S + 1)
+    study.poll_once(after_s=loop.PRESENCE_TTL_S + 1)
     assert study.running() == {"a": 1, "b": 1}
-    study.turn(after_s=loop.GRACE_S + 1)
+    study.poll_once(after_s=loop.GRACE_S + 1)
     assert study.running() == {"a": 2, "b": 2}
 
 
@@ -414,16 +414,16 @@ def test_sums_go_on_without_a_site_that_declines_unless_a_guarantee_needs_it(own
 
 def test_a_training_that_loses_a_site_that_it_needs_gives_way_and_resumes_with_it(own_data, monkeypatch):
     study = own_data
-    monkeypatch.setattr(run_keys, "own_phase", lambda *given: ("training", False))
+    monkeypatch.setattr(run_keys, "worker_phase", lambda *given: ("training", False))
     cases = {1: (PRIVATE, contributors.FILE), 3: ([], contributors.AWAITED), 5: (["--set", "privacy.secure_sum=3"], "")}
     for number, (words, file) in cases.items():
         study.submit(*words, "--grid", "seed=1,2")
         if file:
             (home := Path(f"runs/s-a-service/000{number}/w0")).mkdir()
             contributors.write(home, ["a", "b", "c"], file)
-        study.turn()
+        study.poll_once()
         study.end("c", code=2)
-        study.turn(after_s=loop.GRACE_S + 1)
+        study.poll_once(after_s=loop.GRACE_S + 1)
         assert study.running() == dict.fromkeys("abc", number + 1)
         ended = organiser.overview(FILE).experiments[number - 1]
         assert ended.is_over and "c failed" in ended.detail
@@ -455,13 +455,13 @@ def test_a_site_declines_the_experiment_that_its_budget_has_no_room_for(own_data
     for _ in range(3):
         for site in "abc":
             study.services[site].run.process.returncode = spend(site)
-        study.turn()
+        study.poll_once()
     assert [study.states(number).count("finished") for number in (1, 2, 3)] == [3, 2, 0]
     assert study.states(3) == "declined declined declined" and "budget" in study.reason(2, "c")
 
 
 def test_the_relay_keeps_the_newest_models_and_the_sites_offer_an_older_one_on_request(study, monkeypatch):
-    monkeypatch.setattr(run_keys, "KEPT_MODELS", 2)
+    monkeypatch.setattr(run_keys, "MAX_KEPT_MODELS", 2)
     study.serve(*"ab")
     study.submit("--grid", "seed=1..3")
     for number in (1, 2, 3):
@@ -472,10 +472,10 @@ def test_the_relay_keeps_the_newest_models_and_the_sites_offer_an_older_one_on_r
     assert kept == {*(f"{number}:0:report:finished" for number in "123"), *(f"{n}:0:life:board:result" for n in "23")}
 
     study.serve("c")
-    study.turn()
+    study.poll_once()
     assert (study.states(1), study.running()) == ("finished finished missed", {"c": 2})
     organiser.request_model(FILE, 1)
-    study.turn()
+    study.poll_once()
     assert study.running() == {"a": 1, "b": 1, "c": 2}
     study.end("ab")
     assert study.running() == {"c": 2}
@@ -496,7 +496,7 @@ def test_a_new_key_keeps_the_queue(study):
     study.invite("a", "--new-key")
     study.invite("b")
     study.serve(*"ab")
-    study.turn()
+    study.poll_once()
     assert study.running() == {"a": 1, "b": 1}
 
 
@@ -521,13 +521,13 @@ def test_a_full_disk_declines_until_there_is_room(study, monkeypatch):
         patch.setattr(ServiceFolder, "save", no_room)
         study.submit()
         assert (study.states(1), study.reason(1)) == ("declined declined unseen", inbox.DISK_FULL)
-    study.turn(after_s=inbox.RETRY_S + 1)
+    study.poll_once(after_s=inbox.RETRY_S + 1)
     assert study.running() == {"a": 1, "b": 1}
 
 
 def test_a_second_service_with_the_same_invitation_waits(study):
     study.serve(*"ab")
-    study.turn()
+    study.poll_once()
     study.serve("a", out="second")
     study.submit()
     assert study.running() == {"a": 1, "b": 1}
