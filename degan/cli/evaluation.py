@@ -315,11 +315,9 @@ def _compute_verdicts(
             settings, is_read = settings.at_site(worker), True
             data = prepare(settings.data)
             held_out.check(settings, data)
-            shard_of, utility_evaluator, task_evaluator = (
-                _shard_loader(settings),
-                UtilityEvaluator(settings, device=device),
-                TaskEvaluator(settings),
-            )
+            shard_of = _shard_loader(settings)
+            utility_evaluator = UtilityEvaluator(settings, device=device)
+            task_evaluator = TaskEvaluator(settings)
         saved, worker_folder = first if worker == first.worker else Saved.load(run, worker), run / f"w{worker}"
         if saved.data_digest not in (None, data.digest):
             data_mismatches.append(f"worker {worker} was trained on other data: {saved.data_summary}")

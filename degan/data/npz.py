@@ -125,10 +125,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     rules = Rules.CURRENT if before is None else before.rules
     classes = _map_classes(labels, data, where, left_out, rules)
     kept_indices = [number for number, label in enumerate(labels) if label in classes.numbers]
-    class_ids, patients = (
-        [classes.numbers[labels[one]] for one in kept_indices],
-        [patients[one] for one in kept_indices],
-    )
+    class_ids = [classes.numbers[labels[one]] for one in kept_indices]
+    patients = [patients[one] for one in kept_indices]
     if data.group_by is None and not any(patients):
         warn_of_id_columns(
             {name: [values[one] for one in kept_indices] for name, values in columns.items()}, class_ids, guesses
@@ -137,11 +135,9 @@ def dataset(data: Data, file: Path) -> DataSet:
     # Images in an archive have no names, so their digests identify them.
     contents = [history.short_hash(images[number].tobytes()) for number in kept_indices]
     matches = history.match(before or ancestor, contents, contents)
-    is_test, origin, warnings = (
-        [is_test[number] for number in kept_indices],
-        "those of the file",
-        list(classes.warnings),
-    )
+    is_test = [is_test[number] for number in kept_indices]
+    origin = "those of the file"
+    warnings = list(classes.warnings)
     is_test_given = any(is_test)
     if data.is_external:
         is_test = [False] * len(is_test)
@@ -156,11 +152,9 @@ def dataset(data: Data, file: Path) -> DataSet:
             contents, is_test, overlap.training_digests(contents, is_test) if rules == Rules.CURRENT else ()
         )
         warnings += [*move_warnings, *overlap.leave_out([file.name] * sum(are_copies), left_out)]
-        kept_indices, class_ids, is_test = (
-            overlap.drop_marked(kept_indices, are_copies),
-            overlap.drop_marked(class_ids, are_copies),
-            overlap.drop_marked(is_test, are_copies),
-        )
+        kept_indices = overlap.drop_marked(kept_indices, are_copies)
+        class_ids = overlap.drop_marked(class_ids, are_copies)
+        is_test = overlap.drop_marked(is_test, are_copies)
         contents, patients = overlap.drop_marked(contents, are_copies), overlap.drop_marked(patients, are_copies)
         matches = history.match(before, contents, contents)
     images, trained = images[kept_indices], overlap.training_digests(contents, is_test)

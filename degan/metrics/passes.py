@@ -191,10 +191,8 @@ class BatchPass:
         for matching_calls in zip(*(one.calls for one in passes), strict=False):
             with contextlib.suppress(CollationError):
                 if len({call.module for call in matching_calls}) == 1:
-                    inputs, outputs = (
-                        RowTree.joined([one.inputs for one in matching_calls]),
-                        RowTree.joined([one.outputs for one in matching_calls]),
-                    )
+                    inputs = RowTree.joined([one.inputs for one in matching_calls])
+                    outputs = RowTree.joined([one.outputs for one in matching_calls])
                     calls.append(ModuleCall(matching_calls[0].module, inputs, outputs))
         return BatchPass(self.function, self.network, self.collate, items, calls)
 

@@ -288,10 +288,8 @@ def _comparison_cells(comparison: Comparison) -> dict[str, TableCell]:
 
 def _mean_cells(comparisons: Sequence[Comparison]) -> dict[str, TableCell]:
     """The unweighted mean over sites. It has no interval, because the test samples stay at the sites."""
-    alone, together = (
-        statistics.fmean(one.alone for one in comparisons),
-        statistics.fmean(one.together for one in comparisons),
-    )
+    alone = statistics.fmean(one.alone for one in comparisons)
+    together = statistics.fmean(one.together for one in comparisons)
     cells = _comparison_cells(msgspec.structs.replace(comparisons[0], alone=alone, together=together))
     return {title: cell for title, cell in cells.items() if cell.plain.keys() & {"alone", "together", "difference"}}
 

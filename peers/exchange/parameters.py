@@ -306,10 +306,8 @@ class ParameterRule:
                 zeros = np.zeros(other.size, np.float32)
                 self._shifts[later] = (zeros, zeros.copy())
             start, stop = max(part.start, other.start), min(part.stop, other.stop)
-            in_part, in_other = (
-                slice(start - part.start, stop - part.start),
-                slice(start - other.start, stop - other.start),
-            )
+            in_part = slice(start - part.start, stop - part.start)
+            in_other = slice(start - other.start, stop - other.start)
             self._shifts[later][0][in_other] += change[in_part]
             if move is not None:
                 self._shifts[later][1][in_other] += move[in_part]

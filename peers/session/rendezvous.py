@@ -247,10 +247,8 @@ class Rendezvous:
                         [f"waiting{self._describe_awaited(missing)}, {until}", *self._address_hints(leases, missing)]
                     )
                 )
-                next_log_at, log_interval_s = (
-                    now + log_interval_s,
-                    min(2 * log_interval_s, MAX_LOG_INTERVAL_S) if self._begin_with else log_interval_s,
-                )
+                next_log_at = now + log_interval_s
+                log_interval_s = min(2 * log_interval_s, MAX_LOG_INTERVAL_S) if self._begin_with else log_interval_s
             time.sleep(POLL_S)
 
     def _are_all_others_absent(self, leases: Mapping[int, Lease | None]) -> bool:

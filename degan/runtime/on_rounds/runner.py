@@ -167,11 +167,9 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         settings, learner, bus, facts = self._settings, self._learner, self.bus, self.context.facts
         if settings.mode.is_own:
             facts = facts | {"mode (vectors)": str(rehearsal)}
-        agreed, leaders, options = (
-            agreed_values(settings, learner, facts),
-            leaders_of(settings),
-            Options(**limits(settings)),
-        )
+        agreed = agreed_values(settings, learner, facts)
+        leaders = leaders_of(settings)
+        options = Options(**limits(settings))
         kinds = message_kinds(settings, learner, rehearsal)
         states = state_kinds(settings, learner, rehearsal)
         is_secure = settings.privacy.has_secure_sum

@@ -94,10 +94,8 @@ class RunObserver:
         for worker, lease, news, report, mark in zip(workers, *values, strict=True):
             opened = self._authenticator.open_lease(worker, lease)
             why = self._authenticator.strangers.get(worker, "")
-            latest_news, final_report = (
-                self._read(worker, keys.news(worker), news),
-                self._read(worker, keys.report(worker), report),
-            )
+            latest_news = self._read(worker, keys.news(worker), news)
+            final_report = self._read(worker, keys.report(worker), report)
             statuses[worker] = NodeStatus(
                 opened, latest_news, *memory, why, final_report, self._decrypt_mark(keys.finished(worker), mark)
             )
