@@ -53,6 +53,8 @@ CORE = (
     "tests/degan/test_released.py",
     "tests/test_surface.py",
 )
+# These take minutes each. They run first, so that no core is idle while the last of them ends.
+LONGEST = ("tests/docs/test_blocks.py", "tests/degan/test_learning.py", "tests/chaos/test_scenarios.py")
 MARKS = (
     "slow: takes many seconds; in the long tier, and left out by plain pytest",
     "expensive: listed in tests/expensive.txt; in the long tier. Collection adds this mark",
@@ -109,6 +111,7 @@ def pytest_collection_modifyitems(config, items):
     if config.option.tier in ("quick", "long"):
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != config.option.tier])
         items[:] = [item for item in items if tier_of(item) == config.option.tier]
+    items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
 
 
 def tier_of(item: pytest.Item) -> str:
