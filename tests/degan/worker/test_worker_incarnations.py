@@ -51,7 +51,7 @@ class Incarnations:
         found = SimpleNamespace(lines=list, train=(9,), test=(2,))
         told = {"facts": "facts", "peer_info": "peer_info", "found": found, "evaluator": None}
         shard = mock.MagicMock(__len__=lambda _: 9)
-        told |= {"watch": lambda record: None, "finish": lambda step: None}
+        told |= {"watch": lambda record: None, "finish": lambda step, report: None}
         return SimpleNamespace(settings=settings, worker=number, learner=pair, shard=shard, **told)
 
     def build_mode(self, context) -> Any:

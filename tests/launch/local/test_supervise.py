@@ -313,7 +313,7 @@ def conclude(tmp_path, monkeypatch, ending: RunOutcome, has_checkpoint: bool, st
     row = SimpleNamespace(record=SimpleNamespace(step=step), total=60, worker=1, settings=None, ended=None)
     board = SimpleNamespace(update=lambda: order.append("read"), rows=[row, row])
     log = SimpleNamespace(log=order.append, error=lambda text: order.append(f"error: {text}"))
-    monkeypatch.setattr(local.table, "aligned", lambda rows: "table of all rows")
-    monkeypatch.setattr(local.table, "cost", lambda board: "")
+    monkeypatch.setattr(local.table, "format_table", lambda rows: "table of all rows")
+    monkeypatch.setattr(local.table, "traffic_summary", lambda board: "")
     local.conclude("go on like this", tmp_path, board, log, ending, lambda: order.append("report"))
     return order
