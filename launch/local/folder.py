@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import tempfile
+from collections.abc import Iterable
 from pathlib import Path
 
 from degan.errors import UsageError
@@ -61,14 +62,21 @@ class RunFolder:
             self._original_contents[path] = path.read_bytes() if path.is_file() else None
         return path
 
-    def discard(self) -> None:
-        """Restore the state before `open`, as far as possible."""
+    def restore(self, *names: str) -> None:
+        """Give these files their content from before `open`, as far as possible."""
+        self._restore([self.track(name) for name in names])
+
+    def _restore(self, paths: Iterable[Path]) -> None:
         with contextlib.suppress(OSError):
-            for path, original in self._original_contents.items():
-                if original is None:
+            for path in paths:
+                if (original := self._original_contents[path]) is None:
                     path.unlink(missing_ok=True)
                 else:
                     path.write_bytes(original)
+
+    def discard(self) -> None:
+        """Restore the state before `open`, as far as possible."""
+        self._restore(self._original_contents)
         for created in reversed(self._created):
             if created == self.path or self.path in created.parents:
                 shutil.rmtree(created, ignore_errors=True)

@@ -12,7 +12,8 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings import relative_paths, script
 from degan.storage.runs import environment, events, lock, next_command
-from degan.storage.runs.folder import ENVIRONMENT
+from degan.storage.runs.folder import DATA, ENVIRONMENT
+from degan.utils.console import USAGE_ERROR
 from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp
 from launch import processes
 from launch.interrupts import Interrupted, Interrupts
@@ -62,6 +63,7 @@ def run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
 def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
     folder, servers = RunFolder(plan.out), Servers(plan.program)
     fleet = Fleet(plan, folder)
+    starts_before = _last_starts(plan.out)
     with Interrupts() as interrupts:
         try:
             try:
@@ -85,10 +87,18 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
         finally:
             fleet.kill()
             servers.stop()
+        if plan.resume and outcome.exit_code == USAGE_ERROR and _last_starts(plan.out) == starts_before:
+            # The workers have refused the resume, so the earlier settings still describe the checkpoints.
+            folder.restore(folder.settings.name, relative_paths.FILE)
         conclude(
             plan.resume_command, folder.path, board, log, outcome, lambda: pages.report(folder.path, log), plan.code
         )
     return outcome.exit_code
+
+
+def _last_starts(run: Path) -> dict[Path, int]:
+    """When each worker last began to train: it then writes the summary of its data."""
+    return {path: path.stat().st_mtime_ns for path in run.glob(f"w[0-9]*/{DATA}")}
 
 
 def _start(

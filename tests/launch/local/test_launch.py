@@ -454,6 +454,7 @@ def test_an_existing_run_is_refused_and_resumed(launch, tmp_path):
     refused(launch("--resume", "latest", "--set", "run.steps=10"), "may be raised, not lowered")
     refused(launch("--resume", "latest", "--out", "other"), "other holds no run to resume")
     refused(launch("--resume", "latest", todo={"prepare": "exit 2"}), "no such data")
+    assert launch("--resume", "latest", "--set", "run.steps=50", todo={"0": "exit 2", "1": "exit 2"}).end() == 2
     assert (tmp_path / "run/experiment.yaml").read_bytes() == before
     run = launch("--resume", "latest", "--set", "run.steps=40")
     assert run.end() == 0, run.text
