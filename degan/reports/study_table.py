@@ -134,8 +134,11 @@ def build_table(study: Study, records: Records, settings: Experiment) -> StudyTa
         if verdict and verdict.personal and verdict.personal.gain:
             title = f"{site.name}, personal model ({printable(verdict.personal.chosen)})"
             rows.append(_name_cell(title) | _comparison_cells(verdict.personal.gain))
-    if len(comparisons) > 1:
-        rows.append(_name_cell(f"mean of {len(comparisons)} sites") | _mean_cells(comparisons))
+    # A site that is not in the sums has not trained together with the others.
+    omitted = left_out(study, settings)
+    gains = [verdict.overall for name, verdict in verdicts.items() if verdict.overall and name not in omitted]
+    if len(gains) > 1:
+        rows.append(_name_cell(f"mean of {len(gains)} sites") | _mean_cells(gains))
 
     # The row with the most cells determines the column order.
     head = list({title: None for row in sorted(rows, key=len, reverse=True) for title in row})

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from degan.errors import UsageError
 from degan.reports import compare_page, model_advice, run_page, verdict_text
+from degan.reports.sections import attendance
 from degan.storage.runs.folder import METRICS, STATS, read_latest, read_verdicts, worker_folders
 from degan.utils.logs import Log
 from launch.interrupts import Interrupted, raise_on_signal
@@ -30,6 +31,9 @@ def verdict(folder: Path, log: Log) -> None:
     run = read_latest(folder)
     if final := {worker: each for worker, each in verdicts.items() if each.step == run.planned_steps}:
         log.log(model_advice.for_terminal(verdict_text.by_name(final, run.experiment.seats if run.experiment else [])))
+        if lines := attendance.never_together(run):
+            fix = "To train all workers together, start a new run with another --out."
+            log.warn(verdict_text.wrap(" ".join(["warning:", *lines, fix])))
 
 
 def compare(folders: Sequence[Path], page: Path, log: Log) -> None:

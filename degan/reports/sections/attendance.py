@@ -30,6 +30,22 @@ def sentences(run: Run) -> list[str]:
     return [*lines, *filter(None, dict.fromkeys(sums))]
 
 
+def never_together(run: Run) -> list[str]:
+    """The sentences on training workers that have no step with a peer, so that "together" would mislead."""
+    settings = run.experiment
+    if settings is None or not attendance.has_dynamic_membership(settings) or settings.workers == 1:
+        return []
+
+    labels = Labels(settings.seats, settings.unit)
+    homes = {number: run.folder / f"w{number}" for number in run.workers if not settings.is_test_site(number)}
+    records = {number: attendance.read(home, run.log_every) for number, home in homes.items() if home.is_dir()}
+    return [
+        _describe(record, number, labels, run.planned_steps or 0)
+        for number, record in records.items()
+        if record.took_part == record.alone
+    ]
+
+
 def _describe(record: Attendance, number: int, labels: Labels, steps: int) -> str:
     unit = labels.step
     text = f"{labels.title([number])} took part in {_format_spans(record.took_part, unit)}"

@@ -12,7 +12,7 @@ from degan.reports.blocks import Block, Cell, Figure, Row, Table
 from degan.reports.figures import needs_log_scale
 from degan.reports.study import charts
 from degan.reports.study.results import Results, joined
-from degan.reports.study_table import printable
+from degan.reports.study_table import left_out, printable
 from degan.storage.runs import metrics
 from degan.storage.runs.site_details import ClassResult
 from degan.storage.runs.verdict import FEW_SAMPLES, Comparison
@@ -31,7 +31,9 @@ def gains(results: Results) -> Figure | Table:
 
     first = comparisons[0][1]
     effects = [effect(label, one) for label, one in comparisons]
-    overall = [one.overall for one in results.verdicts.values() if one.overall]
+    omitted = left_out(results.study, results.settings).intersection(results.verdicts)
+    notes += [f"Not in the sums, and so not in the mean: {joined(sorted(omitted))}."] if omitted else []
+    overall = [one.overall for name, one in results.verdicts.items() if one.overall and name not in omitted]
     if len(overall) > 1:
         mean = statistics.fmean(one.difference for one in overall)
         effects.append(charts.Effect(f"mean of {len(overall)} sites", verdict_text.change(first, mean), mean, None, ""))

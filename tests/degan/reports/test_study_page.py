@@ -79,6 +79,15 @@ def test_the_forest_plot_places_each_difference_and_interval_on_its_axis(tmp_pat
     assert {"+20.0 (+10.0 to +30.0)", "+5.0", "mean of 2 sites"} <= set(root.itertext())
 
 
+def test_the_mean_gain_omits_a_site_that_is_not_in_the_sums(tmp_path):
+    found = [site(0, "berlin"), site(1, "paris", (0.9, 0.8, -0.25, 0.05)), site(2, "oslo", (1.0, 0.2, -0.9, -0.7))]
+    found = [msgspec.structs.replace(one, contributors=("berlin", "paris")) for one in found]
+    data = PRIVATE["data"] | {"root": "images"}
+    texts = report(tmp_path, found, data=data, privacy={}, classifier={"name": "pretrained"})
+    assert {"+5.0", "mean of 2 sites"} <= set(ElementTree.parse(tmp_path / "gains.svg").getroot().itertext())
+    assert "mean of 3" not in "".join(texts.values()) and "not in the mean: oslo" in texts["study-figures"]
+
+
 def test_attendance_shows_each_span_and_leaves_unreported_rounds_blank(tmp_path):
     late = site(1, "paris", spans=[(3, 4), (7, 7)], state="training")
     late = msgspec.structs.replace(late, history=msgspec.structs.replace(late.history, step=7))
