@@ -48,8 +48,8 @@ def step_to_load(start: Start, checkpoints: list[int]) -> int:
 
 
 def peers_met(start: Start) -> str:
-    """The numbers of the peers, for the log."""
-    return ", ".join(map(str, sorted(start.incarnations))) or "nobody else"
+    """The peers, for the log: `worker 1, 2`."""
+    return f"worker {', '.join(map(str, sorted(start.incarnations)))}" if start.incarnations else "no peer"
 
 
 class Meeting(Generic[Pattern]):

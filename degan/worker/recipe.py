@@ -34,6 +34,7 @@ from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.privacy import Privacy
+from degan.storage.runs.verdict import short_list
 from degan.utils import console
 from degan.worker import duration
 from degan.worker.duration import Machine
@@ -287,10 +288,12 @@ def _private_recipe(
 
     warnings = [] if data.classes else ["data.classes has the labels of these images, and is public; check it"]
     groups = np.arange(len(source)) if source.groups is None else source.groups
-    patients = statistics.median(len(np.unique(groups[source.labels == label])) for label in range(classes))
-    needed = (
-        MIN_SIGNAL["classifier" if classify else "generator"] * math.sqrt(workers) / mu_of(epsilon, Privacy().delta)
-    )
+    counts = [len(np.unique(groups[source.labels == label])) for label in range(classes)]
+    if empty := [name for name, count in zip(summary.classes, counts, strict=True) if not count]:
+        warnings.append(f"data.classes: no training images of {short_list(empty)} here; another site must have them")
+    patients = statistics.median(filter(None, counts))
+    min_signal = MIN_SIGNAL["classifier" if classify else "generator"]
+    needed = min_signal * math.sqrt(workers) / mu_of(epsilon, Privacy().delta)
     if patients < needed:
         warnings.append(
             f"a typical class has {patients:,.0f} patients (or images), so the noise will drown much of the model; at "

@@ -45,7 +45,7 @@ MUTANTS = (
     Mutant(
         "a worker has its newest checkpoint alone",
         AVERAGING,
-        "[*self._saved_rounds, self.round][-MAX_SAVED_ROUNDS:]",
+        "[*self._saved_rounds, self.round][-SAVED:]",
         "[self.round]",
         f"{TESTS}test_all_workers_go_on_from_their_own_checkpoints",
     ),

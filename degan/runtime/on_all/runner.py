@@ -136,7 +136,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         self.meeting.check()
         self.driver.start(arrays)
         how = {"together": "begins", "replay": "replays", "join": "joins"}[start.kind]
-        self._log(f"{how} at step {last_step} with worker {peers_met(start)}")
+        self._log(f"{how} at step {last_step} with {peers_met(start)}")
         return last_step
 
     # --- a step -------------------------------------------------------------------------------

@@ -232,9 +232,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         # model.
         transport.begin(self._states, round, arrays)
         self.restore(last, arrays, values)
-        self._log(
-            f"{('joins' if start.kind == 'join' else 'begins')} at step {last}; connected to worker {peers_met(start)}"
-        )
+        self._log(f"{('joins' if start.kind == 'join' else 'begins')} at step {last}; connected to {peers_met(start)}")
         return last
 
     def restore(self, step: int, arrays: Arrays, values: dict[str, Any]) -> None:

@@ -219,7 +219,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
             self._join(start)
         self._rounds.roster.check()
         self._state.note_pause(time.monotonic())
-        self._log(f"{'joins' if is_joining else 'begins'} at round {self._state.step} with worker {peers_met(start)}")
+        self._log(f"{'joins' if is_joining else 'begins'} at round {self._state.step} with {peers_met(start)}")
         return self._state.step
 
     def _join(self, start: Start) -> None:

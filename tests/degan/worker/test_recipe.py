@@ -146,6 +146,10 @@ def test_with_an_epsilon_the_counts_are_those_of_the_run(tmp_path, monkeypatch):
     (line,) = recipe({"root": str(root)}, 1, "federated", False, classify=True, epsilon=3)["lines"]
     assert held_out != 14 and f" {held_out} test" in line
 
+    declared = {"root": str(root), "classes": ["a", "b", "x", "y", "z"]}
+    empty, noisy = recipe(declared, 8, "federated", False, classify=True, epsilon=0.1)["warnings"]
+    assert "x, y" in empty and 55 < int(noisy.split(" patients")[0].split()[-1]) < 70
+
     few = make(tmp_path / "few", "a/1.png", "a/2.png", "b/1.png", "b/2.png")
     with pytest.raises(DataError, match="data.root.*epsilon"):
         recipe({"root": str(few)}, 1, "federated", False, classify=True, epsilon=3)
