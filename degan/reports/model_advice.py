@@ -63,17 +63,14 @@ def sentence(verdicts: Verdicts) -> str:
             "if the test cases represent the use better than the validation cases do."
         )
 
-    transfer_results = [one for verdict in with_personal.values() if (one := verdict.elsewhere or verdict.unseen)]
+    elsewhere = [verdict.elsewhere for verdict in with_personal.values() if verdict.elsewhere]
+    transfer_results = elsewhere or [verdict.unseen for verdict in with_personal.values() if verdict.unseen]
     if not transfer_results:
         return (
             f"{advice} The joint model (--model joint) is meant for other classes and sites; that gain is not measured "
             "separately here."
         )
-    what = (
-        "other sites"
-        if any(verdict.elsewhere for verdict in with_personal.values())
-        else "classes that it has not seen"
-    )
+    what = "other sites" if elsewhere else "classes that it has not seen"
     result = f"against the lone model it was {_describe_outcome(transfer_results)}"
     outcomes = [one.outcome for one in transfer_results]
     if outcomes.count("gain") > outcomes.count("loss"):

@@ -173,7 +173,9 @@ def stop(target: str, log: Log) -> int:
     elif not (any(folder.glob("w[0-9]*")) or (folder / METRICS).exists()):
         raise UsageError(f"{folder} is not a run folder; name the folder that has experiment.yaml")
     elif not _signal_local_worker(folder) and not places.ask_to_stop(folder):
-        raise UsageError(f"no worker of {folder} trains on this machine; give the experiment file with its nodes")
+        raise UsageError(
+            f"no worker of {folder} trains on this machine; give the experiment file that lists the nodes instead"
+        )
     log.show(_stop_message(folder))
     return 0
 

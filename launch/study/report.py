@@ -138,7 +138,7 @@ def _check_folder(folder: Path, settings: Experiment) -> None:
 
 def _require_reachable(snapshot: dict[str, Any]) -> dict[str, Any]:
     if remote.is_unreachable(snapshot):
-        raise UsageError(f"the relay does not answer: {snapshot['workers'][0]['why']}")
+        raise UsageError(f"the relay does not answer: {snapshot['workers'][0]['why']}; check that it runs")
     return snapshot
 
 

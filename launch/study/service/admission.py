@@ -78,7 +78,7 @@ class WorkerCommand(NamedTuple):
 
     Attributes:
         min_sites: how many training sites a round needs, once training has begun.
-        has_epsilon: whether every round needs the sites of the first.
+        has_epsilon: whether the run is private, so that every round needs the sites of the first.
     """
 
     module: str
@@ -156,8 +156,10 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
 
 def _check_version(submission: Submission) -> None:
     installed = version_of("degan")
-    if _major_minor(submission.version) > _major_minor(installed) > () or submission.kind not in KINDS:
+    if _major_minor(submission.version) > _major_minor(installed) > ():
         raise DeclinedError(f"it needs degan {submission.version}, and the site has {installed}", "upgrade and restart")
+    if submission.kind not in KINDS:
+        raise DeclinedError(f"it needs degan {submission.version}: {installed} lacks its kind", "upgrade and restart")
 
 
 def _major_minor(version: str | None) -> tuple[int, ...]:
@@ -254,12 +256,12 @@ def read_code(path: Path) -> StudyCode:
     try:
         code = msgspec.json.decode(path.read_bytes(), type=StudyCode)
     except msgspec.DecodeError:
-        raise DeclinedError("its code is malformed") from None
+        raise DeclinedError("its attached code cannot be decoded; submit it again") from None
     has_safe_names = all(
         Path(name).name == name and name.isprintable() and name not in ("", "..") for name in code.files
     )
     if not code.files or not has_safe_names or not re.fullmatch(r"(:[\w=,]+)?", code.names):
-        raise DeclinedError("its code names a path")
+        raise DeclinedError("its code has no files, or an invalid file or function name")
     return code
 
 
@@ -274,9 +276,14 @@ def _code_request(
 
 
 def missing_packages(code: StudyCode) -> list[str]:
-    """The packages that the code imports unconditionally, and that are not installed."""
+    """The packages that the code imports unconditionally, and that are not installed. Raises DeclinedError."""
     local_modules = {Path(name).stem for name in code.files}
-    imported = {name for content in code.files.values() for name in _imports(ast.parse(content))}
+    imported: set[str] = set()
+    for name, content in code.files.items():
+        try:
+            imported.update(_imports(ast.parse(content)))
+        except (SyntaxError, ValueError) as error:
+            raise DeclinedError(f"its file {name} is not valid in the site's version of Python", str(error)) from None
     importlib.invalidate_caches()
     # For a top-level name, find_spec imports nothing.
     return sorted(
