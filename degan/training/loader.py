@@ -208,7 +208,7 @@ class Loader:
     def _start(self, shard: Shard, number: int) -> Iterator[_NumberedBatch | _Failure]:
         assert self._batches is not None and self._data.num_workers, "there are loader workers"
         parent = os.getpid()
-        # Do not fork while another thread uses the dataset.
+        # Do not fork while another thread uses the dataset, or runs a subprocess.
         with RNG_LOCK, _sigchld_restored(), warnings.catch_warnings():
             # torch warns about more workers than cores, which suits slow storage, and Python about forking with
             # threads.

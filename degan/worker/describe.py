@@ -25,6 +25,7 @@ from degan.storage.artifacts.image_grids import grid, is_drawable, save_png
 from degan.storage.runs.environment import describe
 from degan.storage.runs.folder import CODE, DATA, ENVIRONMENT, PRIVACY, REALS, SHARDS
 from degan.storage.runs.lines import read_object
+from degan.training.random_generators import RNG_LOCK
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
 from degan.worker.setup import Setup, shards_json
@@ -115,4 +116,6 @@ def environment_json(settings: Experiment, worker: int, command_line: Sequence[s
     if urls:
         with contextlib.suppress(UsageError, PeersError):
             kind, version = server_version(urls[worker], access_of(settings, worker)[0])
-    return describe(command_line, {"kind": kind, "version": version, "urls": urls})
+    # Threads fork their loader workers under this lock. A fork would keep the pipe to `git` open, and block its reader.
+    with RNG_LOCK:
+        return describe(command_line, {"kind": kind, "version": version, "urls": urls})

@@ -4,6 +4,7 @@ import json
 import multiprocessing
 import os
 import random
+import select
 import signal
 import threading
 from types import SimpleNamespace
@@ -24,6 +25,7 @@ from degan.errors import DataError, SettingsError
 from degan.settings.schema.data import Data
 from degan.training import loader
 from degan.training.loader import Loader
+from tests.support import tasks
 from tests.support.devices import assert_same, counted, on_device
 from tests.support.workers import DEADLINE_S
 
@@ -195,6 +197,33 @@ class Augmented(torch.utils.data.Dataset):
     def __getitem__(self, number):
         pixels = np.full((8, 8), 4 * number + np.random.randint(50) + int(torch.randint(50, ())), np.uint8)
         return Image.fromarray(pixels) if number % 3 else pixels[None].repeat(3, 0).reshape(3, 8, 8), number % 2
+
+
+def test_no_loader_worker_inherits_the_pipe_of_another_threads_subprocess(tmp_path, processes, monkeypatch):
+    has_forked, has_ended, start = threading.Event(), [], Loader._start
+
+    def start_and_tell(*arguments):
+        batches = start(*arguments)
+        has_forked.set()
+        return batches
+
+    def describe(*arguments):
+        """As `subprocess.run`, which reads until all processes have closed the pipe. The first call is slow."""
+        if not has_ended:
+            has_ended.append(False)
+            reading, writing = os.pipe()
+            has_forked.wait(1.5)
+            os.close(writing)
+            has_ended[0] = bool(select.select([reading], [], [], 0)[0])
+            os.close(reading)
+        return "{}"
+
+    monkeypatch.setattr(Loader, "_start", start_and_tell)
+    monkeypatch.setattr("degan.worker.describe.describe", describe)
+    settings = {"peers": 2, "mode": {"name": "partial_exchange", "slack": 0}, "run": {"steps": 2, "evaluate_every": 0}}
+    settings["data"] = {"batch_size": 8, "num_workers": 1}
+    degan.train(settings, model=tasks.model, loss=tasks.loss, data=tasks.DATA, out=tmp_path / "run", processes=False)
+    assert has_ended == [True]
 
 
 def test_a_resumed_run_with_loader_workers_ends_as_a_whole_one_without(tmp_path, processes):

@@ -112,8 +112,8 @@ def test_a_site_hears_what_will_leave_it(mode, words):
     assert any("how many samples" in line for line in rest)
 
 
-def test_a_worker_leaves_when_its_invitation_ends(processes):
-    assert _run_worker(["sleep", "100"], time.time() + 0.1) == -signal.SIGTERM
+def test_a_worker_leaves_when_its_invitation_ends(processes, tmp_path):
+    assert _run_worker(["sleep", "100"], time.time() + 0.1, tmp_path) == -signal.SIGTERM
 
 
 def test_an_invitation_of_another_degan_names_both_versions(tmp_path, capsys):
