@@ -191,8 +191,10 @@ def test_a_worker_that_comes_back_takes_a_neighbours_state_and_is_awaited_again(
                 is_served = any(
                     "sending this worker's state to worker 3" in line for member in members for line in member.lines
                 )
+                # A joiner's lease names its helper a moment after its phase, and so maybe one poll later.
+                is_asked = any(members[helper].states.states._requests for helper in (0, 2))
                 peer = roster.peers[3]
-                return peer.is_joining and not is_served or peer.takes_part and peer.incarnation == "b3"
+                return is_asked and not is_served or peer.takes_part and peer.incarnation == "b3"
 
             roster.until(may_go_on, lambda: "worker 3", 30)
 
