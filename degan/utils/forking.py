@@ -50,6 +50,7 @@ def fork(work: Callable[[], int]) -> int:
     try:
         die_with_parent(parent)
         reopen_files()
+        _restart_thread_pool()
         code = work()
     except SystemExit as ending:
         code = ending.code if isinstance(ending.code, int) else int(ending.code is not None)
@@ -61,6 +62,18 @@ def fork(work: Callable[[], int]) -> int:
                 stream.flush()
         # The parent's exit handlers must not run here, and unloading torch takes a second of CPU.
         os._exit(code)
+
+
+def _restart_thread_pool() -> None:
+    """Have torch replace the thread pool that a fork has lost, while this process has only one thread.
+
+    Otherwise the first operation of each new thread does so without a lock, and one of two concurrent threads can
+    fail with "Invalid thread pool".
+    """
+    if "torch" in sys.modules:
+        import torch
+
+        torch.set_num_threads(torch.get_num_threads())
 
 
 def wait_for(pid: int) -> int:

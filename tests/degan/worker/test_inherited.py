@@ -9,6 +9,7 @@ import sqlite3
 import tempfile
 import threading
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -18,6 +19,7 @@ from degan.utils import forking
 from degan.utils.seeds import libraries_seeded, seed_libraries
 from degan.worker.process import inherited
 from tests.support.forks import Fork
+from tests.support.workers import DEADLINE_S
 
 SAMPLES = 50
 
@@ -81,6 +83,28 @@ def files() -> list[int]:
 
 def test_forks_read_the_right_samples_from_files_that_were_open_before(tmp_path):
     assert Fork(read_in_forks, str(tmp_path)).join(60) == 0
+
+
+def compute_in_threads(values: torch.Tensor) -> int:
+    barrier = threading.Barrier(8)
+
+    def compute(_: int) -> torch.Tensor:
+        barrier.wait()
+        return values.sum()
+
+    with ThreadPoolExecutor(barrier.parties) as pool:
+        list(pool.map(compute, range(barrier.parties)))
+    return 0
+
+
+def compute_in_forks() -> None:
+    values = torch.ones(100_000)
+    # The threads of about one fork in ten collided.
+    os._exit(any(forking.wait_for(forking.fork(lambda: compute_in_threads(values))) for _ in range(50)))
+
+
+def test_the_threads_of_a_fork_can_start_computing_at_the_same_time():
+    assert Fork(compute_in_forks).join(DEADLINE_S) == 0
 
 
 def write_in_forks(path: str) -> None:
