@@ -70,6 +70,7 @@ from degan.settings.schema.models import OwnClassifier, OwnModel
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.syntax_trees import locate_class
 from degan.utils.atomic import write_atomically
+from degan.utils.heap import collector_paused
 from degan.utils.import_names import importing_from
 from degan.utils.seeds import libraries_seeded
 
@@ -78,8 +79,6 @@ log = logging.getLogger(__name__)
 MODULE = "degan_own_code"
 SEED = 20261
 MAX_QUOTE_LENGTH = 80
-# In Python 3.11 two threads that parse at once may fail: "AST constructor recursion depth mismatch".
-PARSE_LOCK = threading.Lock()
 # Names of a `dataset` parameter that is true for the training split.
 BOOLEAN_SPLIT_PARAMS = "train", "is_train", "training"
 # Names of the parameter that receives `data.root`.
@@ -387,7 +386,8 @@ def result_error(name: str, function: Any, why: str) -> UsageError:
     """Build an error about a function's result that quotes its last `return`: `your loss (my.py, line 9: ...)`."""
     try:
         function = getattr(function, "func", getattr(function, "forward", function))
-        with PARSE_LOCK:
+        # For a class, `getsourcelines` parses the file; see `syntax_trees.parse_source`.
+        with collector_paused():
             lines, first = inspect.getsourcelines(function)
         file = inspect.getfile(inspect.unwrap(function))
     except (OSError, TypeError, SyntaxError):
@@ -440,11 +440,10 @@ def keep(mode: ModeSettings, folder: Path) -> None:
     Raises:
         UsageError, OSError: a file cannot be read or written.
     """
-    with PARSE_LOCK:
-        file, text, _ = locate_class(algorithm(mode))
-        file = Path(_Process.code.name) if _Process.code.name else file
-        # A notebook cell has no file.
-        files = files_of(str(file)) if file.is_file() else {f"{mode.__struct_config__.tag}.py": text}
+    file, text, _ = locate_class(algorithm(mode))
+    file = Path(_Process.code.name) if _Process.code.name else file
+    # A notebook cell has no file.
+    files = files_of(str(file)) if file.is_file() else {f"{mode.__struct_config__.tag}.py": text}
     folder.mkdir(exist_ok=True)
     for name, text in files.items():
         write_atomically(folder / name, text)

@@ -18,7 +18,7 @@ from degan.settings.renamed import REMOVED_KEYS, RENAMED_KEYS
 from degan.settings.schema import base
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.settings.syntax_trees import ClassSource
+from degan.settings.syntax_trees import ClassSource, parse_source
 from degan.settings.validation import field_types, to_struct
 
 # The types that a custom setting may have.
@@ -111,7 +111,9 @@ def _resolve_annotation(node: ast.expr) -> Any:
         case ast.Constant(value=None):
             return None
         case ast.Constant(value=str(text)):
-            return _resolve_annotation(ast.parse(text, mode="eval").body)
+            match parse_source(text).body:
+                case [ast.Expr(value=inner)]:
+                    return _resolve_annotation(inner)
         case ast.Name(id=word) | ast.Attribute(attr=word) if word in TYPES:
             return TYPES[word]
         case ast.BinOp(left=left, op=ast.BitOr(), right=right):

@@ -6,7 +6,6 @@ no round has a deadline, no update is refused for its size, and a dead worker is
 
 from __future__ import annotations
 
-import ast
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -24,6 +23,7 @@ from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.schema.script import Script
+from degan.settings.syntax_trees import parse_source
 
 # How long a live worker may take for one pass.
 MAX_PASS_S = 7 * 86_400.0
@@ -58,7 +58,7 @@ def with_initial_defaults(data: dict[str, Any], file: str) -> dict[str, Any]:
         UsageError: the script cannot be read, or is not valid Python.
     """
     try:
-        ast.parse(Path(file).read_bytes(), file)
+        parse_source(Path(file).read_bytes(), file)
     except OSError as error:
         raise UsageError(f"--script {file}: {error.strerror or error}") from None
     except (SyntaxError, ValueError) as error:

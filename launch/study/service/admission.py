@@ -23,6 +23,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.settings.schema.models import AnyOwn
+from degan.settings.syntax_trees import parse_source
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import seats_of
 from degan.utils import service_terms
@@ -281,7 +282,7 @@ def missing_packages(code: StudyCode) -> list[str]:
     imported: set[str] = set()
     for name, content in code.files.items():
         try:
-            imported.update(_imports(ast.parse(content)))
+            imported.update(_imports(parse_source(content)))
         except (SyntaxError, ValueError) as error:
             raise DeclinedError(f"its file {name} is not valid in the site's version of Python", str(error)) from None
     importlib.invalidate_caches()
