@@ -31,10 +31,11 @@ hypothesis.settings.load_profile("untimed")
 
 
 def pytest_configure(config):
-    """Reset SIGHUP, which children under nohup inherit as ignored; own the fork server of the session."""
+    """Reset SIGHUP, which children under nohup inherit as ignored; prepare the processes of the session."""
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     if not hasattr(config, "workerinput"):
         forks.own()
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(wheels.STARTUP)]))
 
 
 def pytest_sessionstart(session):
@@ -68,6 +69,14 @@ def pytest_collection(session):
         product.import_all(sorted(tested.intersection(product.PACKAGES)))
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def small_heap():
+    """Freeze what a file's tests have left, mostly imported modules: collections and heap searches then skip it."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

@@ -15,6 +15,7 @@ from PIL import Image
 import degan
 from degan import user_code
 from degan.cli import examples
+from tests.support.wheels import CHECKOUT_PATH
 
 NAMES = "unet.py", "regression.py", "flow_matching.py", "lora.py"
 
@@ -52,7 +53,7 @@ def test_an_example_has_under_40_lines(name):
 
 @pytest.mark.slow
 def test_the_regression_runs_as_a_script_and_beats_the_mean(monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", str(Path(degan.__file__).parents[1]))
+    monkeypatch.setenv("PYTHONPATH", CHECKOUT_PATH)
     done = subprocess.run([sys.executable, "regression.py"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     targets = np.loadtxt("diabetes.csv", delimiter=",", skiprows=1)[:, -1]

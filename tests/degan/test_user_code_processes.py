@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+from tests.support.wheels import CHECKOUT_PATH
+
 SCRIPT = """
 import os, random, sys
 import numpy as np
@@ -55,7 +56,7 @@ if __name__ == "__main__":
 
 def run(folder: Path, top: str = "", callback: str = "pass") -> str:
     (folder / "script.py").write_text(SCRIPT.format(top=top, callback=callback))
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+    environment = {**os.environ, "PYTHONPATH": CHECKOUT_PATH, "OMP_NUM_THREADS": "1"}
     ended = subprocess.run(
         [sys.executable, "script.py"], cwd=folder, env=environment, capture_output=True, text=True, timeout=110
     )

@@ -37,7 +37,7 @@ from PIL import Image
 import degan.settings
 from degan.errors import UsageError
 from tests.support import pretrained, secured
-from tests.support.wheels import ROOT, clean
+from tests.support.wheels import CHECKOUT_PATH, ROOT, clean
 
 OUTSIDE = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md", "deploy/README.md")
 PAGES = [*OUTSIDE, *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
@@ -136,7 +136,7 @@ class Reader:
                 [sys.executable, "-m", "tests.docs.parse_only"],
                 input=json.dumps(self.elsewhere),
                 cwd=self.folder,
-                env=self.environment | {"PYTHONPATH": str(ROOT)},
+                env=self.environment | {"PYTHONPATH": CHECKOUT_PATH},
                 capture_output=True,
                 text=True,
             )

@@ -11,9 +11,9 @@ import time
 from pathlib import Path
 
 from tests.support.servers import free_port
+from tests.support.wheels import CHECKOUT_PATH
 
 # The installed degan may be that of another checkout.
-ROOT = Path(__file__).resolve().parents[2]
 SSHD = shutil.which("sshd") or ("/usr/sbin/sshd" if Path("/usr/sbin/sshd").exists() else None)
 CAN_SERVE = SSHD is not None and os.geteuid() == 0 and shutil.which("ssh-keygen") is not None
 
@@ -77,7 +77,7 @@ class Sshds:
             "StrictModes": "no",
             "UsePAM": "no",
             "PidFile": "none",
-            "SetEnv": f"HOME={self.home} PYTHONPATH={ROOT}",
+            "SetEnv": f"HOME={self.home} PYTHONPATH={CHECKOUT_PATH}",
         }
         words = [part for key, value in options.items() for part in ("-o", f"{key}={value}")]
         with open(self.folder / f"sshd{number}.log", "ab") as log:

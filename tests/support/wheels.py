@@ -11,13 +11,15 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+# The folder with the `sitecustomize` of the tests' processes, and the PYTHONPATH for one that needs the checkout.
+STARTUP = ROOT / "tests" / "support" / "startup"
+CHECKOUT_PATH = f"{ROOT}{os.pathsep}{STARTUP}"
 
 
 def clean(**environment: str) -> dict[str, str]:
     """The environment of a user who has no checkout."""
-    return {
-        name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONSAFEPATH")
-    } | environment
+    inherited = {name: value for name, value in os.environ.items() if name != "PYTHONSAFEPATH"}
+    return inherited | {"PYTHONPATH": str(STARTUP)} | environment
 
 
 def run(*words: object, cwd: Path) -> str:

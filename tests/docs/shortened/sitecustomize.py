@@ -5,7 +5,12 @@ classifiers of the metrics also train for fewer steps.
 """
 
 import importlib.machinery
+import runpy
 import sys
+from pathlib import Path
+
+# Python imports only one `sitecustomize`.
+runpy.run_path(str(Path(__file__).parents[2] / "support" / "startup" / "sitecustomize.py"))
 
 LIMITS = {
     "run": {"steps": 4, "evaluate_every": 4, "snapshot_every": 4, "evaluate_samples": 64},

@@ -28,6 +28,7 @@ from launch.dashboard.run_cache import RunCache
 from launch.output import Output
 from tests.support.browser import CHROMIUM, open_browser
 from tests.support.run_folders import Page, make_leader_based_run, make_run, metric_lines, stats_line
+from tests.support.wheels import CHECKOUT_PATH
 
 ROOT = Path(__file__).parents[3]
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -299,7 +300,7 @@ def test_a_run_is_watched_in_a_browser_while_it_trains(tmp_path):
     words = ["local", "smoke", "--out", "runs/live", "--set", "run.steps=3000", "--set", "run.evaluate_every=300"]
     more = ["--set", "run.snapshot_every=300", "--set", "run.log_every=20"]
     command = [sys.executable, "-m", "launch"]
-    here = {"cwd": tmp_path, "env": environment | {"PYTHONPATH": str(ROOT)}, "stdout": subprocess.DEVNULL}
+    here = {"cwd": tmp_path, "env": environment | {"PYTHONPATH": CHECKOUT_PATH}, "stdout": subprocess.DEVNULL}
     local = subprocess.Popen([*command, *words, *more], **here)
     serve = [*command, "dashboard", str(tmp_path / "runs"), "--port", "0"]
     page_server = subprocess.Popen(serve, cwd=ROOT, stdout=subprocess.PIPE, text=True)

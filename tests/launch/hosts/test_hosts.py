@@ -24,6 +24,7 @@ from launch.hosts.ssh import Host
 from launch.output import Output
 from tests.support.run_folders import make_run
 from tests.support.sshds import CAN_SERVE, Sshds, left_in
+from tests.support.wheels import CHECKOUT_PATH
 from tests.support.workers import DEADLINE_S, wait_for
 
 ROOT = Path(__file__).parents[3]
@@ -165,7 +166,7 @@ class Launch:
         (folder / "hosts").write_text(f"{first}host1 address=127.0.0.2\n{first}")
         command = [sys.executable, "-m", "launch", "hosts", file, "--hosts", str(folder / "hosts"), "--out", "run"]
         command += ["--python", sys.executable, "--ssh", f"ssh -F {sshds.config}", *words]
-        environment = os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+        environment = os.environ | {"PYTHONPATH": CHECKOUT_PATH, "OMP_NUM_THREADS": "1"}
         self.process = subprocess.Popen(
             command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )

@@ -26,8 +26,8 @@ from launch.__main__ import main
 from launch.local.servers import find
 from launch.new import experiment_text
 from tests.support.run_folders import Page
+from tests.support.wheels import CHECKOUT_PATH
 
-ROOT = Path(__file__).resolve().parents[3]
 CAN_MAKE_HOSTS = sys.platform.startswith("linux") and os.geteuid() == 0 and shutil.which("ip") is not None
 CHANGES = ("run.steps=300", "run.evaluate_every=100", "run.snapshot_every=100", "run.evaluate_samples=256")
 
@@ -39,7 +39,7 @@ def start(hosts: Namespaces, k: int, command: list, folder: Path) -> subprocess.
             cwd=folder,
             stdout=output,
             stderr=output,
-            env=os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"},
+            env=os.environ | {"PYTHONPATH": CHECKOUT_PATH, "OMP_NUM_THREADS": "1"},
         )
 
 

@@ -19,10 +19,10 @@ import redis
 import config
 from tests.support.node_urls import split_socket
 from tests.support.servers import free_port
+from tests.support.wheels import CHECKOUT_PATH
 
 linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc and uses pidfds")
 
-ROOT = Path(__file__).resolve().parents[3]
 
 # One file is worker, preparation and fork server; the environment sets the behaviour of each:
 # STAND_IN = {"0": "finish" | "wait" | "deaf" | "late" | "exit N", "prepare": ...}. A worker
@@ -118,7 +118,7 @@ class Launch:
         if not script.exists():
             script.write_text(STAND_IN)
         environment = {k: v for k, v in os.environ.items() if not k.endswith("_NUM_THREADS")}
-        environment |= {"STAND_IN": json.dumps(todo), "PYTHONPATH": str(ROOT), "TERM": "xterm", "COLUMNS": "150"}
+        environment |= {"STAND_IN": json.dumps(todo), "PYTHONPATH": CHECKOUT_PATH, "TERM": "xterm", "COLUMNS": "150"}
         self.process = subprocess.Popen(
             [sys.executable, "-c", DRIVER, str(script), *words],
             stdout=stdout,

@@ -17,8 +17,8 @@ from launch.local.forks import WorkerCall
 from launch.local.plan import Commands, LocalPlan
 from launch.local.servers import Program
 from launch.local.starters import ForkStarter
+from tests.support.wheels import CHECKOUT_PATH
 
-ROOT = Path(__file__).resolve().parents[3]
 # The discriminator has dropout, which draws from the process's global generator: threads share it.
 EXPERIMENT = """\
 name: same
@@ -35,7 +35,7 @@ def weights_after(folder: Path, *options: str) -> list[bytes]:
     file = folder.with_suffix(".yaml")
     file.write_text(EXPERIMENT)
     words = ["local", str(file), "--out", str(folder), *options]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, "PYTHONPATH": CHECKOUT_PATH}
     done = subprocess.run(
         [sys.executable, "-m", "launch", *words], cwd=folder.parent, env=environment, capture_output=True, text=True
     )
