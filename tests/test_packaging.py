@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -203,30 +202,12 @@ def test_every_command_works_in_an_empty_folder(installed, tmp_path):
 
 
 @pytest.mark.slow
-def test_every_example_works_in_an_empty_folder(installed, tmp_path, redis_url):
+def test_the_examples_for_the_command_line_work_in_an_empty_folder(installed, tmp_path):
+    examples = tmp_path / "examples"
     run(installed / "degan", "examples", cwd=tmp_path)
-    python, examples = installed / "python", tmp_path / "examples"
-    with ThreadPoolExecutor() as pool:
-        line = [(python, examples / "average.py", worker, *[redis_url] * 3) for worker in range(3)]
-        assert all("y = 3.00 x + 1.00" in said for said in pool.map(lambda words: run(*words, cwd=tmp_path), line))
-        classifier = [(python, examples / "average_pytorch.py", worker, *[redis_url] * 2) for worker in range(2)]
-        assert all("% right" in said for said in pool.map(lambda words: run(*words, cwd=tmp_path), classifier))
-    run(
-        installed / "degan",
-        "local",
-        "demo",
-        "--code",
-        examples / "my_gan.py",
-        "--out",
-        "run",
-        *FEW.split(),
-        cwd=tmp_path,
-    )
     words = ("--code", examples / "algorithm.py", "--set", "mode.name=momentum", "--out", "own")
     run(installed / "degan", "local", "demo", *words, *FEW.split(), cwd=tmp_path)
-    run(python, examples / "two_intervals.py", "--starts", 2, cwd=tmp_path)
-    run(python, examples / "own_gan.py", cwd=tmp_path)
-    run(python, examples / "federated_classifier.py", cwd=tmp_path)
-    # The four examples of custom tasks run in tests/test_task_examples.py, those of an own loop in test_own_loop.py.
+    run(installed / "python", examples / "two_intervals.py", "--starts", 2, cwd=tmp_path)
+    # The others run in tests/examples, and the four of custom tasks in tests/test_task_examples.py.
     assert len(list((examples / "plain").glob("*.py"))) == 6
-    assert len(list(examples.glob("*.py"))) == 8 + 4 + 7, "a new example has its line here"
+    assert len(list(examples.glob("*.py"))) == 8 + 4 + 7, "a new example needs a test"

@@ -11,16 +11,18 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.wheels import clean
+
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 
 
-def ran(name: str, url: str, folder: Path) -> list[str]:
+def ran(installed: Path, name: str, url: str, folder: Path) -> list[str]:
     """The last lines of both workers."""
 
     def run(worker: int) -> str:
-        words = [sys.executable, EXAMPLES / name, str(worker), url, url]
-        done = subprocess.run(words, capture_output=True, text=True, cwd=folder)
+        words = [installed / "python", EXAMPLES / name, str(worker), url, url]
+        done = subprocess.run(words, capture_output=True, text=True, cwd=folder, env=clean())
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -28,15 +30,15 @@ def ran(name: str, url: str, folder: Path) -> list[str]:
         return list(pool.map(run, range(2)))
 
 
-def test_a_classifier_knows_a_class_that_only_the_other_worker_has(redis_url, tmp_path):
-    for said in ran("average_pytorch.py", redis_url, tmp_path):
+def test_a_classifier_knows_a_class_that_only_the_other_worker_has(installed, redis_url, tmp_path):
+    for said in ran(installed, "average_pytorch.py", redis_url, tmp_path):
         *_, unseen, _ = said.splitlines()
         assert int(unseen.split(", ")[1].partition("%")[0]) > 80, said
 
 
 @pytest.mark.skipif(importlib.util.find_spec("transformers") is None, reason="needs transformers")
-def test_a_trainer_averages_a_language_model(redis_url, tmp_path):
-    first, second = (said.splitlines()[-1] for said in ran("average_transformers.py", redis_url, tmp_path))
+def test_a_trainer_averages_a_language_model(installed, redis_url, tmp_path):
+    first, second = (said.splitlines()[-1] for said in ran(installed, "average_transformers.py", redis_url, tmp_path))
     assert first == second and first.startswith("4 averages")
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -13,24 +12,32 @@ import pytest
 import degan
 from degan import user_code
 from degan.example_files import algorithm, two_intervals
+from tests.support import wheels
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 
-def ran(name: str, *words: str, cwd: Path | None = None) -> str:
-    """The output of an example that has ended well."""
-    done = subprocess.run([sys.executable, EXAMPLES / name, *words], capture_output=True, text=True, cwd=cwd)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+@pytest.fixture
+def ran(installed, tmp_path):
+    """Runs the wheel's Python in a folder that has only the examples; returns its output."""
+    wheels.run(installed / "degan", "examples", cwd=tmp_path)
+
+    def run(*words: object) -> str:
+        command = [installed / "python", *map(str, words)]
+        done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=wheels.clean())
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    return run
 
 
 def lines(name: str) -> int:
     return sum(bool(line.strip()) for line in (EXAMPLES / name).read_text().splitlines())
 
 
-def test_three_workers_find_the_line_that_none_of_them_sees(redis_url):
+def test_three_workers_find_the_line_that_none_of_them_sees(ran, redis_url):
     with ThreadPoolExecutor() as pool:
-        said = list(pool.map(lambda worker: ran("average.py", str(worker), *[redis_url] * 3), range(3)))
+        said = list(pool.map(lambda worker: ran("examples/average.py", worker, *[redis_url] * 3), range(3)))
     assert all("y = 3.00 x + 1.00" in text for text in said) and lines("average.py") <= 15
 
 
@@ -53,27 +60,24 @@ def test_each_algorithm_of_the_file_to_begin_with_learns(name, tmp_path):
 
 
 @pytest.mark.slow
-def test_own_networks_and_data_in_a_script(tmp_path):
-    assert "16 digits of (1, 8, 8)" in ran("own_gan.py", cwd=tmp_path)
+def test_own_networks_and_data_in_a_script(ran, tmp_path):
+    assert "16 digits of (1, 8, 8)" in ran("examples/own_gan.py")
     assert lines("own_gan.py") < 40 and (tmp_path / "runs" / "own-digits" / "report.html").is_file()
 
 
 @pytest.mark.slow
-def test_a_federated_classifier_in_a_script(tmp_path):
-    said = ran("federated_classifier.py", cwd=tmp_path).splitlines()[-1]
+def test_a_federated_classifier_in_a_script(ran):
+    said = ran("examples/federated_classifier.py").splitlines()[-1]
     assert float(said.partition("%")[0]) > 85 and "test images" in said
     assert lines("federated_classifier.py") < 40
 
 
 @pytest.mark.slow
-def test_own_networks_and_data_from_the_command_line(tmp_path):
-    more = ["--set", "run.steps=20", "--set", "run.evaluate_samples=64", "--out", str(tmp_path / "run")]
-    code = ["--code", str(EXAMPLES / "my_gan.py")]
-    launch = [sys.executable, "-m", "launch", "local", "demo", *code, *more]
-    subprocess.run(launch, check=True, cwd=EXAMPLES.parent)
-    for command in ("generate", "evaluate"):
-        out = ["--out", str(tmp_path / "samples.png")] if command == "generate" else []
-        subprocess.run([sys.executable, "-m", f"degan.{command}", str(tmp_path / "run"), *code, *out], check=True)
+def test_own_networks_and_data_from_the_command_line(ran, tmp_path):
+    code, short = ("--code", "examples/my_gan.py"), ("--set", "run.steps=20", "--set", "run.evaluate_samples=64")
+    ran("-m", "launch", "local", "demo", *code, *short, "--out", "run")
+    ran("-m", "degan.generate", "run", *code, "--out", "samples.png")
+    ran("-m", "degan.evaluate", "run", *code)
     assert (tmp_path / "samples.png").is_file()
 
 
