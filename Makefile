@@ -15,8 +15,8 @@ PYTEST = $(BIN)/python -m pytest -q --numprocesses $(TESTS_AT_ONCE) --maxprocess
 help:
 	@echo "make demo        a small real run: three workers, samples, a report, a verdict (two minutes after the set-up)"
 	@echo "make test        the quick tier of the tests (four to five minutes on two cores)"
-	@echo "make test-all    both tiers (about 45 minutes)"
-	@echo "make slow        the long tier alone: tests that start processes or servers, or compute for long"
+	@echo "make test-all    all three tiers, also the extended one that CI leaves out (an hour or more)"
+	@echo "make slow        the long tier: tests that start processes or servers, or compute for long"
 	@echo "make test-device the tests on an accelerator: a simulated one, or with DEVICE=cuda (or mps, xpu) a real one"
 	@echo "make properties  the property tests with four times the examples"
 	@echo "make check       make lint, make docs and make test"

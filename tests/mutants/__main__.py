@@ -42,7 +42,7 @@ PRELOAD = (
 )
 PASSED = 0
 # By the child's exit code. The codes of pytest itself end at 5.
-KILLED_BY = {"quick": 10, "long": 11}
+KILLED_BY = {"quick": 10, "long": 11, "extended": 12}
 STATES = {PASSED: "survived"} | {code: tier for tier, code in KILLED_BY.items()}
 
 
@@ -233,7 +233,7 @@ def main(argv: list[str]) -> int:
     for outcome in wrong:
         print(f"{outcome.state}: {outcome.mutant.name} ({outcome.mutant.path}); see {outcome.log}")
     quick, harmless = sum(o.state == "quick" for o in counted), len(outcomes) - len(counted)
-    print(f"{killed} of {len(counted)} mutants killed by both tiers, {quick} by the quick tier; {harmless} harmless")
+    print(f"{killed} of {len(counted)} mutants killed, {quick} by the quick tier; {harmless} harmless")
     return 1 if wrong else 0
 
 

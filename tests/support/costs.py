@@ -25,8 +25,8 @@ def function_of(nodeid: str) -> str:
     return nodeid.partition("[")[0]
 
 
-def listed(root: Path) -> set[str]:
-    lines = (root / LIST).read_text(encoding="utf-8").splitlines() if (root / LIST).exists() else []
+def listed(root: Path, file: Path = LIST) -> set[str]:
+    lines = (root / file).read_text(encoding="utf-8").splitlines() if (root / file).exists() else []
     return {line for line in lines if line and not line.startswith("#")}
 
 

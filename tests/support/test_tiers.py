@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import costs
+from tests.support import costs, extended
 from tests.support.tiers import CORE
 
 ROOT = Path(__file__).parents[2]
@@ -124,5 +124,43 @@ def test_expensive_tests_are_recorded_and_leave_the_quick_tier(tmp_path):
     assert "10 passed, 31 deselected" in run(tmp_path, COSTLY, "--tier=quick")
 
 
-def test_the_core_of_the_quick_tier_exists():
-    assert [name for name in CORE if not costs.exists(ROOT, name)] == []
+CASES = """
+import pytest
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", ["small", "large", "larger"])
+def test_a(size):
+    pass
+
+@pytest.mark.parametrize("size", ["small", "large", "larger"])
+def test_a_too(size):
+    pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("tier", "passed"),
+    [
+        ("quick", {"a_too[small]"}),
+        ("long", {"a[small]"}),
+        ("extended", {"a[large]", "a[larger]", "a_too[large]", "a_too[larger]"}),
+    ],
+)
+def test_each_case_is_in_one_tier(tmp_path, tier, passed):
+    lines = "test_suite.py::test_a", "!test_suite.py::test_a[small]", "test_suite.py::test_a_too[large*]"
+    (tmp_path / extended.LIST).parent.mkdir()
+    (tmp_path / extended.LIST).write_text("\n".join(lines))
+    output = run(tmp_path, CASES, f"--tier={tier}")
+    assert set(re.findall(r"^PASSED \S+::test_(\S+)", output, re.MULTILINE)) == passed, output
+
+
+def test_a_case_that_ci_keeps_cannot_disappear_unnoticed(tmp_path):
+    (tmp_path / extended.LIST).parent.mkdir()
+    (tmp_path / extended.LIST).write_text("file.py::test_a\n!file.py::test_a[old]\n")
+    with pytest.raises(pytest.UsageError, match=r"test_a\[old\]"):
+        extended.select(tmp_path, ["file.py::test_a[new]"])
+
+
+def test_the_core_of_the_quick_tier_and_the_tests_of_the_extended_tier_exist():
+    names = [costs.function_of(line.removeprefix("!")) for line in costs.listed(ROOT, extended.LIST)]
+    assert [name for name in (*CORE, *names) if not costs.exists(ROOT, name)] == []

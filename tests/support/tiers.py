@@ -1,4 +1,6 @@
-"""The two tiers of the suite, as a pytest plugin: `--tier quick` is `make test`, `--tier long` is the rest.
+"""The tiers of the suite, as a pytest plugin. CI runs `--tier quick`, which is `make test`, and `--tier long`.
+
+The extended tier has the tests that `tests.support.extended` selects.
 
 A test is in the long tier if it starts a process or a server, if it is marked `slow`, or if it was
 measured as expensive (`tests.support.costs`).
@@ -22,7 +24,7 @@ from types import CodeType, FunctionType, ModuleType
 
 import pytest
 
-from tests.support import costs
+from tests.support import costs, extended
 from tests.support.forks import Fork
 
 STARTERS = (
@@ -55,9 +57,11 @@ CORE = (
 )
 # These take minutes each. They run first, so that no core is idle while the last of them ends.
 LONGEST = ("tests/docs/test_blocks.py", "tests/degan/test_learning.py", "tests/chaos/test_scenarios.py")
+TIERS = "quick", "long", "extended"
 MARKS = (
     "slow: takes many seconds; in the long tier, and left out by plain pytest",
     "expensive: listed in tests/expensive.txt; in the long tier. Collection adds this mark",
+    "extended: listed in tests/extended.txt; left out by CI. Collection adds this mark",
     "processes: starts a process or a server; in the long tier. Collection adds this mark",
     "device: runs on an accelerator, simulated or real. `on_device` adds this mark",
     "quick: in the quick tier although it starts a process or is expensive",
@@ -68,7 +72,7 @@ STARTED = pytest.StashKey[list]()
 def pytest_addoption(parser):
     parser.addoption(
         "--tier",
-        choices=("quick", "long", "all"),
+        choices=(*TIERS, "all"),
         help="quick: make test; long: make slow; all: make test-all. Default: all but the tests marked slow",
     )
     parser.addoption("--record-expensive", action="store_true", help=f"add the expensive tests to {costs.LIST}")
@@ -102,13 +106,18 @@ def processes():
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     expensive = costs.listed(config.rootpath)
+    # The lines for single cases can be checked only where all cases are collected.
+    is_whole = not config.getoption("lf", False) and not any("[" in argument for argument in config.args)
+    beyond_ci = extended.select(config.rootpath, [item.nodeid for item in items]) if is_whole else set()
     for item in items:
+        if item.nodeid in beyond_ci:
+            item.add_marker("extended")
         if costs.function_of(item.nodeid) in expensive:
             item.add_marker("expensive")
         if _needs_processes(item):
             item.add_marker("processes")
 
-    if config.option.tier in ("quick", "long"):
+    if config.option.tier in TIERS:
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != config.option.tier])
         items[:] = [item for item in items if tier_of(item) == config.option.tier]
     items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
@@ -116,6 +125,8 @@ def pytest_collection_modifyitems(config, items):
 
 def tier_of(item: pytest.Item) -> str:
     marks = {mark.name for mark in item.iter_markers()}
+    if "extended" in marks:
+        return "extended"
     return "long" if "slow" in marks or (marks & {"processes", "expensive"} and "quick" not in marks) else "quick"
 
 
