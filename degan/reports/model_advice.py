@@ -47,7 +47,7 @@ def advice_rows(verdicts: Verdicts) -> Iterator[AdviceRow]:
             yield AdviceRow(f"{name}, other sites", "joint", verdict.elsewhere)
 
 
-def sentence(verdicts: Verdicts) -> str:
+def advice_text(verdicts: Verdicts) -> str:
     """The advice as text; "" if no worker has a personal model."""
     with_personal = _with_personal_model(verdicts)
     if not with_personal:
@@ -102,7 +102,7 @@ def for_terminal(verdicts: Verdicts) -> str:
         comparison = row.comparison
         difference = (verdict_text.change(comparison), verdict_text.interval(comparison), comparison.outcome)
         table.append((row.title, row.model, *row.figures, *((DASH, DASH, "same") if row.is_same else difference)))
-    advice = [*verdict_text.align_table(table), *map(verdict_text.wrap, [*notes(verdicts), sentence(verdicts)])]
+    advice = [*verdict_text.align_table(table), *map(verdict_text.wrap, [*notes(verdicts), advice_text(verdicts)])]
     return "\n".join([verdict_text.for_terminal(verdicts), *(["", *advice] if _with_personal_model(verdicts) else [])])
 
 

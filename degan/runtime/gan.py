@@ -114,7 +114,7 @@ class Gan:
     def _apply(self, network: str, gradient: np.ndarray) -> None:
         section = self._sections[network]
         self._learner.apply(section, gradient)
-        self._training.taken[section] += 1
+        self._training.optimiser_steps[section] += 1
 
     # --- against the networks of others -------------------------------------------------------
 

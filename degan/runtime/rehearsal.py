@@ -41,7 +41,7 @@ class Rehearsal(NamedTuple):
         is_offered: whether a vector is sent only when it has changed.
         asked: the vectors that a cohort gets; None if it gets the shared vectors.
         answer: the vectors of an answer.
-        learns: whether the leader takes steps of its own optimiser as it merges the answers.
+        leader_trains: whether the leader takes steps of its own optimiser as it merges the answers.
     """
 
     given: Sizes
@@ -50,7 +50,7 @@ class Rehearsal(NamedTuple):
     is_offered: bool = False
     asked: Sizes | None = None
     answer: Sizes = {}
-    learns: bool = False
+    leader_trains: bool = False
 
 
 # For workers that train alone.
@@ -143,7 +143,7 @@ def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: 
         if isinstance(mode, RoundSettings):
             in_rounds = _rehearse_rounds(driver, training, settings, shared, stand_in.next_batch, steps)
             if settings.privacy.has_secure_sum:
-                posts_moments = in_rounds.learns and in_rounds.asked is not None
+                posts_moments = in_rounds.leader_trains and in_rounds.asked is not None
                 contract.check(driver.algorithm, learner.sizes, in_rounds.given, posts_moments)
             return in_rounds
         per_step = []
@@ -187,7 +187,7 @@ def _rehearse_rounds(
     name = settings.mode.algorithm
     sizes = returned_sizes(name, "start", shared)
     per_round = []
-    learns = False
+    leader_trains = False
     for step in range(1, steps + 1):
         driver.begin(step, next_batch)
         cohort = driver.choose([0])
@@ -198,12 +198,12 @@ def _rehearse_rounds(
         answer = driver.answer(asked)
         asked_sizes = None if asked is shared else returned_sizes(name, "ask", asked)
         per_round.append(Rehearsal(sizes, asked=asked_sizes, answer=returned_sizes(name, "answer", answer)))
-        steps_before = training.taken.total()
+        steps_before = training.optimiser_steps.total()
         is_secure = settings.privacy.has_secure_sum
         shared = driver.merge(
             shared, contract.MeansOnly.alone(settings, answer) if is_secure else _received_from_self(answer)
         )
-        learns = learns or training.taken.total() > steps_before
+        leader_trains = leader_trains or training.optimiser_steps.total() > steps_before
         merged = returned_sizes(name, "merge", shared)
         if step == steps:
             # A mistake here would show only at the first fault.
@@ -216,7 +216,7 @@ def _rehearse_rounds(
         if per_round[-1] != per_round[0]:
             raise UsageError(f"{name}: ask and answer must return the same names and sizes in each round")
         driver.state()
-    return per_round[0]._replace(learns=learns)
+    return per_round[0]._replace(leader_trains=leader_trains)
 
 
 def _rehearse_end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], Batch], steps: int) -> Rehearsal:

@@ -33,7 +33,7 @@ from degan.training.protocol import Counters, Learner, Section, refuse_steps
 from degan.training.transfers import any_nonzero, vector_to_device
 
 
-def new(size: int) -> np.ndarray:
+def empty_vector(size: int) -> np.ndarray:
     return np.empty(size, np.float32)
 
 
@@ -57,8 +57,8 @@ class Training:
         losses: the metrics of this step by name; a value from `Algorithm.note` replaces the training metric of the same
             name.
         noted: the names of all notes so far.
-        taken: the number of optimiser steps of each section in this step of the algorithm.
-        is_fresh: whether the newest gradient of this worker was usable, so that a zero gradient is applied too.
+        optimiser_steps: how many each section has taken in this step of the algorithm.
+        has_usable_gradient: whether this worker's newest gradient was usable; then a zero gradient is applied too.
         is_in_pass: whether the user's training loop (`Learner.own_pass`) is running.
         counters: the step counts to load with a `model` that includes the optimisers' moments.
         copies: whether arrays are copied on their way to and from the algorithm; False for a `zero_copy` class.
@@ -75,7 +75,7 @@ class Training:
         log: Callable[[str], None],
         vectors: Sequence[str] | None = None,
         steps: int | None = None,
-        allocate: Callable[[int], np.ndarray] = new,
+        allocate: Callable[[int], np.ndarray] = empty_vector,
     ):
         mode = settings.mode
         self.learner = learner
@@ -99,8 +99,8 @@ class Training:
         self._accumulate = settings.optimiser.accumulate
         self.noted: set[str] = set()
         self._notes: dict[str, float] = {}
-        self.taken: Counter[Section] = Counter()
-        self.is_fresh = self.is_in_pass = False
+        self.optimiser_steps: Counter[Section] = Counter()
+        self.has_usable_gradient = self.is_in_pass = False
         self.counters: Counters = {}
 
     def begin(self, next_batch: Callable[[], Batch] | None) -> None:
@@ -108,8 +108,8 @@ class Training:
         self._next_batch = with_accumulation(next_batch, self._accumulate, not self.sample_shape)
         self._batch = None
         self.losses = {}
-        self.is_fresh = False
-        self.taken.clear()
+        self.has_usable_gradient = False
+        self.optimiser_steps.clear()
         self._notes = {}
 
     def note(self, figures: Mapping[str, float]) -> None:
@@ -126,15 +126,15 @@ class Training:
         """Memory for a vector that the algorithm reads."""
         if (spare := self.writes.spare(size)) is not None:
             return spare
-        return new(size) if self.copies else self._allocate(size)
+        return empty_vector(size) if self.copies else self._allocate(size)
 
-    def model(self, reader: FrameType | None = None) -> np.ndarray:
-        """As `Algorithm.model`, float32 (values,); `reader` is the frame of user code, which may write into it."""
-        if reader is not None:
-            return self.writes.watched(self.model(), NetworkVector(self._pieces, self.load_model), reader)
+    def model(self, caller: FrameType | None = None) -> np.ndarray:
+        """As `Algorithm.model`, float32 (values,); `caller` is the frame of user code, which may write into it."""
+        if caller is not None:
+            return self.writes.watched(self.model(), NetworkVector(self._pieces, self.load_model), caller)
         if self.vectors is not None:
             size = names.size_of(self.learner.sizes, self.vectors)
-            return np.concatenate([new(0), *self._pieces()], out=self.allocate(size))
+            return np.concatenate([empty_vector(0), *self._pieces()], out=self.allocate(size))
         weights, statistics = self._pieces()
         return np.concatenate([weights, statistics], out=self.writes.spare(weights.size + statistics.size))
 
@@ -166,8 +166,8 @@ class Training:
 
     def change_weights(self, change: Callable[[np.ndarray | DeviceVector], object]) -> None:
         """Let a function change the parameters in place."""
-        if (resident := self.learner.resident()) is not None:
-            change(DeviceVector(resident[0]))
+        if (on_device := self.learner.device_tensors()) is not None:
+            change(DeviceVector(on_device[0]))
             return
         weights = self.learner.parameters(self._full_section)
         change(weights)
@@ -176,15 +176,15 @@ class Training:
     def to_device(self, values: np.ndarray) -> Any:
         """As `Algorithm.to_device`. Raises ValueError: this is not a vector."""
         check_vector(values)
-        resident = self.learner.resident()
-        return values.copy() if resident is None else vector_to_device(values, resident[0].device)
+        on_device = self.learner.device_tensors()
+        return values.copy() if on_device is None else vector_to_device(values, on_device[0].device)
 
     def to_host(self, values: Any) -> np.ndarray:
         """As `Algorithm.to_host`."""
         return values.detach().to("cpu", copy=True).numpy() if isinstance(values, torch.Tensor) else np.array(values)
 
     @contextlib.contextmanager
-    def counting(self, steps: int) -> Iterator[None]:
+    def with_optimiser_steps(self, steps: int) -> Iterator[None]:
         """Within this context, loading a `model` with optimiser state sets the optimisers' step counts to `steps`."""
         self.counters = {names.network_of(name): steps for name in self.vectors or () if names.is_moment(name)}
         try:
@@ -210,16 +210,16 @@ class Training:
     @property
     def lr(self) -> float:
         """As `Algorithm.lr`."""
-        self._check_steps()
+        self._require_step_access()
         return self.learner.rate
 
-    def network(self, name: str, reader: FrameType | None = None) -> np.ndarray:
-        """As `Algorithm.network`; `reader` as for `model`. Raises ValueError: there is no such network."""
-        if reader is not None:
+    def network(self, name: str, caller: FrameType | None = None) -> np.ndarray:
+        """As `Algorithm.network`; `caller` as for `model`. Raises ValueError: there is no such network."""
+        if caller is not None:
             vector = NetworkVector(
                 lambda: list(map(self.learner.view, self._vector_names(name))), functools.partial(self.load, name)
             )
-            return self.writes.watched(self.network(name), vector, reader)
+            return self.writes.watched(self.network(name), vector, caller)
         return names.concatenate(self.learner.state(self._vector_names(name))[0])
 
     def load(self, name: str, values: np.ndarray) -> None:
@@ -243,7 +243,7 @@ class Training:
 
     # --- local steps --------------------------------------------------------------------------
 
-    def _check_steps(self) -> None:
+    def _require_step_access(self) -> None:
         """Refuse access to single steps if the user's code runs the training loop. Raises ValueError."""
         if self.learner.own_pass is not None:
             refuse_steps()
@@ -255,7 +255,7 @@ class Training:
             yield Batch(batch.samples.cpu(), batch.labels) if is_on_device else batch
 
     def _batches(self, batches: int) -> Iterator[Batch]:
-        self._check_steps()
+        self._require_step_access()
         if self._next_batch is not None:
             for _ in range(batches):
                 self._batch = self._next_batch()
@@ -293,7 +293,7 @@ class Training:
                     is_usable = self.guard.allows(gradient)
                 if is_usable:
                     self.learner.apply(section, gradient)
-                    self.taken[section] += 1
+                    self.optimiser_steps[section] += 1
                 elif self.learner.has_skipped:
                     self.learner.skip_step()
                     skipped += 1
@@ -306,9 +306,9 @@ class Training:
 
     def _correct_on_device(self, correct: Callable[..., Any], gradient: torch.Tensor, section: Section) -> torch.Tensor:
         """Apply `correct`. Raises ValueError: the result differs from the gradient in type, shape or device."""
-        resident = self.learner.resident()
-        assert resident is not None, "the gradient is on an accelerator"
-        weights = resident[0][slice(*section)]
+        on_device = self.learner.device_tensors()
+        assert on_device is not None, "the gradient is on an accelerator"
+        weights = on_device[0][slice(*section)]
         if self.copies:
             gradient, weights = gradient.clone(), weights.clone()
         corrected = correct(gradient, weights, slice(*section))
@@ -323,7 +323,7 @@ class Training:
 
     def gradient(self, same_batch: bool = False) -> np.ndarray:
         """As `Algorithm.gradient`; zeros if there is no data, or if the gradient cannot be used."""
-        self._check_steps()
+        self._require_step_access()
         if self._next_batch is None:
             return np.zeros(self.learner.size, np.float32)
         # The gradient leaves the GPU only here, where peers need it.
@@ -338,13 +338,13 @@ class Training:
             raise ValueError("this step has had no batch yet; call gradient() before gradient(same_batch=True)")
         else:
             self.on_repeat()
-        gradient, losses, self.is_fresh = self.guard.gradients(self._full_section, self._batch)
+        gradient, losses, self.has_usable_gradient = self.guard.gradients(self._full_section, self._batch)
         self.losses.update(losses, **self._notes)
         return gradient
 
     def step_on_device(self, change: Callable[[DeviceVector], object]) -> bool:
         """Compute, `change` and apply a gradient on the device; returns False without an accelerator or data."""
-        if self.learner.resident() is None or self._next_batch is None:
+        if self.learner.device_tensors() is None or self._next_batch is None:
             return False
         gradient = self._gradient()
         assert isinstance(gradient, torch.Tensor), "it is on the accelerator"
@@ -353,9 +353,9 @@ class Training:
         assert vector.bound is not None, "it had one before"
         # Synchronise with the device only if the bound is inconclusive.
         is_usable = vector.bound < MAX_MAGNITUDE / 2 or self.guard.allows_combined(gradient)
-        if is_usable and (self.is_fresh or vector.bound):
+        if is_usable and (self.has_usable_gradient or vector.bound):
             self.learner.apply(self._full_section, gradient)
-            self.taken[self._full_section] += 1
+            self.optimiser_steps[self._full_section] += 1
         return True
 
     def _readable(self, values: np.ndarray) -> np.ndarray:
@@ -364,16 +364,16 @@ class Training:
 
     def apply(self, gradient: np.ndarray) -> None:
         """As `Algorithm.apply`. Zeros cause no step, unless they are this worker's own gradient."""
-        self._check_steps()
+        self._require_step_access()
         check_vector(gradient)
         self.writes.before_change(gradient)
-        if self.guard.allows_combined(gradient) and (self.is_fresh or any_nonzero(gradient)):
+        if self.guard.allows_combined(gradient) and (self.has_usable_gradient or any_nonzero(gradient)):
             self.learner.apply(self._full_section, _writable(gradient))
-            self.taken[self._full_section] += 1
+            self.optimiser_steps[self._full_section] += 1
 
     def end(self) -> None:
         """Update the EMA after the steps that were taken. Raises as `Variances.check`."""
-        for section, steps in self.taken.items():
+        for section, steps in self.optimiser_steps.items():
             self.learner.average(section, steps)
         self.variances.check()
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import numpy as np
 import torch
 
-from degan.utils.integer_vectors import is_carrier
+from degan.utils.integer_vectors import holds_integers
 from peers.codecs.base import Codec
 from peers.codecs.octets import Octets, Segments
 from peers.codecs.registry import build
@@ -29,7 +29,7 @@ build_codec = functools.partial(build, cast=torch_cast)
 def codec_for(name: str, sizes: Mapping[str, int]) -> Codec:
     """The codec for vectors that are sent concatenated: the named codec, and raw bytes for integer vectors."""
     codec = build_codec(name)
-    segments = [(size, Octets() if is_carrier(vector) else codec) for vector, size in sizes.items()]
+    segments = [(size, Octets() if holds_integers(vector) else codec) for vector, size in sizes.items()]
     if all(one is codec for _, one in segments):
         return codec
     return Segments(segments) if len(segments) > 1 else Octets()

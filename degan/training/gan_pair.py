@@ -167,7 +167,7 @@ class GanPair(GradientLearner):
         for name in networks:
             self.clip(self._trained[name])
         self._batches += GENERATOR in networks
-        return self._answer(section, metrics)
+        return self._gradient_and_losses(section, metrics)
 
     @property
     def _is_adversarial(self) -> bool:

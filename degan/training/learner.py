@@ -42,10 +42,11 @@ from degan.utils.seeds import libraries_seeded, save_global_generators
 # The name of the EMA's step counter.
 EMA_STEPS = "applied"
 LOCAL_EMA_STEPS = f"{EMA_STEPS}.{LOCAL}"
-# Workers compare the first `FINGERPRINT_VALUES` values of each untrained tensor, and the first `NAMED` tensors by name.
-FINGERPRINT_VALUES, NAMED, UNTRAINED_PREFIX = 1000, 20, "model (values of"
+# Workers compare the first `FINGERPRINT_VALUES` values of each untrained tensor, and the first tensors by name.
+FINGERPRINT_VALUES, MAX_NAMED_TENSORS = 1000, 20
+UNTRAINED_PREFIX = "model (values of"
 # The names of torch's global generators in a checkpoint: the CPU's, and the worker's GPU's.
-GENERATORS = "global", "device"
+RNG_NAMES = "global", "device"
 _EMPTY = np.zeros(0, np.float32)
 
 
@@ -100,7 +101,7 @@ class GradientLearner(Learner):
         # Whether numpy arrays can share memory with the tensors.
         self._is_on_cpu = device.type == "cpu"
         self._optimiser = optimiser
-        self._share = 1.0
+        self._lr_factor = 1.0
         self._rates = {name: optimiser.lr_scale * rate for name, rate in rates.items()}
         _check_no_shared_parameters(networks)
         local = local_tensors(keep_local, networks)
@@ -144,13 +145,13 @@ class GradientLearner(Learner):
         groups: dict[str, Group] = dict(self._trained)
         groups |= {f"{name}.{LOCAL}": flat.local for name, flat in self._trained.items() if flat.local.size}
         return {
-            name: optimiser_of(self._optimiser, group.values, self._share * self._rates[network_of(name)])
+            name: optimiser_of(self._optimiser, group.values, self._lr_factor * self._rates[network_of(name)])
             for name, group in groups.items()
         }
 
     def scale_rates(self, share: float) -> None:
         """Scale the configured learning rates by this factor from now on."""
-        self._share = share
+        self._lr_factor = share
         for name, optimiser in self._optimisers.items():
             optimiser.rate = share * self._rates[network_of(name)]
 
@@ -219,7 +220,7 @@ class GradientLearner(Learner):
             yield modules
 
     @contextlib.contextmanager
-    def observed(self, is_thread: bool = False) -> Iterator[None]:
+    def preserving_rng(self, is_thread: bool = False) -> Iterator[None]:
         """A context for evaluation and sampling; it restores the random generators afterwards.
 
         Args:
@@ -239,7 +240,7 @@ class GradientLearner(Learner):
         """Values other than settings on which all workers must agree."""
         return {"model (number of values)": self.size, "model (sample shape)": list(self.sample_shape)}
 
-    def untrained_facts(self) -> dict[str, Any]:
+    def untrained_metadata(self) -> dict[str, Any]:
         """Fingerprints of the frozen parameters and buffers, which workers compare.
 
         A fingerprint is a position-weighted sum of a tensor's first values, rounded so that other CPUs agree. Tensors
@@ -255,8 +256,11 @@ class GradientLearner(Learner):
                 if not (values == 0).all() and not (values == 1).all():
                     total = values.nan_to_num(0.0, 1.0, -1.0) @ torch.linspace(1, 2, len(values), dtype=torch.float64)
                     fingerprints[f"{network}.{name}"] = float(f"{total:.3g}")
-        named = {f"{UNTRAINED_PREFIX} {name})": fingerprint for name, fingerprint in list(fingerprints.items())[:NAMED]}
-        rest = list(fingerprints.values())[NAMED:]
+        named = {
+            f"{UNTRAINED_PREFIX} {name})": fingerprint
+            for name, fingerprint in list(fingerprints.items())[:MAX_NAMED_TENSORS]
+        }
+        rest = list(fingerprints.values())[MAX_NAMED_TENSORS:]
         # This metadata is sent to every worker, and must stay small.
         return named | ({f"{UNTRAINED_PREFIX} {len(rest)} more tensors)": round(math.fsum(rest), 6)} if rest else {})
 
@@ -324,7 +328,7 @@ class GradientLearner(Learner):
         """
         raise NotImplementedError
 
-    def _answer(self, section: Section, losses: Mapping[str, torch.Tensor]) -> Step:
+    def _gradient_and_losses(self, section: Section, losses: Mapping[str, torch.Tensor]) -> Step:
         """The result of `gradients`: an array and floats on a CPU; tensors on a GPU, without synchronising."""
         if not self._is_on_cpu:
             return self._gradient_of(section), dict(losses)
@@ -336,7 +340,7 @@ class GradientLearner(Learner):
             self._views[section] = to_numpy(gradient) if self._is_on_cpu else gradient
         return self._views[section]
 
-    def resident(self) -> tuple[torch.Tensor, torch.Tensor] | None:
+    def device_tensors(self) -> tuple[torch.Tensor, torch.Tensor] | None:
         """The weights and the gradient themselves, float32 (size,) each, if on an accelerator; else None."""
         return None if self._is_on_cpu else (self._values, self._gradient)
 
@@ -555,12 +559,12 @@ class GradientLearner(Learner):
             if buffer is not None
         ]
         optimisers = self._optimisers
-        share = self._share
+        share = self._lr_factor
         ema_steps = (self._ema_steps, self._local_ema_steps)
         generators = self.random_state()
         scales = self.passes.state()
 
-        def bring_back() -> None:
+        def restore_state() -> None:
             for group, saved in zip(self._groups, values, strict=True):
                 group.values.data.copy_(saved)
             for flat, has_gradient, gradient in pending:
@@ -568,12 +572,12 @@ class GradientLearner(Learner):
                 flat.local.gradient.copy_(gradient)
             for module, key, saved in buffers:
                 module._buffers[key] = saved.clone()
-            self._optimisers, self._share = optimisers, share
+            self._optimisers, self._lr_factor = optimisers, share
             self._ema_steps, self._local_ema_steps = ema_steps
             self.passes.load(scales)
             self.load_random_state(generators)
 
-        return bring_back
+        return restore_state
 
     @functools.cached_property
     def _modules_with_buffers(self) -> list[nn.Module]:
@@ -586,11 +590,11 @@ class GradientLearner(Learner):
 
     def random_state(self) -> State:
         """Every random generator, as uint8 tensors by name: torch's global ones, which feed dropout."""
-        return dict(zip(GENERATORS, swap_states(generators_of(self.device)), strict=False))
+        return dict(zip(RNG_NAMES, swap_states(generators_of(self.device)), strict=False))
 
     def load_random_state(self, state: State) -> None:
         """The inverse of `random_state`; a generator that the state does not have stays as it is."""
-        for name, generator in zip(GENERATORS, generators_of(self.device), strict=False):
+        for name, generator in zip(RNG_NAMES, generators_of(self.device), strict=False):
             if name in state:
                 generator.set_state(state[name])
 

@@ -138,7 +138,7 @@ class Learner:
         """The inverse of `parameters`."""
         raise NotImplementedError
 
-    def resident(self) -> tuple[torch.Tensor, torch.Tensor] | None:
+    def device_tensors(self) -> tuple[torch.Tensor, torch.Tensor] | None:
         """The weights and the gradient themselves, float32 (size,) each, if on an accelerator; else None."""
         return None
 
@@ -226,7 +226,7 @@ class Learner:
         """The networks whose tensors are the vectors themselves, without the EMA."""
         return {}
 
-    def observed(self, is_thread: bool = False) -> contextlib.AbstractContextManager[None]:
+    def preserving_rng(self, is_thread: bool = False) -> contextlib.AbstractContextManager[None]:
         """A context for evaluation and sampling that leaves training unaffected."""
         return contextlib.nullcontext()
 

@@ -99,7 +99,7 @@ class TaskLearner(GradientLearner):
             return super()._make_optimisers()
         before = getattr(self, "_optimisers", {}).get(CLASSIFIER)
         optimiser = CustomOptimiser(self.custom.optimiser, self._first, self._optimiser.lr, self._backward, before)
-        optimiser.rate = self._share * self._rates[CLASSIFIER]
+        optimiser.rate = self._lr_factor * self._rates[CLASSIFIER]
         return {CLASSIFIER: optimiser}
 
     @property
@@ -115,10 +115,10 @@ class TaskLearner(GradientLearner):
         if self.custom_optimiser is not None:
             self.custom_optimiser.epoch_steps = max(1, shard.batches_per_epoch // self.settings.optimiser.accumulate)
 
-    def untrained_facts(self) -> dict[str, Any]:
+    def untrained_metadata(self) -> dict[str, Any]:
         shared = [name for name in self.frozen.names if name not in self._first.local_names]
         digest = {"model (digest of the frozen parameters)": self.frozen.digest(shared)} if shared else {}
-        return super().untrained_facts() | digest
+        return super().untrained_metadata() | digest
 
     def _untrained(self, flat: Flat) -> dict[str, torch.Tensor]:
         # Before the rendezvous, each worker has the statistics of its own shard.
@@ -148,7 +148,7 @@ class TaskLearner(GradientLearner):
         """The gradient of the task's loss, and the step's metrics by name."""
         assert batch is not None, "a task has one section"
         self._batch = batch
-        return self._answer(section, self._compute())
+        return self._gradient_and_losses(section, self._compute())
 
     def skip_step(self) -> None:
         if self.custom_optimiser is not None:

@@ -20,7 +20,7 @@ NAME = re.compile(r"(.*):(bool|u?int(?:8|16|32|64)):(\d+)", re.DOTALL)
 Named = TypeVar("Named", bound=Mapping[str, np.ndarray])
 
 
-def is_carrier(name: str) -> bool:
+def holds_integers(name: str) -> bool:
     """Whether the vector of this name carries integers."""
     return ":" in name and NAME.fullmatch(name) is not None
 
@@ -45,7 +45,7 @@ def pack_integers(vectors: Named) -> Named:
 
 def unpack_integers(vectors: Named) -> Named:
     """The inverse of `pack_integers`."""
-    if not any(map(is_carrier, vectors)):
+    if not any(map(holds_integers, vectors)):
         return vectors
     result = {}
     for name, vector in vectors.items():

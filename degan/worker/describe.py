@@ -68,7 +68,7 @@ def _write_reals(setup: Setup, path: Path, is_start: bool) -> None:
     """
     if setup.sample_reals is None or path.exists() and not (is_start and setup.settings.data.name == "own"):
         return
-    with contextlib.nullcontext() if is_start else setup.learner.observed(setup.origin.is_thread):
+    with contextlib.nullcontext() if is_start else setup.learner.preserving_rng(setup.origin.is_thread):
         if has_class_rows(setup):
             image = _reals_by_class(setup)
         else:

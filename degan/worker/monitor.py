@@ -188,7 +188,7 @@ class Monitor:
             self.skip(step)
         else:
             # A custom network or dataset may draw random numbers in evaluation mode too.
-            with self._setup.learner.observed(self._setup.origin.is_thread):
+            with self._setup.learner.preserving_rng(self._setup.origin.is_thread):
                 if self._is_due(step, run.snapshot_every):
                     self.draw(step, is_for_run=self._mode.is_first())
                 if self._is_due(step, run.evaluate_every) and (step or SLOW_METRICS.isdisjoint(run.metrics)):
@@ -207,7 +207,7 @@ class Monitor:
     def evaluate_early_end(self, step: int) -> None:
         """Sample from and evaluate the final model of a run that `run.patience` has ended."""
         if self._evaluates():
-            with self._setup.learner.observed(self._setup.origin.is_thread):
+            with self._setup.learner.preserving_rng(self._setup.origin.is_thread):
                 if self._settings.run.snapshot_every:
                     self.draw(step, is_for_run=self._mode.is_first())
                 self.evaluate(step)
@@ -323,7 +323,7 @@ class Monitor:
             return
         self._next_grid_s = 2 * trained_s
         if self._mode.is_first():
-            with self._setup.learner.observed(self._setup.origin.is_thread):
+            with self._setup.learner.preserving_rng(self._setup.origin.is_thread):
                 self.draw(step, is_for_run=True)
 
     def _save_image(self, path: Path, image: np.ndarray) -> bool:

@@ -382,7 +382,7 @@ def _facts(
         # Custom networks may be initialised differently on each host. Rounding errors are ignored.
         first = learner.parameters((0, min(learner.size, COMPARED_WEIGHTS)))
         facts["model (sum of the first weights)"] = round(float(first.sum(dtype=np.float64)), 4)
-        facts |= learner.untrained_facts()
+        facts |= learner.untrained_metadata()
     return facts
 
 

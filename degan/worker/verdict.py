@@ -63,7 +63,7 @@ def log_verdict(verdict: Verdict, console: Console) -> None:
     """Log a worker's verdict, and which model it should use."""
     verdicts = {verdict_text.THIS_WORKER: verdict}
     lines = [*verdict_text.cautions(verdicts), verdict_text.sentence(verdicts), *model_advice.notes(verdicts)]
-    for line in filter(None, [*lines, model_advice.sentence(verdicts)]):
+    for line in filter(None, [*lines, model_advice.advice_text(verdicts)]):
         console.log(line)
 
 

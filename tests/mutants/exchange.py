@@ -104,7 +104,7 @@ MUTANTS = (
     Mutant(
         "own delayed: our own gradient decides whether a step is applied",
         RUNNER,
-        'self._training.is_fresh &= self._mode.own == "immediate"',
+        'self._training.has_usable_gradient &= self._mode.own == "immediate"',
         "pass",
         "tests/degan/modes/test_partial_exchange_mode.py::test_gradients_step_by_step",
     ),

@@ -72,7 +72,7 @@ class StandInPair:
         return self._samples(count) if self.is_shown else None
 
     @contextlib.contextmanager
-    def observed(self, is_thread):
+    def preserving_rng(self, is_thread):
         before = len(self.asked)
         yield
         self.observed_calls += range(before, len(self.asked))

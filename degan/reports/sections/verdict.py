@@ -23,7 +23,7 @@ MAX_SHOWN_WORKERS = 4
 def advice(run: Run) -> list[Block]:
     """Advice on which model to use for which data, if workers have personal models."""
     verdicts = _by_name(run)
-    if not (sentence := model_advice.sentence(verdicts)):
+    if not (sentence := model_advice.advice_text(verdicts)):
         return []
     head = (*model_advice.HEAD, f"difference{_unit_suffix(verdicts)} ({verdict_text.INTERVAL})")
 

@@ -151,7 +151,7 @@ def _compute_scores(
     learner: GradientLearner, evaluator: Evaluator | TaskEvaluator, held_out: HeldOutCases | None = None
 ) -> Scores:
     """The scalar metrics, on these cases or on all."""
-    with learner.observed():
+    with learner.preserving_rng():
         if isinstance(evaluator, TaskEvaluator):
             test, valid = held_out or (evaluator.test, evaluator.valid)
             metrics = learner.measure(functools.partial(evaluator.evaluate, cases=test))

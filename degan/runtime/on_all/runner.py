@@ -218,7 +218,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
     def _exchange_gradient(self, gradient: Vector) -> Vector:
         # With `own: delayed` all replicas apply the same update, so only values that all workers have may decide
         # whether to apply it.
-        self._training.is_fresh &= self._mode.own == "immediate"
+        self._training.has_usable_gradient &= self._mode.own == "immediate"
         return self._exchange.exchange(gradient, lambda: self._is_last_step)
 
     def _agree(self, weights: np.ndarray) -> np.ndarray:

@@ -41,7 +41,7 @@ from degan.training.codecs import build_codec
 from degan.training.learner import UNTRAINED_PREFIX
 from degan.training.names import BUFFERS, split
 from degan.utils.atomic import write_atomically
-from degan.utils.integer_vectors import is_carrier
+from degan.utils.integer_vectors import holds_integers
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec, round_trip
 from peers.errors import BusError, MessageError
@@ -80,7 +80,7 @@ class BundleLayout:
             self.parts[name] = {name: trained, f"{name}.{BUFFERS}": statistics}
         self.sizes = {part: size for parts in self.parts.values() for part, size in parts.items()}
         self.rest = {
-            part: size for part, size in self.sizes.items() if part.endswith(f".{BUFFERS}") or is_carrier(part)
+            part: size for part, size in self.sizes.items() if part.endswith(f".{BUFFERS}") or holds_integers(part)
         }
         self.weights = {part: size for part, size in self.sizes.items() if part not in self.rest}
 

@@ -31,7 +31,7 @@ from degan.settings.schema.modes.gossip import Gossip, Zip
 from degan.storage.runs.recordings import Recorder
 from degan.training.names import is_moment
 from degan.training.protocol import Counters, Learner
-from degan.utils.integer_vectors import is_carrier
+from degan.utils.integer_vectors import holds_integers
 from degan.utils.seeds import spawn_seed
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import kept_rounds
@@ -107,7 +107,7 @@ class Averages:
         self._channels = {
             name: Channel(settings, learner, name, size, worker, attack) for name, size in found.given.items()
         }
-        self._first = MODEL if MODEL in self._channels else min(self._channels, key=is_carrier)
+        self._first = MODEL if MODEL in self._channels else min(self._channels, key=holds_integers)
         # Adam's moments derive from the gradients, which the noise hides. So with noise, a joiner is sent no moments.
         # It is sent no weights either, unless the algorithm exchanges weights.
         has_noise = kind_of(mode.noise) != "none"

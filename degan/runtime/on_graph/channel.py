@@ -17,7 +17,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip, NoNoise
 from degan.training.codecs import build_codec, codec_for
 from degan.training.protocol import Learner, Vectors
-from degan.utils.integer_vectors import is_carrier
+from degan.utils.integer_vectors import holds_integers
 from degan.utils.seeds import spawn_seed
 from peers.codecs.base import Codec
 from peers.neighbours import sharing
@@ -82,13 +82,13 @@ class Channel:
         attack: Callable[[np.ndarray], np.ndarray] | None = None,
     ):
         statistics = learner.statistics().size
-        self._values_size = learner.size if size == learner.size + statistics and not is_carrier(name) else size
+        self._values_size = learner.size if size == learner.size + statistics and not holds_integers(name) else size
         # The model's kinds have no prefix.
         self._prefix = "" if name == MODEL else f"{name}/"
         mode = settings.mode_as(Gossip)
         codec = codec_for(mode.codec, {name: size})
         seed = spawn_seed(settings.seed, "share")
-        if not is_carrier(name):
+        if not holds_integers(name):
             self._sharing = sharing.build(mode.share, self._values_size, codec, seed, worker)
         elif isinstance(mode.noise, NoNoise) and mode.averaging_rounds == 1:
             self._sharing = sharing.FullSharing(size, codec)

@@ -270,7 +270,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
 
     def after_step(self, step: int) -> None:
         """Update the EMA; called after each step of the algorithm, before the networks are sent to joiners."""
-        self._learner.average((0, self._learner.size), max(self._training.taken.values(), default=1))
+        self._learner.average((0, self._learner.size), max(self._training.optimiser_steps.values(), default=1))
 
     def degrees(self) -> tuple[int, int]:
         """As `OnGraph.in_degree` and `out_degree`."""

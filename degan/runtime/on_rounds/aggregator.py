@@ -21,7 +21,7 @@ from typing import NamedTuple
 import numpy as np
 
 from degan.algorithms import Received as Answers
-from degan.runtime.on_rounds.layout import has_scale
+from degan.runtime.on_rounds.layout import scales_answers
 from degan.runtime.on_rounds.selection import CohortPolicy, quorum
 from degan.runtime.rehearsal import Rehearsal, copy_vectors
 from degan.settings.schema.experiment import Experiment
@@ -94,7 +94,7 @@ class PlainAggregator(Aggregator):
         self._rehearsal = aggregation.found
         self._screen, self._cohort_policy = aggregation.screen, aggregation.choices
         self._buffers, self._log = aggregation.buffers, aggregation.log
-        self._has_scale = has_scale(aggregation.settings, aggregation.found)
+        self._has_scale = scales_answers(aggregation.settings, aggregation.found)
         self._shared = shared
         self._quorum = quorum(self._mode.quorum, asked)
         self._answers: dict[int, PeerMessage] = {}

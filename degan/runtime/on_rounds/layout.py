@@ -26,7 +26,7 @@ from degan.settings.schema.modes.optional import optional_settings
 from degan.training import names
 from degan.training.codecs import build_codec, codec_for
 from degan.training.protocol import Learner
-from degan.utils.integer_vectors import is_carrier
+from degan.utils.integer_vectors import holds_integers
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout
 
@@ -36,8 +36,8 @@ RESULT, MASKED = "result", "masked"
 MODEL, EMA, MOMENTS = "model", "smooth", "moments"
 # If an algorithm defines `ask`: the name of its vectors, and the separate board for the shared vectors.
 ASKED, SHARED = "asked", "shared"
-# How many rounds the leader's boards keep; each is named after the announcement of its models. A slow worker may still
-# read the previous round's model, and the newest sync point's.
+# How many rounds the leader's boards keep; each board has the name of the message that announces its models.
+# A slow worker may still read the previous round's model, and the newest sync point's.
 KEPT_ROUNDS = {"round_start": 2, "round_end": 1}
 # How many states are kept on the board that only potential leaders read.
 KEPT_STATES = 2
@@ -46,7 +46,7 @@ Kinds = dict[str, tuple[int, Codec]]
 
 
 def swapped_network(settings: Experiment, learner: Learner) -> str:
-    """The name of the network that the members pass on to each other; "" if there is none, or it is kept local."""
+    """The name of the network that the workers pass on to each other; "" if there is none, or it is kept local."""
     name = _configured_swap(settings)
     return "" if name in learner.local_networks else name
 
@@ -58,16 +58,16 @@ def _configured_swap(settings: Experiment) -> str:
     return algorithm.swapped if issubclass(algorithm, OnRounds) else ""
 
 
-def message_kinds(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
+def message_kinds(settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> Kinds:
     """The size and codec of each message kind. Raises UsageError: `swapped` is not the name of a network."""
     mode = as_round_settings(settings.mode)
     swapped = swapped_network(settings, learner)
     if settings.privacy.has_secure_sum:
-        kinds = {MASKED: (fixed_point_of(settings, learner, found).size, build_codec("raw"))}
+        kinds = {MASKED: (fixed_point_of(settings, learner, rehearsal).size, build_codec("raw"))}
     else:
-        kinds = {RESULT: (sum(found.answer.values()), codec_for(answer_codec(settings), found.answer))}
-    if found.asked is None:
-        kinds[GIVEN] = sum(found.given.values()), codec_for(mode.codec, found.given)
+        kinds = {RESULT: (sum(rehearsal.answer.values()), codec_for(answer_codec(settings), rehearsal.answer))}
+    if rehearsal.asked is None:
+        kinds[GIVEN] = sum(rehearsal.given.values()), codec_for(mode.codec, rehearsal.given)
     if swapped and not names.network_vectors(learner.sizes, swapped):
         known = ", ".join(dict.fromkeys(map(names.network_of, learner.sizes)))
         raise UsageError(f"{mode.algorithm}.swapped: there is no network {swapped!r}; this run has {known}")
@@ -76,30 +76,30 @@ def message_kinds(settings: Experiment, learner: Learner, found: Rehearsal) -> K
     return kinds
 
 
-def state_kinds(settings: Experiment, learner: Learner, found: Rehearsal) -> Kinds:
+def state_kinds(settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> Kinds:
     """The vectors of a leader's states: number of values and codec by name."""
     codec = as_round_settings(settings.mode).codec
     raw = build_codec("raw")
     # Send the shared vectors raw if only potential leaders read them, as they are read rarely.
-    states = {MODEL: (sum(found.given.values()), raw if found.asked else codec_for(codec, found.given))}
+    states = {MODEL: (sum(rehearsal.given.values()), raw if rehearsal.asked else codec_for(codec, rehearsal.given))}
     if average := names.size_of(learner.sizes, names.ema_vectors(learner.sizes)):
         states[EMA] = average, raw
-    if moments := names.size_of(learner.sizes, moment_names(learner, found)):
+    if moments := names.size_of(learner.sizes, moment_names(learner, rehearsal)):
         states[MOMENTS] = moments, raw
-    if found.asked:
-        states[ASKED] = sum(found.asked.values()), codec_for(codec, found.asked)
+    if rehearsal.asked:
+        states[ASKED] = sum(rehearsal.asked.values()), codec_for(codec, rehearsal.asked)
     return states
 
 
 def answer_kind(settings: Experiment) -> str:
-    """The kind of a member's answer. A run has only one of the two."""
+    """The kind of a worker's answer. A run has only one of the two."""
     return MASKED if settings.privacy.has_secure_sum else RESULT
 
 
-def fixed_point_of(settings: Experiment, learner: Learner, found: Rehearsal) -> FixedPoint:
+def fixed_point_of(settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> FixedPoint:
     """The encoding of the answers in a secure sum."""
     counters = len(buffer_counters(learner))
-    return FixedPoint(settings.privacy, found.asked or found.given, found.answer, learner.sizes, counters)
+    return FixedPoint(settings.privacy, rehearsal.asked or rehearsal.given, rehearsal.answer, learner.sizes, counters)
 
 
 def buffer_counters(learner: Learner) -> dict[str, int]:
@@ -113,18 +113,18 @@ def answer_codec(settings: Experiment) -> str:
     return optional_settings(settings.mode).feedback_codec or as_round_settings(settings.mode).codec
 
 
-def has_scale(settings: Experiment, found: Rehearsal) -> bool:
+def scales_answers(settings: Experiment, rehearsal: Rehearsal) -> bool:
     """Whether answers are scaled for their codec. Weights fit float16's range; gradients may not."""
-    has_integers = any(map(is_carrier, found.answer))
-    return answer_codec(settings) == "float16" and found.answer != found.given and not has_integers
+    has_integers = any(map(holds_integers, rehearsal.answer))
+    return answer_codec(settings) == "float16" and rehearsal.answer != rehearsal.given and not has_integers
 
 
-def moment_names(learner: Learner, found: Rehearsal) -> list[str]:
+def moment_names(learner: Learner, rehearsal: Rehearsal) -> list[str]:
     """The moments of the shared networks, if the leader trains them and the other workers only read them."""
-    if not found.asked or not found.learns:
+    if not rehearsal.asked or not rehearsal.leader_trains:
         return []
     moments = filter(names.is_moment, learner.sizes)
-    return [name for name in moments if MODEL in found.given or names.network_of(name) in found.given]
+    return [name for name in moments if MODEL in rehearsal.given or names.network_of(name) in rehearsal.given]
 
 
 def followed_peers(settings: Experiment, worker: int) -> tuple[int, ...]:
@@ -135,17 +135,17 @@ def followed_peers(settings: Experiment, worker: int) -> tuple[int, ...]:
     return tuple(peer for peer in range(settings.workers) if peer != worker and (follows_all or peer in leaders))
 
 
-def worker_requirements(settings: Experiment, learner: Learner, found: Rehearsal) -> Requirements:
+def worker_requirements(settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> Requirements:
     """The requirements of a worker: its answers for each leader, networks for each peer, and as a leader its boards."""
     layout = RoundLayout(
-        bytes(8), message_kinds(settings, learner, found), states=state_kinds(settings, learner, found)
+        bytes(8), message_kinds(settings, learner, rehearsal), states=state_kinds(settings, learner, rehearsal)
     )
     sizes = {name: layout.board_layout.payload_bytes(name) for name in layout.states}
     streams: list[tuple[str, ...]] = [(answer_kind(settings),)] * min(len(leaders_of(settings)), settings.workers - 1)
     if swaps.SWAP in layout.kinds:
         streams = [(RESULT, swaps.SWAP)] * (settings.workers - 1)
     round_bytes = sizes.pop(ASKED, sizes[MODEL])
-    states = KEPT_ROUNDS["round_end"] + (KEPT_STATES if found.asked else 0)
+    states = KEPT_ROUNDS["round_end"] + (KEPT_STATES if rehearsal.asked else 0)
     boards_bytes = KEPT_ROUNDS["round_start"] * round_bytes + states * sum(sizes.values())
     return Requirements(
         outbox_bytes=leader_outbox_bytes(layout, streams) + boards_bytes,

@@ -9,7 +9,7 @@ import numpy as np
 from degan.algorithms import Vectors
 from degan.data.base import Batch
 from degan.runtime.driver import Driver
-from degan.runtime.on_rounds.layout import has_scale
+from degan.runtime.on_rounds.layout import scales_answers
 from degan.runtime.on_rounds.leader_state import LeaderState
 from degan.runtime.on_rounds.link import Link
 from degan.runtime.on_rounds.peer_fields import answer_extras
@@ -43,7 +43,7 @@ class Member:
         self._shared, self._swaps, self._state = shared, swaps, state
         self._rounds, self._me, self._log = link.rounds, link.me, link.log
         self._sends_losses = outgoing.is_sent(link.settings, "losses")
-        self._has_scale = has_scale(link.settings, link.rehearsal)
+        self._has_scale = scales_answers(link.settings, link.rehearsal)
         self._attack = attack
 
     def follow(self, sender: int, received: PeerMessage, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
@@ -99,7 +99,7 @@ class Member:
         self._shared.release()
         if self._link.mode.optimiser_state == "reset":
             self._training.learner.reset_optimisers()
-        with self._training.counting(self._shared.steps):
+        with self._training.with_optimiser_steps(self._shared.steps):
             answer = self._driver.answer(asked)
         self._shared.receipts.note_answer(self._driver)
         if self._attack is not None:

@@ -65,10 +65,10 @@ class HeldVectors:
         self.is_separate = found.asked is not None
         # A `zero_copy` algorithm returns the networks that it has trained; any other algorithm may return something
         # else.
-        self.trains_in_place = self.is_separate and found.learns and not training.copies
+        self.trains_in_place = self.is_separate and found.leader_trains and not training.copies
         # `answer` may load only a part of the shared vectors and keep the rest personal. A `zero_copy` algorithm loads
         # all, and a leader that trains in `merge` has no networks other than the shared ones.
-        keeps_own = training.copies and not found.learns
+        keeps_own = training.copies and not found.leader_trains
         self._own_names = names.model_vectors(sizes, self._mode.optimiser_state == "average") if keeps_own else []
         self._own: Vectors = {}
 

@@ -60,7 +60,7 @@ def test_a_worker_has_its_own_statistics_and_then_those_of_the_total_which_train
     inputs = table()
     first, second = worker(inputs[:10]), worker(inputs[10:])
     assert_scales_as(layer_of(first), inputs[:10])
-    assert first.learner.untrained_facts() == second.learner.untrained_facts()
+    assert first.learner.untrained_metadata() == second.learner.untrained_metadata()
 
     first.learner.summed.take(first.learner.summed.term + second.learner.summed.term)
     assert_scales_as(layer_of(train(first, 3)), inputs)

@@ -99,7 +99,17 @@ def test_without_validation_data_it_is_the_lone_model(tmp_path):
 def test_the_advice_names_a_joint_model_that_beats_the_chosen_lone_one(low, is_named):
     same, joint = verdict.Comparison(160, 0.3, 0.3, 0, 0), verdict.Comparison(160, 0.3, 0.6, low, 0.5)
     found = verdict.Verdict(step=6, overall=joint, personal=verdict.Personal("alone", gain=same, of_joint=joint))
-    assert ("test data of porto" in model_advice.sentence({"porto": found})) == is_named
+    assert ("test data of porto" in model_advice.advice_text({"porto": found})) == is_named
+
+
+def test_the_advice_does_not_count_unseen_classes_as_other_sites():
+    gain, loss = verdict.Comparison(160, 0.3, 0.6, 0.1, 0.5), verdict.Comparison(160, 0.6, 0.3, -0.5, -0.1)
+    base = {"step": 6, "overall": gain, "personal": verdict.Personal("alone")}
+    unseen = {name: verdict.Verdict(**base, unseen=gain) for name in ("lyon", "oslo")}
+    assert "has not seen, use the joint model" in model_advice.advice_text(unseen)
+
+    text = model_advice.advice_text(unseen | {"porto": verdict.Verdict(**base, elsewhere=loss)})
+    assert "other sites" in text and "use the joint model" not in text
 
 
 def test_a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host(tmp_path, capsys):

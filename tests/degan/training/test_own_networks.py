@@ -172,7 +172,7 @@ def test_a_saved_learner_goes_on_to_the_same_weights():
 
 
 def test_what_does_not_learn_has_figures_that_tell_hosts_apart():
-    facts = [new_learner().untrained_facts() for _ in range(2)]
+    facts = [new_learner().untrained_metadata() for _ in range(2)]
     names = ("features.weight", "features.bias", "order")
     assert facts[0] == facts[1] and set(facts[0]) == {f"model (values of generator.{name})" for name in names}
 
@@ -186,8 +186,8 @@ def test_what_does_not_learn_has_figures_that_tell_hosts_apart():
         return generator
 
     user_code.give({"generator": other, "discriminator": discriminator})
-    changed = new_learner().untrained_facts()
-    assert changed == new_learner().untrained_facts()
+    changed = new_learner().untrained_metadata()
+    assert changed == new_learner().untrained_metadata()
     assert {name for name in facts[0] if facts[0][name] != changed[name]} == {"model (values of generator.order)"}
     assert len(changed) == 21 and "model (values of 15 more tensors)" in changed
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import config
 from degan.storage.runs.folder import read_run
 from tests.support.sshds import left_in
 
@@ -115,6 +116,13 @@ def test_a_run_that_is_stopped_goes_on(launch):
     code, text = launch.run("end", "run", "--resume")
     assert code == 0 and {one.step for one in read_run(launch.folder / "run").workers.values()} == {20}, text
     assert launch.left == []
+
+
+def test_a_refused_resume_leaves_the_run_with_its_settings(launch):
+    assert launch.run("stop")[0] == 130
+    code, text = launch.run("fail", "run", "--resume", "--set", "data.root=other")
+    assert code == 2 and len(launch.left) == 2, text
+    assert config.load(launch.folder / "run" / "experiment.yaml").data.root == config.load("smoke").data.root
 
 
 def test_nobody_waits_for_a_silent_host_after_ctrl_c(launch):

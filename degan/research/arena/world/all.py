@@ -117,7 +117,7 @@ class Replica(LeaderlessWorker, AllExchange):
         if self._is_flushing:
             self._flush(values)
         else:
-            self.training.is_fresh &= kind != "gradients" or self._options.own == "immediate"
+            self.training.has_usable_gradient &= kind != "gradients" or self._options.own == "immediate"
             self._publish(values)
             slack = self._options.slack
             is_synchronous = slack is not None and self._round == self.world.settings.run.steps

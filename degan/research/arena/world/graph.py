@@ -80,7 +80,7 @@ class Neighbour(LeaderlessWorker, GraphExchange):
         self.driver.step(step, self.worker.next_batch)
         if self._exchanges != expected:
             raise UsageError(f"step {step} has {self._exchanges} exchanges; expected {expected}, as in the first step")
-        learner.average((0, learner.size), max(self.training.taken.values(), default=1))
+        learner.average((0, learner.size), max(self.training.optimiser_steps.values(), default=1))
 
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received:
         return self._exchange(each, vectors, is_offered=False)

@@ -22,9 +22,9 @@ from degan.runtime.on_rounds.layout import (
     ASKED,
     MODEL,
     answer_kind,
-    has_scale,
     message_kinds,
     moment_names,
+    scales_answers,
     state_kinds,
     swapped_network,
 )
@@ -266,7 +266,7 @@ class SimulatedRounds:
         if self._steps and not member.shared.is_separate and member in self._leaders:
             member.hold(self._leader.shared.model)
         answer = member.answer(question, self._steps)
-        if not has_scale(self._world.settings, self._world.rehearsed):
+        if not scales_answers(self._world.settings, self._world.rehearsed):
             return round_trip(self._answer_codec, answer)
         scaled, exponent = scaling.scale_for_float16(answer)
         return scaling.unscale(round_trip(self._answer_codec, scaled), float(exponent))
