@@ -67,7 +67,7 @@ MUTANTS = (
     Mutant(
         "a codec rounds integers",
         "degan/training/codecs.py",
-        "Octets() if is_carrier(vector) else codec",
+        "Octets() if holds_integers(vector) else codec",
         "codec",
         "tests/degan/runtime/test_contract_additions.py::test_real_and_simulated_workers_get_the_same_right_values",
     ),

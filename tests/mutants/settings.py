@@ -34,7 +34,7 @@ MUTANTS = (
     Mutant(
         "feedbacks travel with the codec of batches",
         "degan/runtime/on_rounds/layout.py",
-        "codec_for(answer_codec(settings), found.answer)",
+        "codec_for(answer_codec(settings), rehearsal.answer)",
         "build_codec(settings.mode.codec)",
         MULTI,
     ),

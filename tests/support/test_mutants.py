@@ -45,12 +45,12 @@ def run(project, *mutants) -> tuple[int, str]:
 
 def test_each_kill_is_counted_for_its_tier(project):
     harmless = Mutant("a quarter", "sums.py", "a / 2", "a / 4", "test_sums.py::test_zero", "zero stays zero")
-    summary = "2 of 2 mutants killed by both tiers, 1 by the quick tier; 1 harmless"
+    summary = "2 of 2 mutants killed, 1 by the quick tier; 1 harmless"
     assert run(project, MINUS, Mutant(*THIRD, "test_sums.py"), harmless) == (0, summary)
 
 
 def test_one_survivor_fails_the_run(project):
-    summary = "0 of 1 mutants killed by both tiers, 0 by the quick tier; 0 harmless"
+    summary = "0 of 1 mutants killed, 0 by the quick tier; 0 harmless"
     assert run(project, Mutant(*THIRD, "test_sums.py::test_zero")) == (1, summary)
 
 
