@@ -139,3 +139,9 @@ def test_nothing_is_written_after_the_end(tmp_path, monkeypatch, is_silent):
     watched.close()
     assert was_cut.is_set() == is_silent
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("watch")]
+
+
+@pytest.mark.parametrize(("written", "code"), [(0, 0), (2, 2), (128, 128), (137, -9), (143, -15), (255, 255)])
+def test_only_the_exit_code_of_a_signal_is_reported_as_one(tmp_path, written, code):
+    (tmp_path / "w0.exit").write_text(f"{written}\n")
+    assert agent.look(str(tmp_path), [0], {})["states"]["0"]["code"] == code
