@@ -31,6 +31,7 @@ from degan.metrics.rows import BatchMean, Rows, Statistic, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.standardise import Standardise
 from degan.reports import verdict_text
+from degan.reports.study_table import contributor_sets
 from degan.reports.text import many
 from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
@@ -38,7 +39,7 @@ from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.artifacts.saved import Saved
 from degan.storage.artifacts.script_model import ScriptOrigin
-from degan.storage.runs import choice, metrics, model_names, protection, provenance, sites, verdict
+from degan.storage.runs import choice, contributors, metrics, model_names, protection, provenance, sites, verdict
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
@@ -167,6 +168,11 @@ def _training_section(settings: Experiment, training: TrainingOrigin, run: Path,
         yield "It is a pretrained ResNet-18, fine-tuned from a linear discriminant on its features."
     if training.is_alone:
         yield "Trained by 1 site, alone."
+    elif count := _count_contributors(settings, study, run / f"w{training.worker}"):
+        yield (
+            f"The joint model was computed with {_escape(training.algorithm)} from the data of "
+            f"{count:,} of {many(training.workers, 'site')}."
+        )
     elif study is not None and not settings.has_epsilon:
         reports = [site.report for site in study.sites if site.report is not None and site.report.took_part]
         yield (
@@ -176,8 +182,10 @@ def _training_section(settings: Experiment, training: TrainingOrigin, run: Path,
     elif settings.splits_one_dataset:
         yield f"Trained with {_escape(training.algorithm)} by {many(training.workers, 'worker')}, on one dataset."
     else:
-        count = many(training.workers, "site")
-        yield f"Trained with {_escape(training.algorithm)} by {count} (as the settings list them), each on its data."
+        yield (
+            f"Trained with {_escape(training.algorithm)} by at most {many(training.workers, 'site')}, each on its "
+            "data; the run's report says who took part."
+        )
     if training.untrained:
         yield f"**Untrained here**, because they stayed at the sites: {_escape(', '.join(training.untrained))}."
     elif settings.keep_local:
@@ -185,6 +193,15 @@ def _training_section(settings: Experiment, training: TrainingOrigin, run: Path,
     if settings.init_from:
         yield "Training started from the weights of an earlier run."
     yield f"Exported by degan {version_of('degan') or ''}".rstrip() + "."
+
+
+def _count_contributors(settings: Experiment, study: sites.Study | None, home: Path) -> int:
+    """The number of sites in a model of sums, by the organiser's record or the worker's own; 0 if none says it."""
+    if not contributors.is_model_of_sums(settings):
+        return 0
+    if study is None:
+        return len(contributors.read(home) or ())
+    return len(set().union(*contributor_sets(study, settings)))
 
 
 def _metrics_section(saved: Saved, run: Path) -> Iterator[str]:

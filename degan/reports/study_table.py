@@ -180,16 +180,16 @@ def build_table(study: Study, records: Records, settings: Experiment) -> StudyTa
 
 def whose_data(study: Study, settings: Experiment) -> str:
     """State which sites the sums are over, as the sites with the study's model report; "" if they omit none."""
-    return " ".join(filter(None, (contributors.sentence(settings, one) for one in _contributors(study, settings))))
+    return " ".join(filter(None, (contributors.sentence(settings, one) for one in contributor_sets(study, settings))))
 
 
 def left_out(study: Study, settings: Experiment) -> set[str]:
     """The training seats whose data is not in a model that is computed from sums alone, even if they have it."""
-    found = _contributors(study, settings) if settings.has_epsilon or settings.is_discriminant else []
+    found = contributor_sets(study, settings) if contributors.is_model_of_sums(settings) else []
     return set(training_seats(settings)).difference(*found) if found else set()
 
 
-def _contributors(study: Study, settings: Experiment) -> list[tuple[str, ...]]:
+def contributor_sets(study: Study, settings: Experiment) -> list[tuple[str, ...]]:
     """The distinct sets of seats that the sites report; normally one, or none."""
     seats = training_seats(settings)
     counted = [site for site in study.sites if site.contributors and site.state not in (OTHER_MODEL, OTHER_SETTINGS)]

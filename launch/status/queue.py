@@ -104,6 +104,8 @@ def _reasons(shown: Sequence[ExperimentProgress]) -> Iterator[str]:
         for seat, site in progress.sites.items():
             if site.reason and site.reason != "offline":
                 reasons.append(f"{seat} {site.state}: {site.reason}")
+            if site.contributors and seat not in site.contributors:
+                reasons.append(f"{seat} is not in the sums")
         for reason in reasons:
             numbers.setdefault(printable(reason), []).append(progress.submission.number)
     for reason, affected in numbers.items():

@@ -31,6 +31,8 @@ from degan.runtime.private_rounds import SUMS, PrivateRounds
 from degan.settings.loading import for_sites
 from degan.settings.private_defaults import ROUNDS
 from degan.storage.runs import contributors, outgoing, protection
+from degan.storage.runs.sites import FILE as STUDY_FILE
+from degan.storage.runs.sites import SiteRecord, Study
 from tests.support.pictures import make, save
 from tests.support.pretrained import RANDOM, random_resnet
 
@@ -259,6 +261,15 @@ def test_a_site_that_misses_the_first_stage_adds_nothing_and_is_not_charged(site
     torch.testing.assert_close(*weights, rtol=1e-4, atol=1e-5)
     assert len(list(ledger.glob("*.json"))) == 2 and contributors.read(run.folder / "w2") == ("0", "1")
     assert "from the data of 0, 1, without 2" in (run.folder / "report.html").read_text()
+
+    # A site's card counts by its own record, and the organiser's by what the sites report.
+    assert export.main([str(run.folder), "--out", str(tmp_path / "site.safetensors")]) == 0
+    for record_file in run.folder.glob(f"w*/{contributors.FILE}"):
+        record_file.unlink()
+    records = [SiteRecord(one, str(one), "finished", 4, contributors=("0", "1")) for one in range(3)]
+    (run.folder / STUDY_FILE).write_bytes(msgspec.json.encode(Study(records)))
+    assert export.main([str(run.folder), "--out", str(tmp_path / "study.safetensors")]) == 0
+    assert all("2 of 3 sites" in (tmp_path / f"{name}.safetensors.md").read_text() for name in ("site", "study"))
 
 
 @pytest.mark.slow

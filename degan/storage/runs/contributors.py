@@ -35,6 +35,11 @@ def may_omit_seats(settings: Experiment) -> bool:
     return not (settings.privacy.has_secure_sum or settings.mode.traits.gossips or is_divided)
 
 
+def is_model_of_sums(settings: Experiment) -> bool:
+    """Whether the model is computed from sums alone, so that it has no data of a seat that they omit."""
+    return settings.has_epsilon or settings.is_discriminant
+
+
 def write(home: Path, seats: Sequence[str], name: str = FILE) -> None:
     """Write a list of seats into a worker's folder. Raises UsageError."""
     try:
@@ -56,7 +61,7 @@ def sentence(settings: Experiment, seats: Sequence[str]) -> str:
     if not seats or not left_out:
         return ""
     what = "The statistics of the inputs were"
-    if settings.has_epsilon or settings.is_discriminant:
+    if is_model_of_sums(settings):
         what = "The model was"
     elif isinstance(settings.classifier, Pretrained):
         what = "The classifier's initial head was"

@@ -162,6 +162,12 @@ def test_the_dashboard_shows_the_queue_as_text(queue, tmp_path):
     assert "berlin failed: <b>its disk</b>" in text and "offline: oslo" in text and "<b>its" not in html
 
 
+def test_status_names_a_site_that_has_the_model_but_is_not_in_the_sums(queue, capsys):
+    queue.add("finished", *[SiteState("finished", contributors=SEATS[:2])] * 3)
+    main(["status", "study.yaml"])
+    assert re.findall(r"experiment (\d), (\w+) is not in the sums", capsys.readouterr().out) == [("4", "oslo")]
+
+
 def test_every_report_names_the_sites_that_the_sums_are_over(queue):
     queue.add("finished", *[SiteState("finished", contributors=SEATS[:2])] * 2, FINISHED)
     assert main(["report", "study.yaml"]) == 0
