@@ -1,0 +1,184 @@
+"""A script at two clinics, through a Trainer's callback: the weights of the sites, the scores, and the saved models.
+
+A process has one script, so here each thread stands in for a process, also for the runs without peers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import functools
+import io
+import os
+import sys
+import threading
+from types import SimpleNamespace
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import degan
+import degan.settings
+from degan.metrics.paired import mean_difference_interval
+from degan.runtime import connect
+from degan.settings import code_option
+from degan.storage.runs import verdict
+from degan.worker.console import Console
+from degan.worker.incarnation import Incarnation
+from degan.worker.process.signals import Signals, ThreadSignals
+from degan.worker.script import environment, rounds, site
+from degan.worker.script.starting import StartupLock
+from tests.support import clinics
+from tests.support.fleets import in_threads
+from tests.support.memory_bus import MemoryHub
+from tests.wiring import plain
+
+SITES = clinics.CLINICS[1:3]
+EPOCHS = 5
+JOINT = plain.federated([one.train for one in SITES], EPOCHS)[-1]
+each_site = pytest.mark.parametrize("number", range(len(SITES)))
+
+
+def script(clinic):
+    """One step in each epoch, accumulated over batches of unequal size, with the events of a Hugging Face Trainer."""
+
+    class Network(nn.Sequential):
+        pass
+
+    model = Network(*plain.network())
+    optimiser = torch.optim.SGD(model.parameters(), lr=plain.LR)
+    data = TensorDataset(clinic.train.samples, torch.from_numpy(clinic.train.labels))
+    parts = {"model": model, "train_dataloader": DataLoader(data, batch_size=5), "optimizer": optimiser}
+    parts["lr_scheduler"] = torch.optim.lr_scheduler.ConstantLR(optimiser, 1.0)
+    arguments = SimpleNamespace(fsdp=None, deepspeed=None, load_best_model_at_end=False, max_steps=-1)
+    state = SimpleNamespace(global_step=0, num_train_epochs=EPOCHS, max_steps=EPOCHS)
+    control, callback = SimpleNamespace(should_training_stop=False), degan.huggingface_callback()
+
+    def fire(*events):
+        for event in events:
+            getattr(callback, f"on_{event}")(arguments, state, control, **parts)
+
+    def score(part):
+        degan.score(model(part.samples), part.labels, "loss", patients=part.patients)
+
+    fire("train_begin")
+    while not control.should_training_stop:
+        fire("epoch_begin", "step_begin")
+        optimiser.zero_grad()
+        for samples, labels in parts["train_dataloader"]:
+            (F.cross_entropy(model(samples), labels, reduction="sum") / len(data)).backward()
+        optimiser.step()
+        state.global_step += 1
+        fire("step_end")
+        score(clinic.val)
+        fire("epoch_end")
+    fire("train_end")
+    score(clinic.test)
+
+
+class PerProcess:
+    """Stands in for the globals of a process: each thread that has called `begin` has its own, as its children do."""
+
+    current: contextvars.ContextVar = contextvars.ContextVar("process")
+
+    @classmethod
+    def begin(cls, clinic):
+        cls.current.set({"clinic": clinic, "loop": None, "site": None})
+
+    def __getattr__(self, name):
+        return self.current.get()[name]
+
+    def __setattr__(self, name, value):
+        self.current.get()[name] = value
+
+
+def child_thread(target, **options):
+    return threading.Thread(target=functools.partial(contextvars.copy_context().run, target), **options)
+
+
+def rerun(command, ranks, variables, cwd, lock=threading.Lock()):  # noqa: B008
+    def run():
+        PerProcess.begin(PerProcess().clinic)
+        with pytest.raises(site.StopScript):
+            script(PerProcess().clinic)
+
+    with lock, pytest.MonkeyPatch.context() as patch:
+        patch.delenv(environment.WORKER_PID)
+        patch.setenv(environment.WITHOUT_PEERS, variables[environment.WITHOUT_PEERS])
+        contextvars.copy_context().run(run)
+    return [SimpleNamespace(pid=None, poll=lambda: 0, wait=lambda: 0)]
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    folder, hub = tmp_path_factory.mktemp("script"), MemoryHub()
+    (file := folder / "train.py").touch()
+    overrides = ["peers=[redis://localhost:1, redis://localhost:1]", "run.personal=true", f"run.steps={EPOCHS}"]
+    settings = degan.settings.load(None, overrides, code=code_option.as_script(str(file)))
+    # The runs without peers change the environment, which a script reads until its loop begins.
+    ended = threading.Barrier(len(SITES), timeout=60)
+
+    def worker(number):
+        PerProcess.begin(SITES[number])
+        home, console = folder / f"run/w{number}", Console(stream=io.StringIO())
+        console.adopt(home)
+        first = Incarnation(settings, number, home.parent, ThreadSignals(Signals()), console)
+        site.install(own := site.ScriptSite(first, [str(file)], StartupLock(home)))
+        script(SITES[number])
+        ended.wait()
+        return own.exit(None)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        patch.setenv(environment.WORKER_PID, str(os.getpid()))
+        patch.setitem(sys.modules, "transformers", SimpleNamespace(TrainerCallback=object))
+        patch.setattr(
+            connect, "RedisBus", lambda worker, peers, incarnation, **more: hub.bus(worker, peers, incarnation)
+        )
+        patch.setattr(rounds, "_Process", PerProcess())
+        patch.setattr(site, "_Process", PerProcess())
+        patch.setattr(site, "threading", SimpleNamespace(Thread=child_thread))
+        patch.setattr(environment, "start_ranks", rerun)
+        patch.setattr(os, "killpg", mock.Mock())
+        patch.setattr("degan.worker.script.verdict.removed_if_killed", contextlib.nullcontext)
+        assert in_threads([functools.partial(worker, number) for number in range(len(SITES))]) == [0] * len(SITES)
+    return degan.Run(folder / "run")
+
+
+def saved(run, number, model=None):
+    return plain.weights_of(degan.load(run.folder, number, name=model, model=plain.network()))
+
+
+@each_site
+def test_a_callback_weighs_a_site_by_the_samples_of_its_dataset(run, number):
+    plain.assert_close(saved(run, number), JOINT)
+
+
+@each_site
+def test_the_saved_lone_model_is_the_best_of_the_scripts_own_passes(run, number):
+    train, valid, _ = SITES[number]
+    history = [plain.descend(plain.START, train, steps) for steps in range(1, EPOCHS + 1)]
+    best = int(np.argmin([plain.losses(weights, valid).mean() for weights in history]))
+    plain.assert_close(saved(run, number, "alone"), history[best])
+    assert verdict.read(run.folder / f"w{number}").best_batches == best + 1
+
+
+@each_site
+def test_the_verdict_compares_the_saved_models_over_the_named_patients(run, number):
+    test, found = SITES[number].test, verdict.read(run.folder / f"w{number}")
+    alone, together, personal = (
+        plain.losses(saved(run, number, name), test).numpy() for name in ("alone", None, "personal")
+    )
+    low, high, _ = mean_difference_interval(alone[None], together[None], test.patients)
+    overall = found.overall
+    assert (overall.samples, overall.patients) == (len(test.labels), test.patient_count)
+    expected = alone.mean(), together.mean(), low, high
+    assert (overall.alone, overall.together, overall.low, overall.high) == pytest.approx(expected, abs=1e-4)
+    assert (found.personal.gain.together, found.personal.joint) == pytest.approx(
+        (personal.mean(), together.mean()), 1e-4
+    )
