@@ -9,6 +9,7 @@ import os
 import random
 import signal
 import sys
+import uuid
 from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -77,6 +78,23 @@ def small_heap():
     yield
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def ledgers(tmp_path_factory):
+    """Keep the ledger and the record of sums out of the home folder, also in a file's shared fixtures."""
+    folder = tmp_path_factory.getbasetemp() / "ledgers"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DEGAN_LEDGER", str(folder / uuid.uuid4().hex))
+        yield folder
+
+
+@pytest.fixture(autouse=True)
+def own_ledger(ledgers):
+    """Give each test an empty ledger, since many tests share their images."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DEGAN_LEDGER", str(ledgers / uuid.uuid4().hex))
+        yield
 
 
 @pytest.fixture(autouse=True)

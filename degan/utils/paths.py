@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from degan.errors import UsageError
+
+LEDGER_VARIABLE = "DEGAN_LEDGER"
+DEFAULT_LEDGER = "~/.local/state/degan/ledger"
 
 
 def expand(path: str | Path, where: str) -> Path:
@@ -20,6 +24,11 @@ def expand(path: str | Path, where: str) -> Path:
         return Path(path).expanduser()
     except RuntimeError:
         raise UsageError(f"{where}: no home folder is known for {path}; set HOME, or give an absolute path") from None
+
+
+def ledger_folder() -> Path:
+    """The ledger's folder; not in the cache, which users delete. Raises UsageError: the home folder is not known."""
+    return expand(os.environ.get(LEDGER_VARIABLE) or DEFAULT_LEDGER, LEDGER_VARIABLE)
 
 
 def run_folder(given: str | None, name: str) -> Path:

@@ -16,6 +16,18 @@ MIN_PATIENTS = "DEGAN_MIN_PATIENTS"
 TOO_FEW_PATIENTS = "too-few-patients"
 # A worker whose ledger refuses a charge creates this file beside the file of `ABSENT`.
 EMPTY_BUDGET = "empty-budget"
+# The differences between sums that the operator has approved, one a line; `degan join` sets it too.
+APPROVED = "DEGAN_APPROVED"
+# A worker whose sum needs approval writes the `degan.storage.runs.differences.Difference` to this file of its run.
+HELD = "held.json"
+
+
+def is_served() -> bool:
+    return ABSENT in os.environ
+
+
+def approved() -> list[str]:
+    return os.environ.get(APPROVED, "").splitlines()
 
 
 def absent_workers() -> list[int]:
@@ -29,7 +41,7 @@ def note_empty_budget() -> bool:
     """Tell the service that the policy's budget has ended its worker; returns whether there is a service."""
     with contextlib.suppress(KeyError, OSError):
         Path(os.environ[ABSENT]).with_name(EMPTY_BUDGET).touch()
-    return ABSENT in os.environ
+    return is_served()
 
 
 def min_patients() -> int:

@@ -26,7 +26,7 @@ from degan.storage.artifacts.checkpoints import (
 )
 from degan.storage.runs import attendance
 from degan.storage.runs.outgoing import has_noise
-from degan.worker import capacity, home, model_testing, site_check, site_report, trackers, verdict
+from degan.worker import capacity, home, model_testing, site_check, site_report, sum_guard, trackers, verdict
 from degan.worker.console import Console
 from degan.worker.evaluating_site import EvaluatingSite
 from degan.worker.faults import FaultInjector, script
@@ -85,6 +85,7 @@ class Incarnation:
             rehearse(settings, setup.learner)
         log_guarantee(settings, log, releases=count_releases(settings, setup.learner))
         site_check.conclude(setup.found, log)
+        sum_guard.warn_if_held(setup, self.console.warn)
         self._private_site(setup, is_dry=True)
         who = settings.name_of(self.worker) + ("" if settings.seats else f" of {settings.places}")
         log(
@@ -134,6 +135,7 @@ class Incarnation:
         )
         # Check before the rendezvous, so that the others do not wait for a worker that is refused.
         steps = self._resumable_steps(checkpoints, setup)
+        before_mask = sum_guard.guard_training(setup, self.out, any(steps), self.console.warn)
         site = self._private_site(setup)
 
         self.signals.check_cancelled()
@@ -144,7 +146,7 @@ class Incarnation:
             mode = None
             progress = WorkerProgress(self.console, settings)
             try:
-                mode = dispatch.build(self._context(setup, progress)._replace(site=site))
+                mode = dispatch.build(self._context(setup, progress)._replace(site=site, before_mask=before_mask))
                 progress.start()
                 hooks = injector.begin, progress.note, progress.evaluating
                 loop = Loop(setup, mode, self.out, checkpoints, steps, self.signals, log, *hooks)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -16,16 +16,27 @@ from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.privacy import MIN_SITES, Epsilon
 from degan.settings.validation import to_struct
 from degan.storage.runs import outgoing
+from degan.storage.runs.differences import approval_of
+from degan.storage.runs.provenance import training_seats
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
 
 MAX_BYTES = 2**18
+ALL: Final = "all"
 # Contents that a message of `outgoing.KINDS` may carry besides a classifier. A site must accept each separately.
 CONTENTS = {
     "generator": "a generator, which can reproduce training images",
     "class_shares": "the share of each class in its batches",
     "class_means": "one blurred mean image of each class",
 }
+
+Approval = Annotated[
+    str,
+    msgspec.Meta(
+        pattern=r"^([0-9a-f]{16}|[\w.-]+(\+[\w.-]+)+)\Z",
+        description="the seats of a sum, as in a+b+c, or the 16 digits that `degan approve` writes",
+    ),
+]
 
 
 class Policy(Settings, frozen=True):
@@ -34,6 +45,9 @@ class Policy(Settings, frozen=True):
     data: tuple[str, ...] = ("folder",)
     send: tuple[str, ...] = ()
     code: tuple[str, ...] = ()
+    classes: tuple[str | int, ...] | Literal["all"] | None = None
+    partners: tuple[str | int, ...] | None = None
+    differences: tuple[Approval, ...] = ()
     approve_each: bool = False
     approved: tuple[Positive, ...] = ()
     declined: tuple[Positive, ...] = ()
@@ -41,7 +55,7 @@ class Policy(Settings, frozen=True):
     min_count: Annotated[int, msgspec.Meta(ge=3)] = 10
     min_patients: Natural = 0
     min_sites: Positive = 2
-    secure_sum: Annotated[int, msgspec.Meta(ge=MIN_SITES)] | None = None
+    secure_sum: Annotated[int, msgspec.Meta(ge=MIN_SITES)] | Literal["all"] | None = None
     epsilon: Epsilon | None = None
     delta: Annotated[float, msgspec.Meta(gt=0, le=0.01)] = 1e-5
     colluders: Positive | None = None
@@ -61,6 +75,9 @@ COMMENTS = {
     "data": "the values of data.name that an experiment may read without approved code",
     "send": "the kinds of data that may leave; any other needs approval",
     "code": "the digests of approved code",
+    "classes": "the classes that an experiment may read, or all; any other needs approval; null means the invitation's",
+    "partners": "the seats with which this site hides in a sum; any other needs approval; null means those known",
+    "differences": "the approved sums that differ from earlier ones: in their sites, as a+b+c, or in their samples",
     "approve_each": "whether every experiment needs approval",
     "approved": "the experiments approved under approve_each",
     "declined": "the experiments that the operator has declined",
@@ -68,7 +85,7 @@ COMMENTS = {
     "min_count": "degan stats suppresses smaller counts",
     "min_patients": "the least number of patients, or else of images, with which this site takes part",
     "min_sites": "the least number of sites with which training begins",
-    "secure_sum": "the least number of sites in a secure sum; null needs none",
+    "secure_sum": "the least number of sites in a secure sum, or all for every seat of an experiment; null needs none",
     "epsilon": "the largest epsilon of one experiment; null allows training without noise",
     "delta": "the largest delta",
     "colluders": "the least privacy.colluders; null means that this site adds the full noise itself",
@@ -81,7 +98,6 @@ COMMENTS = {
 def initial_policy(experiment: Experiment) -> Policy:
     """The policy that allows what `degan join` would do with these settings, except running code."""
     privacy = experiment.privacy
-    secure_sum = privacy.min_sites(experiment.workers) if privacy.has_secure_sum else None
     # The privacy ledger does not track gossip noise across experiments.
     has_gossip_noise = outgoing.has_noise(experiment) and not experiment.has_epsilon
     # Another split would let the organiser select samples, and the privacy guarantee would not cover one site's
@@ -91,9 +107,12 @@ def initial_policy(experiment: Experiment) -> Policy:
     return Policy(
         data=(experiment.data.name,) if experiment.data.name != "own" else (),
         send=tuple(data_sent(experiment)),
+        classes=classes_of(experiment),
+        partners=tuple(training_seats(experiment)),
         approve_each=has_gossip_noise,
-        min_sites=min(2, sites_at_start(experiment)),
-        secure_sum=secure_sum,
+        # A sum over all of fewer seats would hide the site less well.
+        min_sites=experiment.workers if privacy.secure_sum == ALL else min(2, sites_at_start(experiment)),
+        secure_sum=privacy.secure_sum,
         epsilon=privacy.epsilon,
         delta=privacy.delta,
         colluders=privacy.colluders,
@@ -101,6 +120,16 @@ def initial_policy(experiment: Experiment) -> Policy:
         keep_result_h=experiment.bus.keep_result_h,
         require={key: _value_of(experiment, key) for key in required},
     )
+
+
+def classes_of(experiment: Experiment) -> tuple[str, ...] | Literal["all"]:
+    """The classes that an experiment reads at a site."""
+    return experiment.data.class_names or ALL
+
+
+def min_summands(policy: Policy, experiment: Experiment) -> int:
+    """The least number of sites in a masked sum that the policy's `secure_sum` allows."""
+    return max(MIN_SITES, experiment.workers) if policy.secure_sum == ALL else policy.secure_sum or 0
 
 
 def data_sent(experiment: Experiment) -> dict[str, str]:
@@ -134,11 +163,12 @@ def sites_in_a_round(experiment: Experiment) -> int:
 def policy_violations(policy: Policy, experiment: Experiment) -> Iterator[str]:
     """Yield each way in which a training experiment would weaken the site's protection."""
     privacy = experiment.privacy
-    min_summands = privacy.min_sites(experiment.workers) if privacy.has_secure_sum else 0
-    if (sites := min_summands or sites_at_start(experiment)) < policy.min_sites:
+    summands = privacy.min_sites(experiment.workers) if privacy.has_secure_sum else 0
+    if (sites := summands or sites_at_start(experiment)) < policy.min_sites:
         yield f"min_sites is {policy.min_sites}, and the experiment may begin with {sites}"
-    if policy.secure_sum is not None and min_summands < policy.secure_sum:
-        yield f"secure_sum is {policy.secure_sum}, and the experiment has {min_summands or 'none'}"
+    if summands < min_summands(policy, experiment):
+        found = f"{summands} of {experiment.workers} sites" if summands else "none"
+        yield f"secure_sum is {policy.secure_sum}, and the experiment has {found}"
 
     for key, limit in (("epsilon", policy.epsilon), ("budget", policy.budget)):
         # Training without noise would exceed any budget.
@@ -176,7 +206,17 @@ def read(path: Path) -> Policy:
         raise UsageError(f"{path}: {error}") from None
     if unknown := [name for name in policy.send if name not in outgoing.BY_NAME and name not in CONTENTS]:
         raise UsageError(f"{path}: send: {unknown[0]!r} is not a kind of outgoing data; correct or remove it")
-    return policy
+    return _with_names_as_text(policy)
+
+
+def _with_names_as_text(policy: Policy) -> Policy:
+    """YAML reads a class or a seat such as `1` as a number; and a cohort may list its seats in any order."""
+    return msgspec.structs.replace(
+        policy,
+        classes=tuple(map(str, policy.classes)) if isinstance(policy.classes, tuple) else policy.classes,
+        partners=None if policy.partners is None else tuple(map(str, policy.partners)),
+        differences=tuple(approval_of(one.split("+")) for one in policy.differences),
+    )
 
 
 def as_text(policy: Policy) -> str:

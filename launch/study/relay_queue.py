@@ -57,6 +57,8 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
         has_begun: whether the site has ever started the worker.
         needs: the seats without which, as its worker has found, the experiment cannot continue.
         contributors: the seats that its sums are over, if these may omit seats.
+        exposed: the seats whose part a difference from the site's earlier sums would give away.
+        is_sum_held: whether it waits for an approval of the sum itself, which the other sites then do not begin.
     """
 
     state: State = "unseen"
@@ -65,6 +67,8 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
     has_begun: bool = False
     needs: tuple[str, ...] = ()
     contributors: tuple[str, ...] = ()
+    exposed: tuple[str, ...] = ()
+    is_sum_held: bool = False
 
 
 States = Mapping[str, Mapping[int, SiteState]]

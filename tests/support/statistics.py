@@ -33,6 +33,7 @@ def settings_of(root, **data):
             "classifier": {"name": "logistic", "image_size": SIZE},
             "mode": {"name": "federated"},
             "run": {"record": True},
+            "security": {"study": "0" * 16},
         }
     )
 

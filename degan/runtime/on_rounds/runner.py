@@ -116,7 +116,8 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         keyring = None
         if settings.privacy.has_secure_sum:
             run = None if context.home is None else context.home.parent
-            keyring = sites.create_keyring(settings, bus.worker, context.peer_info["samples"], run, log)
+            samples = context.peer_info["samples"]
+            keyring = sites.create_keyring(settings, bus.worker, samples, run, log, context.before_mask)
         link = self._link = self._new_link(found, peer_info | (sites.peer_info_of(keyring) if keyring else {}))
         # None without a secure sum.
         self._sites = sites.Sites(settings, keyring, link.rendezvous, link.rounds.roster, log) if keyring else None

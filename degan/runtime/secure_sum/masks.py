@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
@@ -29,6 +29,7 @@ from degan.storage.runs.provenance import training_seats
 SEED_BYTES, NONCE_BYTES = 32, 16
 
 Key = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+BeforeMask = Callable[[Collection[str]], None]
 
 
 class RefusedError(Exception):
@@ -107,6 +108,7 @@ class Keyring:
     Args:
         weight: the weight of this site's answers.
         log: called with each log message.
+        before_mask: called with the seats of a cohort before masks are made for it; raises UsageError to refuse it.
 
     Attributes:
         card: this process's card.
@@ -115,8 +117,15 @@ class Keyring:
     """
 
     def __init__(
-        self, settings: Experiment, worker: int, weight: int, identities: Identities, log: Callable[[str], None]
+        self,
+        settings: Experiment,
+        worker: int,
+        weight: int,
+        identities: Identities,
+        log: Callable[[str], None],
+        before_mask: BeforeMask = lambda cohort: None,
     ):
+        self._before_mask = before_mask
         self._settings, self._identities, self._log = settings, identities, log
         self._study = settings.security.study or settings.name
         self.seats, self.least = training_seats(settings), settings.privacy.min_sites(settings.workers)
@@ -168,6 +177,7 @@ class Keyring:
         for card in others:
             self.verify(card)
         self.log_fingerprint()
+        self._before_mask(seats)
         context = sha256(json.dumps(["degan mask 1", [card.text(self._study) for card in cards], facts]).encode())
         return [self._pair_mask(card, context) for card in others]
 

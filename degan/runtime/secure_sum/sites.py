@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from degan.runtime.on_rounds.recovery import FETCH_ERRORS
-from degan.runtime.secure_sum.masks import Card, Keyring, RefusedError
+from degan.runtime.secure_sum.masks import BeforeMask, Card, Keyring, RefusedError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.storage.runs.identities import Identities, UntrustedError
@@ -20,13 +20,18 @@ CARD = "card"
 
 
 def create_keyring(
-    settings: Experiment, worker: int, samples: int, run: Path | None, log: Callable[[str], None]
+    settings: Experiment,
+    worker: int,
+    samples: int,
+    run: Path | None,
+    log: Callable[[str], None],
+    before_mask: BeforeMask = lambda cohort: None,
 ) -> Keyring:
-    """Create new keys for a worker with this many samples; `run` as for `Identities`. Raises UsageError."""
+    """Create new keys for a worker with this many samples; see `Identities` and `Keyring`. Raises UsageError."""
     identities = Identities(settings, worker, run)
     log(f"secure sum: this site's identity is {identities.own_fingerprint}")
     weight = max(1, samples) if as_round_settings(settings.mode).weighting == "size" else 1
-    return Keyring(settings, worker, weight, identities, log)
+    return Keyring(settings, worker, weight, identities, log, before_mask)
 
 
 def peer_info_of(keyring: Keyring) -> dict[str, Any]:
@@ -46,6 +51,7 @@ class Sites:
     ):
         self.keyring, self._rendezvous, self._roster, self._log = keyring, rendezvous, roster, log
         self._needed = keyring.least + (not as_round_settings(settings.mode).leader_trains)
+        self._needs_all_listed = self._needed == settings.workers and bool(settings.privacy.identities)
         # By worker and incarnation; None for a card that is refused.
         self._cards: dict[tuple[int, str], Card | None] = {}
 
@@ -71,6 +77,9 @@ class Sites:
             self.keyring.verify(card)
             self._cards[worker, incarnation] = card
         except (RefusedError, UntrustedError, msgspec.MsgspecError, TypeError) as error:
+            if isinstance(error, UntrustedError) and self._needs_all_listed:
+                # The operator's own list rules out every sum.
+                raise
             self._log(f"warning: this site takes part in no sum with worker {worker}: {error}")
             self._cards[worker, incarnation] = None
 

@@ -5,7 +5,8 @@
 | `identity.key` | the site's Ed25519 key, generated at its first start; never sent |
 | `pinned.json` | the public identity of each seat, as this site first saw it, or as its operator has accepted it |
 
-A pinned identity can change only to one in `privacy.identities`. If that list is not empty, no others are pinned.
+A pinned identity can change only to one in `privacy.identities`. If that list is not empty, it outranks the pins: no
+other identity is accepted.
 """
 
 from __future__ import annotations
@@ -102,16 +103,22 @@ class Identities:
         """Pin the identity that a seat presents; returns whether it is new. Raises UntrustedError, UsageError."""
         before = self.pinned.get(seat)
         shown = fingerprint(identity)
-        if before == identity:
-            return False
-        if seat == self._seat or shown not in self._allowed and (before is not None or self._allowed):
-            which = "privacy.identities does not list it" if before is None else f"it was {fingerprint(before)}"
+        if seat == self._seat:
+            is_accepted = before == identity
+        else:
+            is_accepted = shown in self._allowed if self._allowed else before in (None, identity)
+        if not is_accepted:
+            is_changed = before is not None and before != identity
+            which = f"it was {fingerprint(before)}" if before and is_changed else "privacy.identities does not list it"
+            # A list replaces all pins, so the first one has all other seats; it then fits at each site.
+            others = [fingerprint(key) for name, key in self.pinned.items() if name != seat]
+            accepted = ", ".join([*(self._allowed or others), shown])
             raise UntrustedError(
                 f"the identity of seat {seat} is {shown}, and {which}; ask that site outside of degan, and only if it "
-                f"confirms, start again with --set 'privacy.identities=[{', '.join([*self._allowed, shown])}]'"
+                f"confirms, start again with --set 'privacy.identities=[{accepted}]'"
             )
         self._pin(seat, identity)
-        return True
+        return before != identity
 
     def _pin(self, seat: str, identity: bytes) -> None:
         if self.pinned.get(seat) == identity:

@@ -667,7 +667,8 @@ KINDS = (
     ),
     MessageKind(
         ("service",),
-        "that its service is online, each experiment's state, and why it declines one",
+        "that its service is online, each experiment's state, why it declines or holds one, and which seats a "
+        "difference of sums would expose",
         "`degan serve`; in its log",
         lambda settings: False,
         WithNoise.PUBLIC,

@@ -122,7 +122,7 @@ class SumOffer(msgspec.Struct, frozen=True):
         card: its signed public keys, a `degan.runtime.secure_sum.masks.Card`.
         layout: a digest of its class names and kind of samples; only summaries with equal layouts can be added.
         min_sites: the minimum number of sites in a sum.
-        earlier: the seats of the sum that it already took part in, if any; it takes part in no other sum.
+        earlier: the only seats over which it accepts a sum, sorted; empty if it has been in no sum.
     """
 
     card: bytes

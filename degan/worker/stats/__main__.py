@@ -14,25 +14,30 @@ import msgspec
 
 import degan.settings
 from degan import user_code
+from degan.data.data_set import DataSet
 from degan.errors import UsageError
 from degan.runtime import connect
 from degan.runtime.final_model import STUDY_MARK_TTL_S
 from degan.runtime.gate import Gate
-from degan.runtime.secure_sum.masks import Keyring
+from degan.runtime.secure_sum.masks import BeforeMask, Keyring
 from degan.settings.loading import FILE
 from degan.settings.peers_wording import degan_wording
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.privacy import MIN_SITES, Fingerprint
 from degan.storage.runs import outgoing, statistics
+from degan.storage.runs.differences import is_guarded
 from degan.storage.runs.identities import Identities
 from degan.storage.runs.provenance import seats_of
 from degan.storage.runs.statistics import LOWEST_MIN_COUNT, MIN_COUNT, Refusal, Share, StatsAnswer
+from degan.storage.runs.sum_record import SumRecord
 from degan.utils import console
 from degan.utils.atomic import write_atomically
-from degan.utils.service_terms import absent_workers, min_patients
+from degan.utils.service_terms import absent_workers, approved, min_patients
 from degan.worker.console import Console
+from degan.worker.stats.contribution import accepted_cohort, contribution_of
 from degan.worker.stats.masked_sum import Answers, MaskedSum
-from degan.worker.stats.summarise import summarise
+from degan.worker.stats.summarise import read_dataset, summarise
+from degan.worker.sum_guard import SumGuard, present_seats
 from peers.errors import PeersError
 
 POLL_S = 0.2
@@ -83,17 +88,17 @@ def answer(
         board.post(previous if previous.is_final else msgspec.structs.replace(previous, refusal=Refusal.INCOMPLETE))
         return
 
-    summary = summarise(settings, worker, options.min_count)
-    if summary is not None and summary.patients < min_patients():
-        summary = None
-    if summary is None:
+    dataset = read_dataset(settings)
+    summary = summarise(settings, worker, options.min_count, dataset)
+    if summary is None or summary.patients < min_patients():
         final = StatsAnswer(refusal=Refusal.FEW_PATIENTS)
     else:
         write_atomically(options.out / SUMMARY_FILE, msgspec.json.format(msgspec.json.encode(summary)))
+        cohort, before_mask = _check_record(dataset, settings, worker, options, log)
         final = StatsAnswer(summary=summary)
-    if summary is not None and options.share == "sum":
-        keyring = _keyring(settings, worker, options, log)
-        final = MaskedSum(summary, keyring, settings.name, options.site_folder, board, log).run()
+        if options.share == "sum":
+            keyring = _keyring(settings, worker, options, log, before_mask)
+            final = MaskedSum(summary, keyring, settings.name, cohort, board, log).run()
     board.post(final)
 
     if final.refusal is not None:
@@ -103,14 +108,37 @@ def answer(
         log(f"sent {options.out / SUMMARY_FILE}, {how}")
 
 
-def _keyring(settings: Experiment, worker: int, options: argparse.Namespace, log: Callable[[str], None]) -> Keyring:
+def _check_record(
+    dataset: DataSet, settings: Experiment, worker: int, options: argparse.Namespace, log: Callable[[str], None]
+) -> tuple[tuple[str, ...], BeforeMask]:
+    """Compare the answer with the site's earlier sums; an unmasked one is then recorded. Raises as `SumGuard`.
+
+    Returns:
+        For a masked sum, its `accepted_cohort`, and the function that records it.
+    """
+    if not is_guarded(settings):
+        return (), lambda cohort: None
+    new = contribution_of(dataset, settings, worker, options.min_count, is_masked=options.share == "sum")
+    if not new.is_masked:
+        SumGuard(new, options.out, log).release(present_seats(new, seats_of(settings)))
+        return (), lambda cohort: None
+
+    cohort = accepted_cohort(new, SumRecord().of_seat(new.study, new.seat), approved())
+    guard = SumGuard(msgspec.structs.replace(new, cohort=cohort or new.seats), options.out, log)
+    guard.check()
+    return cohort, guard.release
+
+
+def _keyring(
+    settings: Experiment, worker: int, options: argparse.Namespace, log: Callable[[str], None], before_mask: BeforeMask
+) -> Keyring:
     privacy = settings.privacy
     min_sites = max(MIN_SITES, options.min_sites, privacy.min_sites(settings.workers) if privacy.has_secure_sum else 0)
     privacy = msgspec.structs.replace(
         privacy, secure_sum=min_sites, identities=(*privacy.identities, *options.identities)
     )
     sum_settings = msgspec.structs.replace(settings, privacy=privacy)
-    return Keyring(sum_settings, worker, 1, Identities(sum_settings, worker, options.site_folder), log)
+    return Keyring(sum_settings, worker, 1, Identities(sum_settings, worker, options.site_folder), log, before_mask)
 
 
 def _parse_fingerprints(text: str) -> tuple[str, ...]:

@@ -8,7 +8,8 @@ Invariants:
 
 1. The sum includes only sites that share nothing else. A term that the organiser knows would not hide the others.
 2. A process masks its term once. Terms that were masked for different cohorts do not cancel.
-3. All sums that include a site have the same members, because the difference of two sums would reveal the others.
+3. A site accepts only the members of its earlier sums, or those that its operator has approved, because the difference
+   of two sums would reveal the others.
 """
 
 from __future__ import annotations
@@ -16,15 +17,14 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable, Collection, Mapping
-from pathlib import Path
 from typing import Protocol
 
 import msgspec
 import numpy as np
 
-from degan.errors import UsageError
 from degan.runtime.secure_sum.before_training import LIMBS, mask_term, sum_masked
 from degan.runtime.secure_sum.masks import Card, Keyring, RefusedError, sha256
+from degan.storage.runs.differences import approval_of
 from degan.storage.runs.identities import UntrustedError
 from degan.storage.runs.statistics import (
     BINS,
@@ -38,10 +38,6 @@ from degan.storage.runs.statistics import (
     Summary,
     SumOffer,
 )
-from degan.utils.atomic import write_atomically
-
-# In the site's folder: the seats of the sums that it has been in.
-EARLIER_COHORT_FILE = "summed-with.json"
 
 Answers = Mapping[str, StatsAnswer]
 
@@ -114,7 +110,7 @@ class MaskedSum:
 
     Args:
         request: the name of the request; the masks depend on it.
-        folder: the site's folder, which outlives the request.
+        earlier: as in `SumOffer`.
     """
 
     def __init__(
@@ -122,26 +118,23 @@ class MaskedSum:
         summary: Summary,
         keyring: Keyring,
         request: str,
-        folder: Path,
+        earlier: tuple[str, ...],
         board: AnswerBoard,
         log: Callable[[str], None],
     ):
         self._summary = summary
         self._keyring = keyring
         self._request = request
-        self._earlier_file = folder / EARLIER_COHORT_FILE
         self._board = board
         self._log = log
         self._seat = keyring.card.seat
 
         layout = json.dumps([[one.name for one in summary.classes], summary.has_images, summary.is_rounded])
         card = msgspec.msgpack.encode(keyring.card)
-        self._offer = SumOffer(
-            card, sha256(layout.encode()).hex(), summary.min_count, keyring.least, self._read_earlier_cohort()
-        )
+        self._offer = SumOffer(card, sha256(layout.encode()).hex(), summary.min_count, keyring.least, earlier)
 
     def run(self) -> StatsAnswer:
-        """Post all messages but the final one, which is returned. Raises UsageError: the site's files are damaged."""
+        """Post all messages but the final one, which is returned. Raises UsageError: the record refuses the sum."""
         self._board.post(StatsAnswer(offer=self._offer))
         seats = self._keyring.seats
         answers = self._board.wait(lambda answers: [] if _cohort_in(answers) else set(seats) - set(answers))
@@ -169,7 +162,6 @@ class MaskedSum:
             self._log(f"warning: this site takes no part in the sum: {error}")
             return StatsAnswer(refusal=Refusal.UNTRUSTED)
 
-        self._save_cohort(cohort)
         own_answer = StatsAnswer(
             offer=self._offer, cohort=cohort, masked=mask_term(to_vector(self._summary), masks).tobytes()
         )
@@ -194,9 +186,8 @@ class MaskedSum:
         if len(compatible) < own_offer.min_sites:
             return Refusal.FEW_SITES if len(offers) < own_offer.min_sites else Refusal.OTHER_DATA
         if any(offer.earlier for offer in compatible):
-            self._log(
-                f"to allow a sum over other sites, each site of the earlier one deletes its {EARLIER_COHORT_FILE}"
-            )
+            wanted = approval_of(seat for seat, offer in offers.items() if offer.layout == own_offer.layout)
+            self._log(f"to allow a sum over other sites, each of them adds {wanted} to differences in its policy")
             return Refusal.OTHER_SITES
         return Refusal.FEW_SITES
 
@@ -208,20 +199,6 @@ class MaskedSum:
         with contextlib.suppress(ValueError):
             return None if vector is None else from_vector(vector, self._summary, len(answers), min_count)
         return None
-
-    def _read_earlier_cohort(self) -> tuple[str, ...]:
-        try:
-            return msgspec.json.decode(self._earlier_file.read_bytes(), type=tuple[str, ...])
-        except FileNotFoundError:
-            return ()
-        except (OSError, msgspec.DecodeError) as error:
-            raise UsageError(f"cannot read {self._earlier_file}: {error}; restore it, or delete it") from None
-
-    def _save_cohort(self, cohort: Collection[str]) -> None:
-        try:
-            write_atomically(self._earlier_file, json.dumps(sorted(cohort)))
-        except OSError as error:
-            raise UsageError(f"cannot write {self._earlier_file}: {error.strerror or error}; free some space") from None
 
 
 def _cohort_in(answers: Answers) -> dict[str, bytes]:

@@ -15,7 +15,7 @@ import torch
 
 from degan.data import dataset_summary, declared, overlap
 from degan.data.base import Source, batch_size_for
-from degan.data.data_set import PARTS
+from degan.data.data_set import PARTS, DataSet
 from degan.data.folder import medical, parts, tree
 from degan.data.sources import DATA_SETS
 from degan.data.splits import split
@@ -71,23 +71,38 @@ class SiteSamples(NamedTuple):
         return len(np.unique(self.patients[is_counted]))
 
 
-def summarise(settings: Experiment, worker: int, min_count: int) -> Summary | None:
-    """Summarise the data; None if no class has `min_count` patients. Raises UsageError if it is unreadable."""
-    data = settings.data
-    dataset = DATA_SETS[data.name](data)
+def read_dataset(settings: Experiment) -> DataSet:
+    """The site's data, without folds. Raises UsageError if it is unreadable."""
+    return DATA_SETS[settings.data.name](settings.data)
+
+
+def shown_samples(dataset: DataSet, settings: Experiment, worker: int, min_count: int) -> tuple[SiteSamples, list[int]]:
+    """The samples that are in the statistics, and the labels of the classes that are too small for that."""
     sources = [*map(dataset.read, PARTS), *([] if dataset.valid is None else [dataset.valid])]
     samples = _collect_samples(sources)
     train = sources[0]
     if settings.splits_one_dataset:
-        shard = split(data.split, train.labels, settings.workers, settings.seed, train.people)[worker]
+        shard = split(settings.data.split, train.labels, settings.workers, settings.seed, train.people)[worker]
         samples = samples.where((samples.parts == 0) & np.isin(samples.indices, shard))
 
     present = np.unique(samples.labels).tolist()
     suppressed = [label for label in present if samples.count_patients(samples.labels == label) < min_count]
-    samples = samples.where(~np.isin(samples.labels, suppressed))
+    return samples.where(~np.isin(samples.labels, suppressed)), suppressed
+
+
+def summarise(settings: Experiment, worker: int, min_count: int, dataset: DataSet | None = None) -> Summary | None:
+    """Summarise the data; None if no class has `min_count` patients. Raises UsageError if it is unreadable.
+
+    Args:
+        dataset: the result of `read_dataset`; None to read it.
+    """
+    data = settings.data
+    dataset = dataset or read_dataset(settings)
+    samples, suppressed = shown_samples(dataset, settings, worker, min_count)
     if not len(samples.labels):
         return None
 
+    train = samples.sources[0]
     names = train.classes
     # An undeclared class has the name of a folder or a label, which may be that of a patient.
     if data.name in SITE_DATASETS and not data.classes:

@@ -33,6 +33,7 @@ from launch.study import allowed, drafts, seat
 from launch.study.invitation import Invitation
 from launch.study.kinds import KINDS
 from launch.study.policy import Policy, data_sent, policy_violations, sites_in_a_round
+from launch.study.service import consent
 from launch.study.service.folder import ApprovalRequest, ServiceFolder
 from launch.study.study_code import StudyCode
 from launch.study.submission import Submission
@@ -90,8 +91,23 @@ class WorkerCommand(NamedTuple):
     has_epsilon: bool
 
 
-def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetch) -> WorkerCommand | ApprovalRequest:
-    """Return the worker's command if the policy allows the experiment, or else what the operator must approve first.
+class Admission(NamedTuple):
+    """A site's decision on an experiment that it does not decline.
+
+    Attributes:
+        outcome: the worker's command if the policy allows the experiment, or else what the operator must approve first.
+        exposed: the seats of the experiment that its sum would expose, whether or not this site has approved that.
+    """
+
+    outcome: WorkerCommand | ApprovalRequest
+    exposed: tuple[str, ...]
+
+
+def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetch, is_exposed: bool) -> Admission:
+    """Check an experiment against the policy and the record of the site's exact sums.
+
+    Args:
+        is_exposed: whether another site has found that the experiment's sum would expose this one.
 
     Raises:
         DeclinedError: the policy forbids the experiment, or this site cannot run it.
@@ -132,9 +148,15 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
         raise DeclinedError(f"the site lacks the package {', '.join(missing)}", "install it", may_pass=True)
 
     new_kinds = {name: what for name, what in data_sent(experiment).items() if is_training and name not in policy.send}
-    request = msgspec.structs.replace(_code_request(policy, submission, submitted, code), kinds=new_kinds)
+    try:
+        review = consent.Review(site.folder, site.settings, policy, submission, experiment, worker)
+        additions, reasons, exposed = review.needed(is_exposed)
+    except UsageError as error:
+        raise DeclinedError("the site cannot read its records; its log has the cause", str(error), True) from None
+    of_code = _code_request(policy, submission, submitted, code)
+    request = msgspec.structs.replace(of_code, kinds=new_kinds, additions=additions, reasons=reasons)
     if request != ApprovalRequest() or policy.approve_each and submission.number not in policy.approved:
-        return request
+        return Admission(request, exposed)
 
     if submission.weights:
         _fetch_attachment(site.folder.weights(submission), submission.weights, fetch)
@@ -149,10 +171,11 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
     environment = {INVITED: "", service_terms.MIN_PATIENTS: str(policy.min_patients)}
     if code or not allowed.pretrained_weights(experiment) <= allowed.pretrained_weights(site.settings):
         environment["HF_HUB_OFFLINE"] = "1"
-    arguments += kind.arguments(policy, site.folder.path)
-    return WorkerCommand(
+    arguments += kind.arguments(policy, experiment, site.folder.path)
+    command = WorkerCommand(
         kind.module, arguments, environment, experiment.is_script, sites_in_a_round(experiment), experiment.has_epsilon
     )
+    return Admission(command, exposed)
 
 
 def _check_version(submission: Submission) -> None:

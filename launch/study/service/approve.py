@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from degan.errors import UsageError
 from degan.utils.logs import Log
 from launch.study import invitation, policy, study_code
+from launch.study.policy import Policy
 from launch.study.relay_queue import DROPPED_OUT
 from launch.study.service.admission import DeclinedError, read_code
-from launch.study.service.folder import ApprovalRequest, ExperimentRecord, ServiceFolder
+from launch.study.service.folder import Additions, ApprovalRequest, ExperimentRecord, ServiceFolder
 
 MIN_DIGEST_LENGTH = 12
 
@@ -54,13 +57,27 @@ def approve(target: str, which: str | None, is_declined: bool, log: Log) -> int:
         code = tuple(dict.fromkeys(filter(None, (*current.code, request.digest))))
         send = tuple(dict.fromkeys((*current.send, *request.kinds)))
         approved = tuple(sorted({*current.approved, number})) if current.approve_each else current.approved
-        policy.write(folder.policy, replace(current, code=code, send=send, approved=approved))
+        extended = _with_additions(replace(current, code=code, send=send, approved=approved), request.additions)
+        policy.write(folder.policy, extended)
         log.log(f"approved: {_format_numbers([number] if current.approve_each else same_request)}")
-        for what in [f"the code {request.digest}"] * bool(request.digest) + list(request.kinds):
+        added = [f"the {key} {_format_values(values)}" for key, values in request.additions.items()]
+        for what in [f"the code {request.digest}"] * bool(request.digest) + list(request.kinds) + added:
             log.log(f"{folder.policy} now allows {what}, also in later experiments")
     else:
         _retry(folder, number, record, log)
     return 0
+
+
+def _with_additions(current: Policy, additions: Additions) -> Policy:
+    values = msgspec.structs.asdict(current)
+    for key, added in additions.items():
+        is_all = policy.ALL in (values[key], added)
+        values[key] = policy.ALL if is_all else tuple(dict.fromkeys((*(values[key] or ()), *added)))
+    return Policy(**values)
+
+
+def _format_values(values: Sequence[str]) -> str:
+    return "of any name" if values == policy.ALL else ", ".join(values)
 
 
 def _resolve_number(which: str, records: dict[int, ExperimentRecord]) -> int:
@@ -107,6 +124,8 @@ def _show(folder: ServiceFolder, target: str, records: dict[int, ExperimentRecor
         log.show(f"Waiting: {_format_numbers(numbers)}. The settings are in {folder.settings(first)}.")
         for name, what in request.kinds.items():
             log.show(f"It would also send `{name}`: {what}.")
+        for reason in request.reasons:
+            log.show("".join(filter(str.isprintable, f"{reason[0].upper()}{reason[1:]}.")))
         if request.digest:
             _show_code(folder, request, log)
         command = f"python -m launch approve {shlex.quote(target)} {first}"

@@ -9,12 +9,14 @@
 | queue/records.json | an `ExperimentRecord` for each experiment |
 | queue/NUMBER.yaml, queue/NUMBER.txt | its submitted settings, and its worker's output |
 | queue/NUMBER.retry | the operator's request to run it again |
+| queue/sums-recorded | marks that the sums of degan 0.3.0 in this folder are in the record of exact sums |
 | files/ | attached code and weights |
 """
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -22,8 +24,10 @@ from degan.errors import UsageError
 from degan.utils.atomic import write_atomically
 from degan.utils.paths import run_folder
 from launch.study.invitation import Invitation
-from launch.study.relay_queue import State
+from launch.study.relay_queue import SiteState, State
 from launch.study.submission import Submission
+
+Additions = dict[Literal["classes", "partners", "differences"], tuple[str, ...] | Literal["all"]]
 
 
 class ApprovalRequest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -34,19 +38,23 @@ class ApprovalRequest(msgspec.Struct, frozen=True, omit_defaults=True):
         code: the SHA-256 of the attached code.
         arguments: that free text by setting.
         kinds: a description of each kind of data that the policy does not list.
+        additions: by key of the policy, the values that an approval adds to it.
+        reasons: a sentence on each addition. It may describe the site's data, so it is never published.
     """
 
     digest: str = ""
     code: str = ""
     arguments: dict[str, str] = {}
     kinds: dict[str, str] = {}
+    additions: Additions = {}
+    reasons: tuple[str, ...] = ()
 
 
 class ExperimentRecord(msgspec.Struct, omit_defaults=True):
     """What a site remembers of one experiment.
 
     Attributes:
-        state, reason, needs, contributors: as in `launch.study.relay_queue.SiteState`.
+        state, reason, needs, contributors, exposed: as in `launch.study.relay_queue.SiteState`.
         is_final: whether only the operator can change the state. Otherwise it follows the policy.
         has_begun: whether its worker has been started; it then no longer expires.
         crashes: how often its worker has exited with an error.
@@ -62,6 +70,21 @@ class ExperimentRecord(msgspec.Struct, omit_defaults=True):
     ended: float = 0.0
     needs: tuple[str, ...] = ()
     contributors: tuple[str, ...] = ()
+    exposed: tuple[str, ...] = ()
+
+    def published(self, is_busy: bool) -> SiteState:
+        """What the organiser and the other sites see."""
+        asked = self.request.additions.keys() if self.request else ()
+        return SiteState(
+            state=self.state,
+            reason=self.reason,
+            is_busy=is_busy,
+            has_begun=self.has_begun,
+            needs=self.needs,
+            contributors=self.contributors,
+            exposed=self.exposed,
+            is_sum_held="partners" in asked or "differences" in asked,
+        )
 
 
 class _RecordsFile(msgspec.Struct):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import shlex
 import time
@@ -11,6 +12,8 @@ import msgspec
 import redis
 
 from degan.errors import UsageError
+from degan.storage.runs.sum_record import SumRecord
+from degan.utils import service_terms
 from degan.utils.logs import Log
 from launch.study import policy as policies
 from launch.study.policy import Policy
@@ -22,6 +25,8 @@ from launch.study.submission import InvalidRecordError, QueueIndex, Submission, 
 # The retry interval for problems that may be transient: a missing package, a full disk, a damaged record.
 RETRY_S = 30.0
 DISK_FULL = "the site's disk is full"
+# How the organiser is told of each addition that the policy needs.
+ADDITIONS = {"classes": "other classes", "partners": "a new partner", "differences": "a difference from an earlier sum"}
 
 
 class QueueInbox:
@@ -34,6 +39,7 @@ class QueueInbox:
 
     Attributes:
         queue: by number, the verified experiments in which this site has a seat.
+        commands: by number, the worker's command of each experiment that the present policy allows.
     """
 
     def __init__(
@@ -46,6 +52,7 @@ class QueueInbox:
         self._now = now
         self.index = QueueIndex(site.invited.study_identity)
         self.queue: dict[int, Submission] = {}
+        self.commands: dict[int, WorkerCommand] = {}
         self.records = site.folder.records()
         self._saved = msgspec.json.encode(self.records)
         self._policy: Policy | None = None
@@ -57,14 +64,31 @@ class QueueInbox:
         # The experiments that are declined for a possibly transient cause.
         self._to_retry: set[int] = set()
         self._retried_s = now()
+        self._exposing: set[int] = set()
+        self._cohorts: set[tuple[bool, tuple[str, ...]]] = set()
         self._warned: dict[str, str] = {}
 
-        for record in self.records.values():
+        for number, record in self.records.items():
+            # The operator may have restored the data, so the worker compares it again.
+            with contextlib.suppress(OSError):
+                (site.folder.run(number) / service_terms.HELD).unlink()
             if record.state == "running":
                 record.state = "accepted"
 
-    def update(self, relay: RelayQueue) -> None:
-        """Read new experiments and a changed policy, and review the affected experiments."""
+    @property
+    def approved(self) -> tuple[str, ...]:
+        """The differences of sums that the policy allows."""
+        return self._policy.differences if self._policy else ()
+
+    def update(self, relay: RelayQueue, exposing: set[int], running: int | None) -> None:
+        """Read new experiments and a changed policy, and review the affected experiments.
+
+        Args:
+            exposing: the experiments whose sums, as other sites have found, would expose this site.
+            running: the experiment of the running worker, if any.
+        """
+        self._due |= exposing - self._exposing
+        self._exposing |= exposing
         is_retry = self._now() - self._retried_s > RETRY_S
         if is_retry:
             self._retried_s = self._now()
@@ -79,8 +103,9 @@ class QueueInbox:
         for number, submission in self.queue.items():
             record = self.records.setdefault(number, ExperimentRecord())
             if record.is_final:
-                continue
-            if number in self.index.stopped:
+                if number == running and number in self._due:
+                    self.review(relay, number)
+            elif number in self.index.stopped:
                 self.conclude(number, "stopped", "by the organiser")
             elif time.time() >= submission.expires and not record.has_begun:
                 day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(submission.expires))
@@ -93,6 +118,7 @@ class QueueInbox:
         """Check an experiment against the present policy; returns its worker's command if it may run."""
         self._keep_alive()
         record = self.records[number]
+        self.commands.pop(number, None)
 
         def fetch(digest: str) -> Iterator[bytes]:
             for chunk in relay.file(digest):
@@ -108,7 +134,9 @@ class QueueInbox:
             decide("waiting", "the site's policy file is invalid")
             return None
         try:
-            outcome = admit(self._site, self._policy, self.queue[number], fetch)
+            outcome, record.exposed = admit(
+                self._site, self._policy, self.queue[number], fetch, number in self._exposing
+            )
         except DeclinedError as error:
             decide("declined", error.reason, error.cause)
             if error.may_pass:
@@ -123,10 +151,25 @@ class QueueInbox:
             if isinstance(outcome, WorkerCommand):
                 if record.state not in ("accepted", "running"):
                     decide("accepted")
+                self.commands[number] = outcome
                 return outcome
             command = f"python -m launch approve {shlex.quote(str(self._site.folder.path))}"
-            decide("waiting", _describe_request(outcome), f"to read and approve it: {command}", outcome)
+            cause = "; ".join([*outcome.reasons, f"to read and approve it: {command}"])
+            decide("waiting", _describe_request(outcome), cause, outcome)
         return None
+
+    def note_sums(self) -> None:
+        """After a worker has ended: if it has added a cohort to the record, review all experiments again."""
+        with contextlib.suppress(UsageError):
+            record = SumRecord().of_seat(self._site.invited.study_identity, self._site.invited.site)
+            if (cohorts := {(one.is_masked, one.cohort) for one in record}) != self._cohorts:
+                self._cohorts = cohorts
+                self._due |= self.queue.keys()
+
+    def hold(self, number: int) -> None:
+        """Review an experiment whose worker has found that it needs approval."""
+        self.records[number].state = "accepted"
+        self._due.add(number)
 
     def note(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
         """Change an experiment's state, and log that. Only `reason` is published; `cause` is for the log."""
@@ -246,4 +289,5 @@ class QueueInbox:
 def _describe_request(request: ApprovalRequest) -> str:
     items = [f"the code {request.digest[:16]}"] * bool(request.digest)
     items += [f"sending {', '.join(request.kinds)}"] * bool(request.kinds)
+    items += [ADDITIONS[key] for key in request.additions]
     return f"for approval of {' and of '.join(items) or 'this experiment'}"

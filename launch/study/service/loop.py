@@ -3,7 +3,7 @@
 Invariants:
 
 * An experiment is checked against the policy at each start, and its worker is stopped if the policy no longer allows
-  it.
+  it. If the policy gives the worker other limits, it is stopped, and resumes with these.
 * While the relay is unreachable, the service starts and stops nothing; a running worker waits for the relay itself.
 * A worker that is stopped saves a checkpoint, from which it resumes when its experiment's turn comes again.
 * A worker whose experiment has lost the sites that it needs is stopped; no guarantee is lowered to keep it running.
@@ -54,6 +54,7 @@ class RunningWorker:
     """The running worker. Times are monotonic.
 
     Attributes:
+        admitted, job: its command as the policy allowed it, and as it was started.
         is_offer: whether it only republishes a finished model.
         is_disturbed: whether the relay or another site has disconnected, which may explain a failure.
         unplanned_s: when the schedule stopped assigning this experiment to the site; inf while it is assigned.
@@ -63,6 +64,7 @@ class RunningWorker:
 
     submission: Submission
     worker: int
+    admitted: WorkerCommand
     job: WorkerCommand
     process: processes.Process
     is_offer: bool
@@ -157,7 +159,8 @@ class Service:
         if not self._read_sites():
             return
         self._announce()
-        self.inbox.update(self._relay)
+        running = None if self.run is None else self.run.number
+        self.inbox.update(self._relay, schedule.exposing(self._states, self._seat), running)
         if self.run is not None:
             self._observe(self.run)
         self._publish()
@@ -206,10 +209,7 @@ class Service:
 
     def _publish(self) -> None:
         busy = self.run.number if self.run is not None and self.run.is_busy else None
-        site_states = {
-            number: SiteState(one.state, one.reason, number == busy, one.has_begun, one.needs, one.contributors)
-            for number, one in self.inbox.records.items()
-        }
+        site_states = {number: record.published(number == busy) for number, record in self.inbox.records.items()}
         if site_states != self._states.get(self._seat, {}):
             self.inbox.save()
             self._relay.put_states(self._seat, site_states)
@@ -262,20 +262,25 @@ class Service:
         if not is_offer and self._is_missed(submission, worker):
             self._conclude_missed(number)
             return
-        if (job := self.inbox.review(self._relay, number)) is None:
+        if (admitted := self.inbox.review(self._relay, number)) is None:
             return
 
         folder = self._site.folder
         try:
             folder.run(number).mkdir(exist_ok=True)
-            (folder.run(number) / service_terms.TOO_FEW_PATIENTS).unlink(missing_ok=True)
+            for name in (service_terms.TOO_FEW_PATIENTS, service_terms.HELD):
+                (folder.run(number) / name).unlink(missing_ok=True)
             if not os.path.lexists(keys := folder.run(number) / folder.keys.name):
                 keys.symlink_to(f"../{folder.keys.name}")
             self._write_absent(submission)
-            job = job._replace(environment=job.environment | {service_terms.ABSENT: str(self._absent_file)})
             self._budget_file.unlink(missing_ok=True)
+            terms = {
+                service_terms.ABSENT: str(self._absent_file),
+                service_terms.APPROVED: "\n".join(self.inbox.approved),
+            }
+            job = admitted._replace(environment=admitted.environment | terms)
             process = self._starter.start(job, folder.output(number))
-            self.run = RunningWorker(submission, worker, job, process, is_offer)
+            self.run = RunningWorker(submission, worker, admitted, job, process, is_offer)
         except OSError as error:
             self.inbox.postpone(number, error)
             return
@@ -331,6 +336,7 @@ class Service:
         else:
             is_in_plan = planned == run.number and (run.is_busy or not self._is_missed(run.submission, run.worker))
             must_stop = self.inbox.records[run.number].state != "running"
+        must_stop |= self.inbox.commands.get(run.number) != run.admitted
         run.unplanned_s = math.inf if is_in_plan else min(run.unplanned_s, self._now())
         if must_stop or self._now() - run.unplanned_s > GRACE_S or run.stopped_s < math.inf:
             self.stop_worker()
@@ -351,6 +357,7 @@ class Service:
         folder = self._site.folder.run(run.number)
         record = inbox.records[run.number]
         record.ended = time.time()
+        inbox.note_sums()
         if run.is_offer or record.state != "running":
             return
         end = events.worker_end_event(folder / f"w{run.worker}")
@@ -360,6 +367,10 @@ class Service:
         if code == 0:
             is_stopped = end is not None and end.name == "stopped"
             inbox.conclude(run.number, *(("stopped", "at the site") if is_stopped else ("finished", "")))
+            return
+
+        if (folder / service_terms.HELD).exists():
+            inbox.hold(run.number)
             return
 
         output = self._site.folder.output(run.number)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from launch.study.kinds import TRAIN
 from launch.study.relay_queue import DROPPED_OUT, SiteState, States
 from launch.study.submission import Submission
 
@@ -79,7 +80,9 @@ def plan(queue: Sequence[Submission], states: States, online: Collection[str]) -
             for seat in submission.seats
             if seat in online and seat not in chosen and state_of(states, seat, number).state in AVAILABLE_STATES
         ]
-        if not free:
+        # Statistics need no quorum, so the first site to approve their sum would find no partner.
+        is_held = any(state_of(states, seat, number).is_sum_held for seat in online) and submission.kind != TRAIN
+        if not free or is_held:
             continue
         if is_finished(submission, states):
             to_fetch = {seat: number for seat in free if seat in trainers} | to_fetch
@@ -87,6 +90,12 @@ def plan(queue: Sequence[Submission], states: States, online: Collection[str]) -
         elif any(chosen.get(seat) == number for seat in trainers) or has_quorum(submission, states, free, needed):
             chosen |= dict.fromkeys(free, number)
     return to_fetch | chosen
+
+
+def exposing(states: States, seat: str) -> set[int]:
+    """The experiments whose sums, as another site has found, would expose this seat."""
+    others = [of_seat for other, of_seat in states.items() if other != seat]
+    return {number for of_seat in others for number, state in of_seat.items() if seat in state.exposed}
 
 
 def absent_workers(submission: Submission, states: States, online: Collection[str]) -> list[int]:

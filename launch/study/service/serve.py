@@ -20,6 +20,7 @@ from degan.settings.peers_wording import degan_wording
 from degan.settings.security import USER
 from degan.storage.runs import lock, protection
 from degan.storage.runs.outgoing import disclosure
+from degan.utils import service_terms
 from degan.utils.command_names import INVITED
 from degan.utils.logs import LOG, Log
 from degan.utils.sweeper import removed_if_killed
@@ -28,6 +29,7 @@ from launch.hosts import nodes
 from launch.interrupts import Interrupts
 from launch.study import allowed, check, drafts, invitation, policy, relay_queue, seat
 from launch.study.relay_queue import RelayQueue
+from launch.study.service import upgrade
 from launch.study.service.admission import ServiceSite
 from launch.study.service.folder import ServiceFolder
 from launch.study.service.loop import Service
@@ -174,6 +176,8 @@ def init_policy(site: ServiceSite, is_check: bool, log: Log) -> None:
         policy.write(path, policy.initial_policy(settings))
         for line in [*disclosure(settings), *protection.statement(settings)]:
             log.log(line)
+    upgrade.restore_all_in_policy(site, log)
+    upgrade.record_earlier_sums(site, log)
     own = policy.read(path)
     stats = {"site": "for this site", "sum": "only as a sum over the sites", "none": "not at all"}[own.stats_shared]
     log.log(f"{site.invited.site} {'can serve' if is_check else 'serves'} the study {site.invited.study}.")
@@ -197,9 +201,8 @@ def _check(site: ServiceSite, log: Log) -> int:
             invited.worker, site.secrets / FILE, site.secrets / "check", overrides, None, site.settings
         )
         command = [sys.executable, "-m", "degan.worker", *args, "--dry-run"]
-        return processes.start(
-            command, None, None, environment=processes.environment_for_degan() | {INVITED: ""}
-        ).wait()
+        terms = {INVITED: "", service_terms.APPROVED: "\n".join(policy.read(site.folder.policy).differences)}
+        return processes.start(command, None, None, environment=processes.environment_for_degan() | terms).wait()
 
     return check.run(site.settings, invited.worker, [], "", dry_run, log)
 

@@ -215,7 +215,7 @@ def test_an_identity_stays_private_and_a_change_needs_the_operator(tmp_path):
     assert again.pinned == first.pinned and again.own_fingerprint == first.own_fingerprint
     assert stat.S_IMODE((tmp_path / "keys/0/identity.key").stat().st_mode) == 0o600
     assert [name.as_posix() for name in export.choose(tmp_path, real_images=True)[0]] == ["."]
-    with pytest.raises(UntrustedError, match=rf"privacy\.identities=\[{identities.fingerprint(new)}\]"):
+    with pytest.raises(UntrustedError, match=rf"privacy\.identities=\[.*{identities.fingerprint(new)}\]"):
         again.trust("1", new)
 
     accepting = Identities(settings_of(privacy={"identities": [identities.fingerprint(new)]}), 0, tmp_path)
@@ -223,6 +223,22 @@ def test_an_identity_stays_private_and_a_change_needs_the_operator(tmp_path):
     with pytest.raises(UntrustedError):
         accepting.trust("2", old)
     assert identities.summary(settings, accepting.pinned) != identities.summary(settings, first.pinned)
+
+
+def test_a_list_of_identities_outranks_the_pins(tmp_path):
+    keys = {seat: bytes([int(seat)]) * 32 for seat in "12"}
+    first = Identities(settings_of(), 0, tmp_path)
+    for seat, key in keys.items():
+        first.trust(seat, key)
+    listing = Identities(settings_of(privacy={"identities": [identities.fingerprint(keys["1"])]}), 0, tmp_path)
+    listing.trust("1", keys["1"])
+    with pytest.raises(UntrustedError, match="privacy.identities"):
+        listing.trust("2", keys["2"])
+
+    with pytest.raises(UntrustedError) as changed:
+        first.trust("2", bytes(32))
+    accepted = [first.own_fingerprint, *map(identities.fingerprint, (keys["1"], bytes(32)))]
+    assert f"[{', '.join(accepted)}]" in str(changed.value)
 
 
 @pytest.mark.parametrize("name", ["identity.key", "pinned.json"])

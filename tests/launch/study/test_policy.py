@@ -18,6 +18,11 @@ BASE = {
 }
 NOISED = {"classifier": {"name": "private"}, "privacy": {"epsilon": 2}}
 GAN = {"classifier": None, "model": {"name": "dcgan"}}
+ALL = {"privacy": {"secure_sum": "all"}}
+
+
+def seats(names):
+    return {"peers": BASE["peers"] | {"seats": list(names)}}
 
 
 def built(**blocks):
@@ -57,7 +62,12 @@ def test_numbers_words_and_listed_text_are_allowed(mode):
         ({}, {"bus": {"keep_result_h": 100}}, ["keep_result_h"]),
         ({}, {"data": BASE["data"] | {"split": {"kind": "iid"}}}, ["data.split.kind"]),
         ({"keep_local": ["last_layer"]}, {}, ["keep_local"]),
-        ({"privacy": {"secure_sum": "all"}}, {"privacy": {"secure_sum": 3}}, ["secure_sum"]),
+        (ALL, {"privacy": {"secure_sum": 3}}, ["min_sites", "secure_sum"]),
+        (ALL, {"privacy": {"secure_sum": 4}}, []),
+        (ALL, seats("abcde") | {"privacy": {"secure_sum": 4}}, ["secure_sum"]),
+        (ALL, seats("abcde") | ALL, []),
+        (ALL, seats("abc") | ALL, ["min_sites"]),
+        (ALL, ALL | {"run": {"test_sites": ["d"]}}, ["min_sites"]),
         ({"privacy": {"secure_sum": 3}}, {}, ["secure_sum"]),
         (NOISED, NOISED | {"privacy": {"epsilon": 1}}, []),
         (NOISED, {}, ["epsilon", "budget"]),
@@ -85,6 +95,12 @@ def test_statistics_reveal_no_more_than_training_by_default():
     assert shared == ["site", "sum", "none"]
 
 
+def test_names_in_the_file_may_be_numbers_and_seats_in_any_order(tmp_path):
+    (tmp_path / "policy.yaml").write_text("classes: [0, 1]\npartners: [2]\ndifferences: [c+a+b]\n")
+    own = policy.read(tmp_path / "policy.yaml")
+    assert (own.classes, own.partners, own.differences) == (("0", "1"), ("2",), ("a+b+c",))
+
+
 def test_the_file_holds_the_policy(tmp_path):
     own = replace(policy.initial_policy(built(**NOISED)), code=("1e5", "007"), declined=(3,))
     policy.write(tmp_path / "policy.yaml", own)
@@ -93,7 +109,8 @@ def test_the_file_holds_the_policy(tmp_path):
 
 @pytest.mark.parametrize(
     ("text", "named"),
-    [("min_site: 3", "min_site"), ("send: [reslt]", "reslt"), ("budget: -1", "budget"), ("", "policy")],
+    [("min_site: 3", "min_site"), ("send: [reslt]", "reslt"), ("budget: -1", "budget"), ("", "policy")]
+    + [("secure_sum: every", "secure_sum"), ("differences: [a b]", "differences"), ("classes: ill", "classes")],
 )
 def test_a_mistake_in_the_file_is_named(tmp_path, text, named):
     (tmp_path / "policy.yaml").write_text(text)

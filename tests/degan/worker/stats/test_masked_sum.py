@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
@@ -14,7 +15,8 @@ from degan.runtime.secure_sum.before_training import LIMBS, sum_masked
 from degan.storage.runs import outgoing, statistics
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.statistics import Refusal, Statistics, StatsAnswer, SumOffer
-from degan.utils.service_terms import MIN_PATIENTS
+from degan.storage.runs.sum_record import HeldError
+from degan.utils.service_terms import APPROVED, MIN_PATIENTS
 from degan.worker.stats import __main__ as site
 from degan.worker.stats.masked_sum import choose_cohort
 from tests.support.statistics import SEATS, settings_of, summary_of, write_images
@@ -49,14 +51,14 @@ def ask(data, tmp_path, monkeypatch):
     """Answer a request with a policy for each seat; None for a site that is absent."""
     monkeypatch.setattr(site, "POLL_S", 0.002)
 
-    def request(*shares, marks=None, min_sites=3, identities=()):
+    def request(*shares, marks=None, min_sites=3, identities=(), root=data[0]):
         marks = {} if marks is None else marks
         absent = [worker for worker, share in enumerate(shares) if share is None]
 
         def run(worker):
             folder = tmp_path / SEATS[worker]
             folder.mkdir(exist_ok=True)
-            settings, share = settings_of(data[0] / SEATS[worker]), shares[worker]
+            settings, share = settings_of(root / SEATS[worker]), shares[worker]
             options = argparse.Namespace(share=share, min_count=3, min_sites=min_sites, out=folder, site_folder=folder)
             options.identities = identities if worker == 0 else ()
             gate = Gate(Marks(worker, marks), settings, folder, outgoing.of_statistics(share))
@@ -121,6 +123,27 @@ def test_no_second_sum_lacks_a_site_of_the_first(ask):
     assert ask("sum", "sum", "sum", "sum")["hamburg"].total.sites == 4
     second = ask("sum", "sum", "sum", None)
     assert {(answer.refusal, answer.masked) for answer in second.values()} == {(Refusal.OTHER_SITES, b"")}
+
+
+def test_a_sum_over_more_sites_needs_the_approval_of_each(ask, monkeypatch):
+    ask("sum", "sum", "sum", None)
+    monkeypatch.setenv(APPROVED, "+".join(sorted(SEATS)))
+    assert ask("sum", "sum", "sum", "sum")["porto"].total.sites == 4
+
+
+@pytest.mark.parametrize(("share", "added", "is_held"), [("site", 2, True), ("site", 3, False), ("sum", 3, True)])
+def test_statistics_of_changed_data_wait_for_the_operator(ask, data, tmp_path, monkeypatch, share, added, is_held):
+    root = shutil.copytree(data[0], tmp_path / "changed")
+    ask(share, share, share, None, root=root)
+    write_images(root / "berlin", {"a": added}, seed=9)
+    if is_held:
+        marks = {}
+        with pytest.raises(HeldError, match=f"a: {added}") as error:
+            ask(share, share, share, None, marks=marks, root=root)
+        assert 1 not in marks
+        monkeypatch.setenv(APPROVED, error.value.difference.key)
+    answer = ask(share, share, share, None, root=root)["berlin"]
+    assert (answer.total or answer.summary).classes[0].samples == added + (6 if share == "site" else 14)
 
 
 def test_a_late_site_stays_out_and_a_restarted_one_masks_nothing_again(ask):

@@ -1,0 +1,288 @@
+"""Whether a sum may leave a site, given the sums that have left it before. No I/O.
+
+Whoever has two exact sums can subtract them. If they are over different sites, the difference belongs to those sites.
+If one site's samples have changed, the difference belongs to those samples, unless other sites have changed too, which
+the site cannot know. So a site compares each new `Contribution` with its earlier ones:
+
+| earlier and new | the operator must approve if |
+| --- | --- |
+| both masked | they differ in sites; or in samples, if both are exact |
+| one masked | the masked one has a site that was in no unmasked one; or they differ in samples, if both are exact |
+| both unmasked statistics | a class differs by so few samples that they may be fewer than `min_count` patients |
+| any other two unmasked ones | never: each shows the site's own values already |
+
+Any two different cohorts need approval, however many sites differ, because three or more sums can isolate a site even
+if no two do. A cohort or a set of samples that has been released before needs no approval, since it gives no new
+difference. Sums with differential privacy are not exact; the ledger accounts for them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Literal, Protocol
+
+import msgspec
+
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs import outgoing
+from degan.storage.runs.provenance import seats_of, training_seats
+
+Kind = Literal["sums", "updates", "statistics"]
+# By class name, one key for each sample.
+Samples = Mapping[str, frozenset[str]]
+
+# A key with this prefix counts a sample whose content is unknown. It does not identify the sample.
+UNKNOWN = "#"
+KEY_DIGITS = 16
+MAX_CLASSES_SHOWN = 5
+
+
+class Contribution(msgspec.Struct, frozen=True, kw_only=True):
+    """A site's part in one release without noise.
+
+    Attributes:
+        study, seat, experiment: the study's identity, the site's seat in it, and the name of the run.
+        kind: the sums before training, the updates of secure rounds, or the answer to `degan stats`.
+        is_masked: whether only the total of the cohort can be read.
+        seats: the experiment's training seats, sorted.
+        cohort: those that contribute, sorted.
+        samples: the samples that it is computed from. None if they are unknown, or if it is not exact, as the updates
+            of batches in a secret order.
+        data: all of the site's samples, in whichever part; None if they are unknown.
+        min_change: for unmasked statistics, the least number of samples that are certainly `min_count` patients.
+        is_released: False while it waits for approval.
+    """
+
+    study: str
+    seat: str
+    experiment: str
+    kind: Kind
+    is_masked: bool
+    seats: tuple[str, ...]
+    cohort: tuple[str, ...]
+    samples: Samples | None = None
+    data: Samples | None = None
+    min_change: int = 0
+    is_released: bool = True
+
+    @classmethod
+    def of(cls, settings: Experiment, worker: int, kind: Kind, is_masked: bool) -> Contribution:
+        """The contribution of a site to a sum over all training seats, without its samples."""
+        seats = tuple(sorted(training_seats(settings)))
+        return cls(
+            study=settings.security.study or "",
+            seat=seats_of(settings)[worker],
+            experiment=settings.name,
+            kind=kind,
+            is_masked=is_masked,
+            seats=seats,
+            cohort=seats,
+        )
+
+    @property
+    def key(self) -> str:
+        """The digest by which an operator approves these samples."""
+        return digest_of([self.study, self.kind, digest_of_samples(self.samples)])
+
+
+class Difference(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What an operator must approve before a contribution leaves the site.
+
+    Attributes:
+        cohort: the sites of the new sum, if they need approval.
+        exposed: the sites that the difference in cohorts would expose.
+        key: `Contribution.key`, if the samples need approval.
+        cohort_reason, samples_reason: a sentence on each, for the site's operator only.
+    """
+
+    cohort: tuple[str, ...] = ()
+    exposed: tuple[str, ...] = ()
+    cohort_reason: str = ""
+    key: str = ""
+    samples_reason: str = ""
+
+    def __bool__(self) -> bool:
+        return bool(self.cohort or self.key)
+
+    @property
+    def reasons(self) -> list[str]:
+        return [reason for reason in (self.cohort_reason, self.samples_reason) if reason]
+
+    @property
+    def approvals(self) -> list[str]:
+        """The entries of a list of approvals that allow it."""
+        return [approval for approval in (approval_of(self.cohort), self.key) if approval]
+
+    def without(self, approved: Collection[str]) -> Difference:
+        """The parts that are not approved."""
+        rest = self
+        if approval_of(self.cohort) in approved:
+            rest = msgspec.structs.replace(rest, cohort=(), exposed=(), cohort_reason="")
+        if self.key in approved:
+            rest = msgspec.structs.replace(rest, key="", samples_reason="")
+        return rest
+
+
+def approval_of(cohort: Iterable[str]) -> str:
+    """A cohort as an entry of a list of approvals, such as `a+b+c`."""
+    return "+".join(sorted(cohort))
+
+
+def is_guarded(settings: Experiment) -> bool:
+    """Whether a worker is a site of a study that sends exact values of data which only it holds."""
+    has_own_data = settings.is_script or not settings.splits_one_dataset
+    return settings.security.study is not None and has_own_data
+
+
+def masks_over_all_seats(settings: Experiment) -> bool:
+    """Whether the rounds of a site's training are masked sums without noise, which each need all training seats."""
+    is_masked = outgoing.is_sent(settings, "masked") and not settings.has_epsilon
+    return is_masked and settings.privacy.min_sites(settings.workers) == settings.workers
+
+
+def find_difference(new: Contribution, record: Iterable[Contribution]) -> Difference:
+    """Compare a contribution with all others of this machine; the result is false if it needs no approval."""
+    related = [one for one in record if is_related(new, one)]
+    released = [one for one in related if one.is_released]
+    exposed, cohort_reason = _compare_cohorts(new, released)
+
+    samples_reason = ""
+    same_samples = [one for one in released if one.kind == new.kind and one.samples == new.samples]
+    if any(_changes(new, one) for one in _not_compared(released, same_samples)):
+        # Two contributions that both wait may differ less from each other than from all released ones.
+        changes = [(changed, one) for one in related if (changed := _changes(new, one))]
+        samples_reason = _describe_change(new, *min(changes, key=lambda pair: sum(pair[0].values())))
+    return Difference(
+        cohort=new.cohort if exposed else (),
+        exposed=exposed,
+        cohort_reason=cohort_reason,
+        key=new.key if samples_reason else "",
+        samples_reason=samples_reason,
+    )
+
+
+def is_related(new: Contribution, other: Contribution) -> bool:
+    """Whether both are of one site: the same seat of a study, or common samples in two studies."""
+    if new.study == other.study:
+        return new.seat == other.seat
+    return not _known_keys(new).isdisjoint(_known_keys(other))
+
+
+def _known_keys(one: Contribution) -> set[str]:
+    return {key for keys in (one.data or one.samples or {}).values() for key in keys if not key.startswith(UNKNOWN)}
+
+
+def _not_compared(released: Sequence[Contribution], repeated: Sequence[Contribution]) -> list[Contribution]:
+    """The released contributions, without those that have been compared with one that the new one repeats."""
+    return [one for one in released if not any(is_related(one, other) for other in repeated)]
+
+
+def _compare_cohorts(new: Contribution, released: Sequence[Contribution]) -> tuple[tuple[str, ...], str]:
+    """The sites that the new cohort would expose, and why; none if it is safe."""
+    same_cohort = [one for one in released if (one.is_masked, one.cohort) == (new.is_masked, new.cohort)]
+    unmasked = {seat for one in (*released, new) if not one.is_masked for seat in one.cohort}
+    exposures = []
+    for one in _not_compared(released, same_cohort):
+        if one.is_masked and new.is_masked:
+            exposures.append((set(one.cohort) ^ set(new.cohort), one))
+        elif one.is_masked or new.is_masked:
+            exposures.append((set((one if one.is_masked else new).cohort) - unmasked, one))
+    exposures = [(seats, one) for seats, one in exposures if seats]
+    if not exposures:
+        return (), ""
+
+    seats, closest = min(exposures, key=lambda pair: len(pair[0]))
+    exposed = tuple(sorted(set().union(*(seats for seats, _ in exposures))))
+    others = ", ".join(seat for seat in exposed if seat not in seats)
+    return exposed, (
+        f"the {_describe(closest)} of {closest.experiment} were over {', '.join(closest.cohort)}, and these "
+        f"{_describe(new)} would be over {', '.join(new.cohort)}: their difference gives away the part of "
+        f"{', '.join(sorted(seats))}" + f" (with other earlier sums, also of {others})" * bool(others)
+    )
+
+
+def _changes(new: Contribution, other: Contribution) -> dict[str, int]:
+    """By class, the number of samples in only one of the two, where their difference would expose them."""
+    if new.kind == other.kind:
+        ours, theirs = new.samples, other.samples
+    elif {new.kind, other.kind} == {"sums", "statistics"}:
+        # Both have class counts. Statistics cover all parts, so only a change of the data itself counts.
+        ours, theirs = new.data, other.data
+    else:
+        return {}
+    if ours is None or theirs is None:
+        return {}
+
+    counts = {name: len(ours.get(name, frozenset()) ^ theirs.get(name, frozenset())) for name in {*ours, *theirs}}
+    if new.is_masked or other.is_masked:
+        return {name: count for name, count in counts.items() if count}
+    if new.kind == other.kind == "statistics":
+        min_change = max(new.min_change, other.min_change)
+        return {name: counts[name] for name in ours.keys() & theirs.keys() if 0 < counts[name] < min_change}
+    return {}
+
+
+def _describe_change(new: Contribution, changed: Mapping[str, int], other: Contribution) -> str:
+    total = sum(changed.values())
+    fewest_first = sorted(changed, key=lambda name: (changed[name], name))
+    by_class = ", ".join(f"{name}: {changed[name]:,}" for name in fewest_first[:MAX_CLASSES_SHOWN])
+    by_class += ", ..." * (len(changed) > MAX_CLASSES_SHOWN)
+    when = "" if other.is_released else ", which also waits,"
+    return (
+        f"the {_describe(other)} of {other.experiment}{when} and these {_describe(new)} differ in {total:,} of this "
+        f"site's samples ({by_class}), by other files, labels, classes or folds: "
+        f"their difference can give away {'that sample' if total == 1 else 'the sum of those samples'}"
+    )
+
+
+def _describe(one: Contribution) -> str:
+    return f"{'masked' if one.is_masked else 'unmasked'} {one.kind}"
+
+
+# --- samples as keys ------------------------------------------------------------------------------------
+
+
+class SampleHistory(Protocol):
+    """The fields of `degan.data.history.History` that identify a run's samples."""
+
+    @property
+    def classes(self) -> Sequence[str]: ...
+    @property
+    def entries(self) -> Sequence[tuple[str, str, int, bool]]: ...
+    @property
+    def validation(self) -> Sequence[str]: ...
+    @property
+    def pixels(self) -> Mapping[str, str]: ...
+
+
+def samples_of(labelled: Iterable[tuple[str, str]]) -> Samples:
+    """The keys of samples that are given as class name and content digest. Each copy of a sample has its own key."""
+    keys: dict[str, set[str]] = {}
+    for (name, content), count in Counter(labelled).items():
+        keys.setdefault(name, set()).update(content + f"*{copy}" * bool(copy) for copy in range(count))
+    return {name: frozenset(of_class) for name, of_class in keys.items()}
+
+
+def labelled_contents(history: SampleHistory, is_trained: bool = False) -> list[tuple[str, str]]:
+    """The class name and the content digest of all samples of a run, or of those that it trains on."""
+    held_out = set(history.validation)
+    return [
+        (history.classes[label], history.pixels.get(content, content))
+        for _, content, label, is_test in history.entries
+        if not (is_trained and (is_test or content in held_out))
+    ]
+
+
+def sorted_samples(samples: Samples) -> dict[str, list[str]]:
+    return {name: sorted(samples[name]) for name in sorted(samples)}
+
+
+def digest_of_samples(samples: Samples | None) -> str:
+    """The digest of a set of samples; "" for None."""
+    return "" if samples is None else digest_of(sorted_samples(samples))
+
+
+def digest_of(plain: object) -> str:
+    return hashlib.sha256(msgspec.json.encode(plain)).hexdigest()[:KEY_DIGITS]
