@@ -36,9 +36,8 @@ def advice_rows(verdicts: Verdicts) -> Iterator[AdviceRow]:
     """For each worker with a personal model: that model on its own data, and the joint model on unseen data."""
     for name, verdict in _with_personal_model(verdicts).items():
         if (personal := verdict.personal) is not None and personal.gain is not None:
-            yield AdviceRow(
-                f"{name}, its own data", f"personal ({personal.chosen})", personal.gain, personal.chosen == ALONE
-            )
+            model = f"personal ({personal.chosen}{', undecided' * personal.is_undecided})"
+            yield AdviceRow(f"{name}, its own data", model, personal.gain, personal.chosen == ALONE)
             if personal.of_joint is not None and personal.chosen != "joint":
                 yield AdviceRow(f"{name}, its own data", "joint", personal.of_joint)
         if verdict.unseen is not None:
@@ -52,11 +51,7 @@ def advice_text(verdicts: Verdicts) -> str:
     with_personal = _with_personal_model(verdicts)
     if not with_personal:
         return ""
-    choices = [verdict.personal for verdict in with_personal.values() if verdict.personal]
-    whose, option = (
-        ("this site's", "") if list(with_personal) == [verdict_text.THIS_WORKER] else ("a site's", " --worker N")
-    )
-    advice = f"On {whose} own data, use its personal model (--model personal{option}): {_describe_choices(choices)}."
+    advice = _own_data_advice({name: one.personal for name, one in with_personal.items() if one.personal})
     if behind := [name for name, verdict in with_personal.items() if _is_behind_joint(verdict)]:
         advice += (
             f" But on the test data of {short_list(behind)} the joint model was better than that lone model; prefer it "
@@ -79,17 +74,17 @@ def advice_text(verdicts: Verdicts) -> str:
 
 
 def notes(verdicts: Verdicts) -> list[str]:
-    """How the models were chosen, and where no choice was possible."""
+    """How the models were chosen, and why a choice is undecided."""
     choices = {name: verdict.personal for name, verdict in verdicts.items() if verdict.personal}
     reasons: dict[str, list[str]] = {}
     for name, personal in choices.items():
         if personal.why_not:
             reasons.setdefault(personal.why_not, []).append(name)
-    lines = [
-        f"The personal model of {short_list(names)} is the lone one, because {why}." for why, names in reasons.items()
-    ]
-    if any(not personal.why_not for personal in choices.values()):
-        lines.insert(0, "A personal model is chosen on validation data; the lone model stays unless another is ahead.")
+    lines = [f"The choice for {short_list(names)} is undecided, because {why}." for why, names in reasons.items()]
+    if folded := [name for name, personal in choices.items() if personal.cross_validated]:
+        lines.insert(0, f"The choice for {short_list(folded)} includes a cross-validation on training patients.")
+    if any(personal.validation for personal in choices.values()):
+        lines.insert(0, "A personal model is chosen on validation data, never on test data.")
     if any(_has_own_mix(verdict) for verdict in verdicts.values()):
         lines.append("A worker's own data has its own classes in the proportions in which it trains on them.")
     return lines
@@ -106,12 +101,42 @@ def for_terminal(verdicts: Verdicts) -> str:
     return "\n".join([verdict_text.for_terminal(verdicts), *(["", *advice] if _with_personal_model(verdicts) else [])])
 
 
+def _own_data_advice(choices: dict[str, Personal]) -> str:
+    """One sentence each for the decided choices, the undecided ones, and lone models that were kept by default."""
+    is_own_site = list(choices) == [verdict_text.THIS_WORKER]
+    option = "--model personal" if is_own_site else "--model personal --worker N"
+
+    def on_data(names: list[str]) -> str:
+        if len(names) < len(choices):
+            return f"On the own data of {short_list(names)}"
+        return "On this site's own data" if is_own_site else "On a site's own data"
+
+    def describe(names: list[str]) -> str:
+        return _describe_choices([choices[name] for name in names])
+
+    sentences = []
+    if decided := [name for name, one in choices.items() if not one.is_undecided]:
+        sentences.append(f"{on_data(decided)}, use its personal model ({option}): {describe(decided)}.")
+    if undecided := [name for name, one in choices.items() if one.decision == "undecided"]:
+        sentences.append(
+            f"{on_data(undecided)} it is undecided whether the lone or the joint model is better. The personal model "
+            f"({option}) is the best guess: {describe(undecided)}."
+        )
+    if by_default := [name for name, one in choices.items() if one.is_lone_by_default]:
+        sentences.append(
+            f"{on_data(by_default)} the choice is undecided: an earlier version kept the lone model, even without "
+            "evidence for it. To choose again, run `degan evaluate RUN --baseline --set run.personal=true`, or resume "
+            "a script's run."
+        )
+    return " ".join(sentences)
+
+
 def _with_personal_model(verdicts: Verdicts) -> dict[str, Verdict]:
     return {name: verdict for name, verdict in verdicts.items() if verdict.personal}
 
 
 def _is_behind_joint(verdict: Verdict) -> bool:
-    """Whether the lone model was chosen on validation data, but lost against the joint one on the test data."""
+    """Whether the lone model was chosen, but lost against the joint one on the test data."""
     personal = verdict.personal
     return bool(personal and personal.chosen == ALONE and personal.of_joint and personal.of_joint.outcome == "gain")
 

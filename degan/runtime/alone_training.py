@@ -45,6 +45,11 @@ class Alone(NamedTuple):
     batches: int
     best_batches: int | None
 
+    @property
+    def trained_batches(self) -> int:
+        """The number of batches that the weights have seen."""
+        return self.batches if self.best_batches is None else self.best_batches
+
 
 def train(
     settings: Experiment,
@@ -69,16 +74,35 @@ def train(
     """
     new_learner = functools.partial(_initial_learner, settings, worker, shard, evaluator, device)
     batches = _count_batches(settings, shard.drawn // settings.data.batch_size, step, took_part, new_learner)
-
-    def rate(batch: int) -> float:
-        run_step = min(math.ceil(batch * step / batches), settings.run.steps)
-        return share(settings.optimiser, run_step, settings.run.steps)
+    rate = _schedule(settings, step, batches)
 
     learner = new_learner()
     validate_at = _validation_points(batches, step, settings.run.evaluate_every)
     validate_at |= {0} if settings.init_from else set()
     best_batches = _fit(settings, worker, learner, shard, rate, validate_at, evaluator.validate, progress)
     return Alone(learner.modules[CLASSIFIER], batches, best_batches)
+
+
+def retrain(
+    settings: Experiment,
+    worker: int,
+    shard: Shard,
+    step: int,
+    alone: Alone,
+    evaluator: TaskEvaluator,
+    device: torch.device,
+    progress: Callable[[float], None],
+) -> torch.nn.Module:
+    """Repeat on another shard the training that gave the weights of `alone`. Arguments and errors as in `train`."""
+    learner = _initial_learner(settings, worker, shard, evaluator, device)
+    rate = _schedule(settings, step, alone.batches)
+    _fit(settings, worker, learner, shard, rate, {alone.trained_batches}, lambda model: None, progress)
+    return learner.modules[CLASSIFIER]
+
+
+def tuning_batches(alone: Alone) -> int:
+    """The length of the fine-tuning."""
+    return math.ceil(FINE_TUNE_BATCH_FRACTION * alone.batches)
 
 
 def fine_tune(
@@ -89,15 +113,14 @@ def fine_tune(
     batches: int,
     validate: Validate,
     progress: Callable[[float], None],
-) -> None:
-    """Train briefly at a lower learning rate, and keep the best weights on validation data. Raises as `train`.
+) -> int:
+    """Train at a lower learning rate, keep the best weights on validation data, and return their batch.
 
-    Args:
-        batches: the number of batches for which the lone model was trained.
+    Raises as `train`.
     """
-    batches = math.ceil(FINE_TUNE_BATCH_FRACTION * batches)
     validate_at = _validation_points(batches, 1, 0)
-    _fit(settings, worker, learner, shard, lambda batch: FINE_TUNE_LR_FACTOR, validate_at, validate, progress)
+    best = _fit(settings, worker, learner, shard, lambda batch: FINE_TUNE_LR_FACTOR, validate_at, validate, progress)
+    return best or batches
 
 
 def learner_from_state_dict(
@@ -107,6 +130,16 @@ def learner_from_state_dict(
     learner = TaskLearner(settings, evaluator.sample_shape, evaluator.classes, device)
     learner.modules[CLASSIFIER].load_state_dict(tensors)
     return learner
+
+
+def _schedule(settings: Experiment, step: int, batches: int) -> Callable[[int], float]:
+    """The run's factors on the learning rate up to `step`, spread over `batches` batches."""
+
+    def rate(batch: int) -> float:
+        run_step = min(math.ceil(batch * step / batches), settings.run.steps)
+        return share(settings.optimiser, run_step, settings.run.steps)
+
+    return rate
 
 
 def _initial_learner(

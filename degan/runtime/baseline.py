@@ -12,8 +12,6 @@ Nothing here talks to a peer, or changes the worker's learner or shard.
 
 from __future__ import annotations
 
-import contextlib
-import functools
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -35,6 +33,7 @@ from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.models.evaluating import evaluating
 from degan.runtime import alone_training, personal
 from degan.runtime.alone_training import Alone
+from degan.runtime.candidates import Candidates
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
 from degan.storage.artifacts import own_models
@@ -125,7 +124,7 @@ class VerdictEvaluator:
             network = student
 
         # Do this first, so that the evaluation below finds the features in the cache.
-        discriminants = self._discriminants(network) if self.settings.is_discriminant else {}
+        discriminant = self._lone_discriminant(network) if self.settings.is_discriminant else None
         together = evaluator.rows(network, evaluator.test, for_interval=True) if len(evaluator.test) else None
         reason = NO_TEST_DATA if together is None else comparison.why_incomparable(together, "together")
         run = self.settings.run
@@ -133,7 +132,7 @@ class VerdictEvaluator:
             return self._no_verdict(reason)
 
         try:
-            alone = Alone(discriminants.pop(ALONE), 0, None) if discriminants else self._train_alone(evaluator, device)
+            alone = discriminant or self._train_alone(evaluator, device)
         except DivergedError:
             return self._no_verdict("the training alone has diverged; lower optimiser.lr")
 
@@ -147,8 +146,7 @@ class VerdictEvaluator:
                     verdict = self._compare(alone_rows, together)
             verdict = self._add_site_results(verdict, lone, network, evaluator)
             if self.settings.run.personal:
-                models = {ALONE: lone, personal.JOINT: network} | discriminants
-                chosen = self._choose_personal(models, alone.batches, evaluator, device)
+                chosen = self._choose_personal(alone, network, evaluator, device)
                 verdict = msgspec.structs.replace(verdict, personal=chosen)
         return msgspec.structs.replace(verdict, batches=alone.batches, best_batches=alone.best_batches)
 
@@ -158,11 +156,9 @@ class VerdictEvaluator:
             self.settings, self.worker, self.shard, self.step, took_part, evaluator, device, self.progress
         )
 
-    def _discriminants(self, joint: nn.Module) -> dict[str, nn.Module]:
-        """The lone model of a pretrained classifier and its blends, by candidate name."""
-        weights = (0.0, *personal.PEER_BLEND_WEIGHTS) if self.settings.run.personal else (0.0,)
-        networks = summed.build_discriminants(self.settings, joint, self.shard, self.home, weights)
-        return {f"{personal.BLEND} {weight:g}" if weight else ALONE: network for weight, network in networks.items()}
+    def _lone_discriminant(self, joint: nn.Module) -> Alone:
+        (network,) = summed.build_discriminants(self.settings, joint, self.shard, self.home, [0.0]).values()
+        return Alone(network, 0, None)
 
     def _add_site_results(
         self, verdict: Verdict, lone: nn.Module, joint: nn.Module, evaluator: TaskEvaluator
@@ -185,54 +181,29 @@ class VerdictEvaluator:
         return msgspec.structs.replace(verdict, sites=sites, elsewhere=_comparison_or_none(elsewhere))
 
     def _choose_personal(
-        self, models: dict[str, nn.Module], batches: int, evaluator: TaskEvaluator, device: torch.device
+        self, alone: Alone, joint: nn.Module, evaluator: TaskEvaluator, device: torch.device
     ) -> Personal:
-        """Choose, save and test the personal model; `models` has at least the lone and the joint one."""
+        """Choose, save and test the personal model."""
         valid = personal.own_cases(self.settings, self.shard, evaluator.valid) if evaluator.valid else None
-        with contextlib.ExitStack() as stack:
-            if valid and not self.settings.is_discriminant:
-                extra = self._candidates(models, batches, valid, evaluator, device)
-                models = models | {name: stack.enter_context(evaluating(network)) for name, network in extra}
-            try:
-                rows = {
-                    name: evaluator.rows(model, valid, for_interval=True) for name, model in models.items() if valid
-                }
-                with evaluator.isolated(*models.values()):
-                    record = personal.choose_with_evidence(rows, self._tick)
-            except UsageError as error:
-                record = Personal(ALONE, why_not=f"on the validation data {str(error).splitlines()[0]}")
-            self._save("personal", models[record.chosen], **{own_models.CHOSEN_KEY: record.chosen})
+        candidates = Candidates(
+            self.settings, self.worker, self.home, self.step, self.shard, evaluator, device, self.progress
+        )
+        record, models = candidates.choose(alone, joint, valid)
+        self._save("personal", models[record.chosen], **{own_models.CHOSEN_KEY: record.chosen})
 
-            # The test set is read only after the choice has been made.
-            test = personal.own_cases(self.settings, self.shard, evaluator.test)
-            if not len(test):
-                return record
-            tested = {name: evaluator.rows(models[name], test, True) for name in {ALONE, personal.JOINT, record.chosen}}
-            with evaluator.isolated(*models.values()):
-                gains = {name: comparison.compare(tested[ALONE], one, self._tick) for name, one in tested.items()}
-        joint = as_finite(comparison.primary_statistic(tested[personal.JOINT])[1].value)
+        # The test set is read only after the choice has been made.
+        test = personal.own_cases(self.settings, self.shard, evaluator.test)
+        if not len(test):
+            return record
+        tested = {name: evaluator.rows(models[name], test, True) for name in {ALONE, personal.JOINT, record.chosen}}
+        with evaluator.isolated(*models.values()):
+            gains = {name: comparison.compare(tested[ALONE], one, self._tick) for name, one in tested.items()}
         return msgspec.structs.replace(
             record,
             gain=_comparison_or_none(gains[record.chosen]),
-            joint=joint,
+            joint=as_finite(comparison.primary_statistic(tested[personal.JOINT])[1].value),
             of_joint=_comparison_or_none(gains[personal.JOINT]),
         )
-
-    def _candidates(
-        self, models: dict[str, nn.Module], batches: int, valid: Cases, evaluator: TaskEvaluator, device: torch.device
-    ) -> Iterator[tuple[str, nn.Module]]:
-        """The candidates for the personal model, other than the lone and the joint one."""
-        lone = models[ALONE].state_dict()
-        joint = models[personal.JOINT].state_dict()
-        tuned = alone_training.learner_from_state_dict(self.settings, evaluator, device, joint)
-        validate = functools.partial(evaluator.validate, cases=valid)
-        try:
-            alone_training.fine_tune(self.settings, self.worker, self.shard, tuned, batches, validate, self.progress)
-            yield personal.FINE_TUNED, tuned.modules[CLASSIFIER]
-        except DivergedError:
-            user_code.warn("the fine-tuning diverged, so it is not a candidate for the personal model")
-        blend = alone_training.learner_from_state_dict(self.settings, evaluator, device, personal.blend(lone, joint))
-        yield personal.BLEND, blend.modules[CLASSIFIER]
 
     def _save(self, name: own_models.LocalModelName, network: nn.Module, **values: str) -> None:
         tensors = {f"{CLASSIFIER}.{key}": tensor for key, tensor in network.state_dict().items()}

@@ -1,76 +1,202 @@
-"""A worker's personal model: the candidate that is best on validation data that resembles the worker's own.
+"""Chooses a worker's personal model, for the least regret against the better of the lone and the joint model.
 
-| candidate | is |
+The evidence is the validation set and, if that cannot decide, folds of the training patients
+(`degan.runtime.candidates`). A small set picks the best of several candidates badly, so the rule reads one paired
+difference, the joint model's lead over the lone one:
+
+| the joint model is | choice |
 | --- | --- |
-| `alone` | the model of `degan.runtime.alone_training` |
-| `joint` | the run's final model |
-| `fine-tuned` | the joint model after a short training on the worker's data |
-| `blend` | the mean of the weights of the lone model and the joint one |
+| ahead | the better of `joint` and `fine-tuned` |
+| behind by less than about one standard error | the best blend, unless it is worse than both |
+| further behind | `alone` |
+| not measured | `joint`, which has seen the most data |
 
-A pretrained classifier is not trained. Its blends are computed from the worker's own sums and a fraction of the
-others'.
+The best candidate overrules this if it is clearly ahead, that is, if the 95% interval excludes zero. The choice is
+decided if the lone and the joint model differ clearly, or if the chosen one is clearly ahead of both.
 
-All candidates have the same architecture, so a personal model is used and exported like any other. A small validation
-set often prefers a worse model by chance, so the lone model stays unless another is ahead by about one standard error
-of the paired difference. `benchmarks/personal.py` measures this rule.
+The joint model cannot be trained again without a fold, so its score there is optimistic. The optimism is taken to lie
+between zero and that of the lone model, which is measured. The choice subtracts an estimate of it; a difference is
+clear only if it holds over that whole range. `benchmarks/personal.py` measures the regret.
 """
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
 
 from degan.data.shard import Shard
-from degan.metrics import comparison, paired
+from degan.metrics import comparison
 from degan.metrics.rows import Cases, Rows
 from degan.settings.schema.data import All, Iid, People
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics
 from degan.storage.runs.records import as_finite
-from degan.storage.runs.verdict import ALONE, Personal
+from degan.storage.runs.verdict import ALONE, MAX_MAGNITUDE, Comparison, Personal
 
 JOINT, FINE_TUNED, BLEND = "joint", "fine-tuned", "blend"
-PEER_BLEND_WEIGHTS = 0.01, 0.1, 0.3
-# The lead that a candidate needs, as a fraction of the half-width of the 95% interval.
-MIN_LEAD = 0.5
+# The lead that the lone model needs, as a fraction of the half-width of the 95% interval.
+MIN_LONE_LEAD = 0.6
 NO_VALIDATION = "there is no validation data to choose on; set data.validation: 0.2"
+NO_CLEAR_DIFFERENCE = "neither the lone nor the joint model is clearly better on the data to choose on"
+
+# Each candidate's results on the same cases.
+Results = Mapping[str, Rows]
 
 
-def choose(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) -> str:
-    """Choose the best of the candidates that are clearly ahead of the lone model, or else the lone model.
+class Fold(NamedTuple):
+    """Results on some training patients.
+
+    Attributes:
+        held_out: of the candidates that the worker has made again without these patients.
+        in_sample: of the lone model that has trained on them; None if the joint model is also made without them.
+    """
+
+    held_out: Results
+    in_sample: Rows | None = None
+
+
+def choose(validation: Results, folds: Sequence[Fold] = (), tick: Callable[[], None] = lambda: None) -> Personal:
+    """Choose a candidate; returns the choice with its evidence.
 
     Args:
-        rows: each candidate's results on the same validation cases.
+        validation: empty without validation data; otherwise it has the lone model, and `joint` or `fine-tuned`.
         tick: as for `degan.metrics.paired.bootstrap_difference_interval`.
     """
-    name, _ = comparison.primary_statistic(rows[ALONE])
-    sign = 1 if metrics.kind_of(name).better == "higher" else -1
-    scores = {candidate: sign * comparison.primary_statistic(one)[1].value for candidate, one in rows.items()}
-    ahead = [candidate for candidate, score in scores.items() if math.isfinite(score) and score > scores[ALONE]]
-    for candidate in sorted(ahead, key=lambda candidate: -scores[candidate]):
-        gain = comparison.compare(rows[ALONE], rows[candidate], tick)
-        if isinstance(gain, str) or gain.doubt:
-            continue
-        if sign * (gain.low + gain.high) >= MIN_LEAD * (gain.high - gain.low):
-            return candidate
-    return ALONE
+    rival = FINE_TUNED if validation and JOINT not in validation else JOINT
+    folds = [
+        fold for fold in folds if not any(comparison.why_incomparable(fold.held_out[one], "") for one in (ALONE, rival))
+    ]
+    is_measured = bool(validation) and all(_is_defined(validation[one]) for one in (ALONE, rival))
+
+    if is_measured or folds:
+        evidence = _Evidence(validation if is_measured else {}, folds, rival, tick)
+        chosen = evidence.choice()
+        why_not = "" if evidence.decides(chosen) else evidence.why_undecided()
+    elif validation:
+        is_lone_only = _is_defined(validation[ALONE])
+        chosen = ALONE if is_lone_only else JOINT
+        undefined, side = (rival, "together") if is_lone_only else (ALONE, "alone")
+        why_not = comparison.why_incomparable(validation[undefined], side, "validation")
+    else:
+        return without_evidence(NO_VALIDATION)
+
+    return Personal(
+        chosen,
+        validation={name: as_finite(_value(rows)) for name, rows in validation.items()},
+        cases=len(validation[ALONE].cases) if validation else 0,
+        why_not=why_not,
+        decision="undecided" if why_not else "decided",
+        cross_validated=sum(fold.held_out[ALONE].cases.counts["patients"] for fold in folds),
+    )
 
 
-def choose_with_evidence(rows: Mapping[str, Rows], tick: Callable[[], None] = lambda: None) -> Personal:
-    """Choose from these validation results, which may be empty; returns the choice and the evidence for it."""
-    if not rows:
-        return Personal(ALONE, why_not=NO_VALIDATION)
-    values = {candidate: as_finite(comparison.primary_statistic(one)[1].value) for candidate, one in rows.items()}
-    reason = comparison.why_incomparable(rows[ALONE], "alone", "validation")
-    if not reason and (patients := rows[ALONE].cases.counts["patients"]) < paired.MIN_PATIENTS:
-        reason = (
-            f"a choice needs {paired.MIN_PATIENTS} validation patients, and there are {patients}; raise "
-            "data.validation, or use the joint model if the verdict shows a gain"
+def without_evidence(why: str) -> Personal:
+    """The choice if no candidate can be measured."""
+    return Personal(JOINT, why_not=why, decision="undecided")
+
+
+class _Evidence:
+    """The candidates' results on all parts, pooled by their numbers of cases. Higher scores are better.
+
+    Args:
+        rival: the candidate that stands for the joint model. It and the lone model are defined on each part.
+    """
+
+    def __init__(self, validation: Results, folds: Sequence[Fold], rival: str, tick: Callable[[], None]):
+        self._validation, self._rival, self._tick = validation, rival, tick
+        self._parts = [*([validation] if validation else []), *(fold.held_out for fold in folds)]
+        name, _ = comparison.primary_statistic(self._parts[0][ALONE])
+        self._sign = 1 if metrics.kind_of(name).better == "higher" else -1
+        self._compare = functools.cache(self._compare_pooled)
+
+        optimism, self._max_optimism = self._optimism(folds)
+        self._scores = {
+            name: self._mean([part[name] for part in self._parts]) - _joint_share(name) * optimism
+            for name in self._parts[0]
+            if all(name in part and _is_defined(part[name]) for part in self._parts)
+        }
+
+    def choice(self) -> str:
+        scores = self._scores
+        best = max(scores, key=lambda name: (scores[name], _joint_share(name), name == JOINT))
+        difference = self._compare(ALONE, self._rival)
+        if isinstance(difference, str):
+            return best
+
+        lead = scores[self._rival] - scores[ALONE]
+        blends = [name for name in scores if name.startswith(BLEND) and scores[name] >= scores[self._rival]]
+        if lead < -MIN_LONE_LEAD * (difference.high - difference.low) / 2:
+            likely = [ALONE]
+        elif lead <= 0 and blends:
+            likely = blends
+        else:
+            likely = [name for name in (JOINT, FINE_TUNED) if name in scores]
+        chosen = max(likely, key=scores.__getitem__)
+        return best if self._is_clearly_ahead(best, chosen) else chosen
+
+    def decides(self, chosen: str) -> bool:
+        pair = ALONE, self._rival
+        return (
+            self._is_clearly_ahead(*pair)
+            or self._is_clearly_ahead(*reversed(pair))
+            or all(self._is_clearly_ahead(chosen, other) for other in pair)
         )
-    return Personal(ALONE if reason else choose(rows, tick), values, len(rows[ALONE].cases), reason)
+
+    def why_undecided(self) -> str:
+        if not self._validation:
+            return f"{NO_CLEAR_DIFFERENCE}, which has no usable validation part; raise data.validation"
+        return comparison.why_incomparable(self._validation[ALONE], "alone", "validation") or NO_CLEAR_DIFFERENCE
+
+    def _is_clearly_ahead(self, name: str, other: str) -> bool:
+        if self._scores[name] <= self._scores[other]:
+            return False
+        # One order for each pair, so that it is resampled once.
+        first, second = sorted((name, other))
+        difference = self._compare(first, second)
+        if isinstance(difference, str):
+            return False
+        sign = self._sign if name == second else -self._sign
+        least_lead = min(sign * difference.low, sign * difference.high)
+        return least_lead > max(0.0, _joint_share(name) - _joint_share(other)) * self._max_optimism
+
+    def _compare_pooled(self, first: str, second: str) -> Comparison | str:
+        return comparison.compare_pooled([(part[first], part[second]) for part in self._parts], self._tick)
+
+    def _optimism(self, folds: Sequence[Fold]) -> tuple[float, float]:
+        """Estimate and bound how much the joint model's pooled score gains from having trained on the folds."""
+        seen = [(fold.held_out, fold.in_sample) for fold in folds if fold.in_sample and _is_defined(fold.in_sample)]
+        if not seen:
+            return 0.0, 0.0
+        bound = max(0.0, self._mean([rows for _, rows in seen]) - self._mean([part[ALONE] for part, _ in seen]))
+        estimate = bound / 2
+        if self._validation:
+            # The joint model's own gap is unbiased but noisy. It shows a network that has memorised all sites' data.
+            gap = self._mean([part[JOINT] for part, _ in seen]) - self._mean([self._validation[JOINT]])
+            estimate = min(max((estimate + gap) / 2, 0.0), bound)
+        share = sum(len(rows.cases) for _, rows in seen) / sum(len(part[ALONE].cases) for part in self._parts)
+        return share * estimate, share * bound
+
+    def _mean(self, results: Sequence[Rows]) -> float:
+        weights = [len(rows.cases) for rows in results]
+        return self._sign * float(np.average([_value(rows) for rows in results], weights=weights))
+
+
+def _joint_share(name: str) -> float:
+    """How much of the joint model a candidate has."""
+    return 0.0 if name == ALONE else 0.5 if name.startswith(BLEND) else 1.0
+
+
+def _value(rows: Rows) -> float:
+    return comparison.primary_statistic(rows)[1].value
+
+
+def _is_defined(rows: Rows) -> bool:
+    return abs(_value(rows)) < math.sqrt(MAX_MAGNITUDE)
 
 
 def blend(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -274,7 +274,12 @@ def digest_of(term: np.ndarray) -> str:
 
 
 def build_discriminants(
-    settings: Experiment, joint: nn.Module, shard: Shard, home: Path, weights: Iterable[float]
+    settings: Experiment,
+    joint: nn.Module,
+    shard: Shard,
+    home: Path,
+    weights: Iterable[float],
+    without: Shard | None = None,
 ) -> dict[float, nn.Module]:
     """Build a frozen pretrained classifier for each weight, from the site's sums plus weight times the other sites'.
 
@@ -283,6 +288,7 @@ def build_discriminants(
 
     Args:
         shard, home: the worker's shard and folder.
+        without: samples of the shard to leave out of all sums.
 
     Returns:
         The networks by weight. If `home` has no total that includes this shard's sums, only the network for weight 0.
@@ -294,6 +300,8 @@ def build_discriminants(
     own_sums = head.sums_of(shard)
     if total is None or digest_of(own_sums) not in total.terms.values():
         weights, total = [weight for weight in weights if not weight], Total(own_sums, {})
+    left_out = 0.0 if without is None else head.sums_of(without)
     return {
-        weight: joint.with_head(*head.head_of((1 - weight) * own_sums + weight * total.values)) for weight in weights
+        weight: joint.with_head(*head.head_of((1 - weight) * own_sums + weight * total.values - left_out))
+        for weight in weights
     }

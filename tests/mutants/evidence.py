@@ -28,11 +28,11 @@ MUTANTS = (
         f"{P}the_personal_model_is_the_candidate_that_fits_the_validation_data",
     ),
     Mutant(
-        "any lead replaces the lone model",
+        "any lead keeps the lone model",
         PERSONAL,
-        "MIN_LEAD = 0.5",
-        "MIN_LEAD = 0.0",
-        f"{P}a_small_lead_does_not_replace_the_lone_model",
+        "MIN_LONE_LEAD = 0.6",
+        "MIN_LONE_LEAD = 0.0",
+        "tests/degan/runtime/test_personal_choice.py::test_the_choice_follows_the_lead_of_the_joint_model",
     ),
     Mutant(
         "a personal model outlives further training",

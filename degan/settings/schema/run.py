@@ -50,7 +50,7 @@ class Run(Settings, frozen=True):
     """After the last step each worker computes [its verdict](verdict.md): its metric alone and together, on its own
     held-out data. Each site decides for itself. On by default where `data.root` is a list."""
     personal: Private[bool] = False
-    """After the last step each worker chooses [a personal model](verdict.md#the-personal-model) on its validation data,
+    """After the last step each worker chooses [a personal model](verdict.md#the-personal-model) without its test data,
     and computes its verdict. Not for GANs. Each site decides for itself, and the model never leaves it."""
     share_verdict: Private[bool] = False
     """In a [study](study.md#the-organiser), each site computes its verdict and sends it for the study's table. A

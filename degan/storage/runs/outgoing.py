@@ -573,7 +573,8 @@ KINDS = (
         ("verdict",),
         "its verdict, or why it has none: its metric alone and together, the interval, and the numbers of test "
         "samples, patients and batches; the same for the classes that it trains on, as one group; with `run.personal` "
-        "the same for the other classes and for its personal model, and which candidate that is",
+        "the same for the other classes and for its personal model, which candidate that is, and whether "
+        "that choice is decided",
         "a study with `run.share_verdict`",
         lambda settings: _is_site(settings) and settings.run.share_verdict,
     ),

@@ -107,7 +107,7 @@ REPORT_KINDS = {
 }
 PROVENANCE_FIELDS = ("experiment", "terms", "seat", "classes", "models", "is_taken")
 VERDICT_FIELDS = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen", "personal")
-PERSONAL_FIELDS = ("chosen", "why_not", "gain", "joint")
+PERSONAL_FIELDS = ("chosen", "why_not", "gain", "joint", "decision")
 COMPARISON_FIELDS = ("samples", "alone", "together", "low", "high", "metric", "better", "patients", "left_out", "doubt")
 TEST_FIELDS = ("model", "owner", "weights", "step", "cases", "patients", "seen", "metrics")
 ESTIMATE_FIELDS = ("value", "low", "high", "better")

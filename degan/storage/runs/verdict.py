@@ -90,14 +90,17 @@ class AtSite(msgspec.Struct, frozen=True):
 
 
 class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The selection of a worker's personal model on its validation data, and that model's test results.
+    """The selection of a worker's personal model, and that model's test results.
 
     Attributes:
         chosen: the selected candidate.
         validation: each candidate's score on `cases` validation cases; None if it is undefined.
-        why_not: why no candidate could be chosen; the lone model is used then.
+        why_not: why the choice is undecided.
         gain: this model compared with the lone model, on test samples like the worker's data; None if there are none.
         joint, of_joint: the joint model's score on the same samples, and its comparison with the lone one.
+        decision: whether the data has shown which model is better; None in a verdict of an earlier version, which
+            kept the lone model unless another was ahead.
+        cross_validated: the number of training patients that the choice has read as well.
     """
 
     chosen: Annotated[str, msgspec.Meta(max_length=64)]
@@ -107,6 +110,17 @@ class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
     gain: Comparison | None = None
     joint: Value | None = None
     of_joint: Comparison | None = None
+    decision: Literal["decided", "undecided"] | None = None
+    cross_validated: Count = 0
+
+    @property
+    def is_lone_by_default(self) -> bool:
+        """Whether an earlier version has kept the lone model, for which it needed no evidence."""
+        return self.decision is None and self.chosen == ALONE
+
+    @property
+    def is_undecided(self) -> bool:
+        return self.decision == "undecided" or self.is_lone_by_default
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -141,7 +155,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
     def as_shared(self) -> Verdict:
         """The verdict as sent to a study's organiser: without per-class and per-site rows or validation scores."""
-        personal = self.personal and msgspec.structs.replace(self.personal, validation={}, cases=0, of_joint=None)
+        personal = self.personal and msgspec.structs.replace(
+            self.personal, validation={}, cases=0, of_joint=None, cross_validated=0
+        )
         return msgspec.structs.replace(self, classes=[], sites=[], personal=personal, elsewhere=None)
 
 

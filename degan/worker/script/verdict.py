@@ -92,6 +92,8 @@ def _saved_verdict(site: ScriptSite, step: int, test: Scores | None) -> Verdict 
     metric, value = next(iter(test.values.items()))
     cases = saved.overall.samples + saved.overall.left_out
     is_same = (saved.overall.metric, saved.overall.together, cases) == (metric, value, len(test.patients))
+    if saved.personal is not None and saved.personal.is_lone_by_default:
+        return None
     return saved if is_same and (saved.personal is not None) == site.settings.run.personal else None
 
 
@@ -160,16 +162,16 @@ class _Reruns:
     def personal(self, alone: Scores) -> Personal:
         """Choose, save and test the personal model, after the run `alone`."""
         tested: Scores | str = without_peers.NO_VALIDATION
+        names = safetensors.torch.load_file(self._folder / f"{ALONE}{WEIGHTS}").keys()
+        joint = {name: one for name, one in safetensors.torch.load_file(self._final).items() if name in names}
+        safetensors.torch.save_file(joint, self._folder / f"{personal.JOINT}{WEIGHTS}")
         if self.progress().validated_at is not None:
-            names = safetensors.torch.load_file(self._folder / f"{ALONE}{WEIGHTS}").keys()
-            joint = {name: one for name, one in safetensors.torch.load_file(self._final).items() if name in names}
-            safetensors.torch.save_file(joint, self._folder / f"{personal.JOINT}{WEIGHTS}")
             tested = self.run("personal", min(self._step, without_peers.tuning_passes(self._step) + 2))
 
         if isinstance(tested, str):
-            chosen = Personal(ALONE, why_not=tested)
-            source = ALONE
-            tested = alone
+            chosen = personal.without_evidence(tested)
+            source = personal.JOINT
+            tested = self._together
         else:
             chosen = msgspec.json.decode((self._folder / CHOICE).read_bytes(), type=Personal)
             source = "personal"

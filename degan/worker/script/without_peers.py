@@ -29,7 +29,7 @@ from degan.errors import UsageError
 from degan.metrics import scores as stored
 from degan.metrics.scores import Scores
 from degan.runtime import personal
-from degan.storage.runs.verdict import ALONE, Personal
+from degan.storage.runs.verdict import ALONE
 from degan.training.script_tensors import Tensors
 from degan.utils.atomic import write_atomically
 from degan.worker.script import environment
@@ -226,14 +226,15 @@ class RoundsWithoutPeers(Rounds):
 
     def _choose(self) -> _Candidate:
         validated = {name: one.validation for name, one in self._candidates.items() if one.validation is not None}
-        if ALONE not in validated:
-            record = Personal(ALONE, why_not="the lone model has no validation; call degan.score in each pass")
+        if ALONE not in validated or validated.keys().isdisjoint({personal.JOINT, personal.FINE_TUNED}):
+            side = "joint" if ALONE in validated else "lone"
+            record = personal.without_evidence(f"the {side} model has no validation; call degan.score in each pass")
         elif not all(one.is_comparable(validated[ALONE]) for one in validated.values()):
-            record = Personal(
-                ALONE, why_not="the validation cases or their order differ between runs; make them deterministic"
+            record = personal.without_evidence(
+                "the validation cases or their order differ between runs; make them deterministic"
             )
         else:
-            record = personal.choose_with_evidence({name: one.rows for name, one in validated.items()})
+            record = personal.choose({name: one.rows for name, one in validated.items()})
         self._write(CHOICE, record)
         return self._candidates[record.chosen]
 

@@ -88,23 +88,24 @@ def test_the_personal_model_is_the_candidate_that_fits_the_validation_data(valid
     assert f"personal ({chosen})" in page and "worker 0, other sites" in page
 
 
-def test_without_validation_data_it_is_the_lone_model(tmp_path):
+def test_without_validation_data_the_training_patients_decide_and_not_the_test(tmp_path):
     run = study(tmp_path / "a", "1::50")
-    found = verdict.read(run.folder / "w0")
-    assert level(run, "personal") == 10 and "data.validation" in found.personal.why_not
-    assert "data.validation" in model_advice.for_terminal({"first": found})
+    found = verdict.read(run.folder / "w0").personal
+    assert level(run, "personal") == 10 and (found.decision, found.cross_validated) == ("decided", 12)
 
 
 @pytest.mark.parametrize(("low", "is_named"), [(0.1, True), (-0.1, False)])
 def test_the_advice_names_a_joint_model_that_beats_the_chosen_lone_one(low, is_named):
     same, joint = verdict.Comparison(160, 0.3, 0.3, 0, 0), verdict.Comparison(160, 0.3, 0.6, low, 0.5)
-    found = verdict.Verdict(step=6, overall=joint, personal=verdict.Personal("alone", gain=same, of_joint=joint))
+    found = verdict.Verdict(
+        step=6, overall=joint, personal=verdict.Personal("alone", gain=same, of_joint=joint, decision="decided")
+    )
     assert ("test data of porto" in model_advice.advice_text({"porto": found})) == is_named
 
 
 def test_the_advice_does_not_count_unseen_classes_as_other_sites():
     gain, loss = verdict.Comparison(160, 0.3, 0.6, 0.1, 0.5), verdict.Comparison(160, 0.6, 0.3, -0.5, -0.1)
-    base = {"step": 6, "overall": gain, "personal": verdict.Personal("alone")}
+    base = {"step": 6, "overall": gain, "personal": verdict.Personal("alone", decision="decided")}
     unseen = {name: verdict.Verdict(**base, unseen=gain) for name in ("lyon", "oslo")}
     assert "has not seen, use the joint model" in model_advice.advice_text(unseen)
 
@@ -168,21 +169,6 @@ def source_of(labels):
 
 def rows_of(values, name="accuracy", statistic=PerCase):
     return Rows(Cases(source_of([0] * len(values)), np.arange(len(values))), {name: statistic(np.array(values, float))})
-
-
-@pytest.mark.parametrize(("count", "more", "chosen"), [(40, 1, "alone"), (40, 5, "joint"), (5, 3, "alone")])
-def test_a_small_lead_does_not_replace_the_lone_model(count, more, chosen):
-    alone, joint = (np.arange(count) < count // 3 + extra for extra in (0, more))
-    assert personal.choose({"alone": rows_of(alone), "joint": rows_of(joint)}) == chosen
-
-
-def test_an_undefined_figure_chooses_nothing():
-    rows = {
-        name: rows_of([value] * 20, custom_name("auroc", "higher", True))
-        for name, value in (("alone", np.nan), ("joint", 1))
-    }
-    record = personal.choose_with_evidence(rows)
-    assert (record.chosen, record.validation) == ("alone", {"alone": None, "joint": 1.0}) and record.why_not
 
 
 def test_a_worker_of_a_dealt_dataset_is_judged_on_its_own_mix_of_classes():
