@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
 import io
 import json
 import os
@@ -303,6 +304,9 @@ def main(argv: list[str]) -> int:
         path = options.results or Path(scratch) / "results.jsonl"
         results = Results(path, {"rule": options.rule})
         for task, seed in [(task, seed) for seed in seeds for task in tasks if not results.has(task, seed)]:
+            # Each worker searches the heap for random generators, which takes longer than its training.
+            gc.collect()
+            gc.freeze()
             results.add(task, seed, measure(task, seed, data, Path(scratch) / f"{task}-{seed}"))
             print(f"{task}, seed {seed}", flush=True)
         return report(path, options.rule, tasks, seeds)
