@@ -25,7 +25,7 @@ from degan.data.preprocessing import EIGHT_BITS
 from degan.data.sources import prepare
 from degan.errors import UsageError
 from degan.metrics import intervals
-from degan.metrics.intervals import Bounds
+from degan.metrics.intervals import Bounds, Uncertainty
 from degan.metrics.paired import MIN_PATIENTS
 from degan.metrics.rows import BatchMean, Rows, Statistic, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
@@ -299,10 +299,10 @@ def _metric_rows(rows: Rows) -> Iterator[str]:
     for name, statistic in rows.statistics.items():
         kind = metrics.kind_of(name)
         title = _escape(kind.word) + " (a mean of batches)" * isinstance(statistic, BatchMean)
-        bounds = _confidence_interval(statistic, patients)
+        bounds, doubt = _confidence_interval(statistic, patients)
         if bounds is not None and not metrics.is_custom(name):
             bounds = max(bounds[0], 0.0), min(bounds[1], 1.0 if kind.better == "higher" else math.inf)
-        yield _row(title, statistic.value, bounds, kind.unit == "share")
+        yield _row(title, statistic.value, bounds, kind.unit == "share", doubt)
 
     answers, classes = rows.answers, rows.cases.source.classes
     for label, name in enumerate(classes) if answers is not None and len(classes) <= _MAX_CLASSES else ():
@@ -313,10 +313,10 @@ def _metric_rows(rows: Rows) -> Iterator[str]:
             yield _row(f"accuracy on {_escape(name)} ({many(len(values), 'case')})", values.mean(), bounds, True)
 
 
-def _confidence_interval(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
-    """The confidence interval; None also if resampling takes too long, since a metric may run the model each time."""
+def _confidence_interval(statistic: Statistic, patients: np.ndarray) -> Uncertainty:
+    """The confidence interval; none if resampling takes too long, since a metric may run the model each time."""
     if not isinstance(statistic, WholeSet):
-        return intervals.of(statistic, patients)
+        return intervals.with_doubt(statistic, patients)
     deadline_s, on = time.monotonic() + _RESAMPLING_TIMEOUT_S, statistic.on
 
     def in_time(indices: np.ndarray) -> float:
@@ -325,9 +325,9 @@ def _confidence_interval(statistic: Statistic, patients: np.ndarray) -> Bounds |
         return on(indices)
 
     try:
-        return intervals.of(dataclasses.replace(statistic, on=in_time), patients)
+        return intervals.with_doubt(dataclasses.replace(statistic, on=in_time), patients)
     except TimeoutError:
-        return None
+        return Uncertainty(None)
 
 
 def _has_value(line: Mapping[str, Any]) -> bool:
@@ -345,9 +345,10 @@ def _recorded_row(name: str, line: Mapping[str, Any]) -> str:
     return _row(title + " (a mean of batches)" * bool(line.get("mean_of_batches")), value, bounds, kind.unit == "share")
 
 
-def _row(title: str, value: float, bounds: Bounds | None, is_share: bool) -> str:
+def _row(title: str, value: float, bounds: Bounds | None, is_share: bool, doubt: str = "") -> str:
     format_value = "{:.1%}".format if is_share else "{:.4g}".format
     interval = "none" if bounds is None else " to ".join(map(format_value, bounds))
+    interval += f" ({doubt})" * bool(doubt)
     return f"| {title} | {format_value(value) if math.isfinite(value) else 'undefined'} | {interval} |"
 
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+import xxhash
 from numpy.typing import ArrayLike
 from torch.nn import functional as F
 
@@ -20,6 +21,9 @@ from degan.utils import memory
 Indices = Sequence[int] | np.ndarray
 # The bytes and arrays that are hashed into a digest.
 Content = Iterable[bytes | np.ndarray]
+
+# The digest of a sample that was not read, or that differs between reads.
+UNREAD = 0
 
 _RESIZE_CHUNK = 2000
 # Batches are made smaller for samples with more values than this.
@@ -128,6 +132,11 @@ class Source(ABC):
         """Return the SHA-256 of the samples, labels, class names and shape."""
         return sha256_of([repr((self.classes, self.sample_shape, len(self))).encode(), self.labels, *self.content()])
 
+    def sample_digests(self) -> np.ndarray:
+        """Return the digest of each sample's content, or `UNREAD`: uint64 `(n,)`."""
+        chunks = np.split(np.arange(len(self)), range(_RESIZE_CHUNK, len(self), _RESIZE_CHUNK))
+        return as_digests(sample.tobytes() for chunk in chunks for sample in self.compact(chunk).numpy())
+
     def check_unchanged(self, digest: str) -> None:
         """Compare the dataset with an earlier read, whose digest is `digest`.
 
@@ -171,6 +180,9 @@ class Subset(Source):
 
     def content(self) -> Content:
         return [*self._parent.content(), self._indices]
+
+    def sample_digests(self) -> np.ndarray:
+        return np.asarray(self._parent.sample_digests()[self._indices])
 
     def resized(self, image_size: int) -> Source:
         return Subset(self._parent.resized(image_size), self._indices)
@@ -226,6 +238,12 @@ def sha256_of(content: Content) -> str:
     for piece in content:
         digest.update(piece if isinstance(piece, bytes) else np.ascontiguousarray(piece).data)
     return digest.hexdigest()
+
+
+def as_digests(contents: Iterable[bytes | str | None]) -> np.ndarray:
+    """Return a digest of each content, and `UNREAD` for None: uint64 `(n,)`."""
+    encoded = (one.encode() if isinstance(one, str) else one for one in contents)
+    return np.fromiter((UNREAD if one is None else xxhash.xxh3_64_intdigest(one) for one in encoded), np.uint64)
 
 
 def to_floats(pixels: np.ndarray) -> torch.Tensor:

@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from degan.data import contents
 from degan.data.base import Content, Source, sha256_of
 from degan.data.dataset_summary import DatasetSummary, LeftOut
 from degan.data.history import History
@@ -16,6 +17,7 @@ from degan.data.names import shown
 from degan.data.pixels import Scale
 from degan.errors import DataError
 from degan.settings.schema.data import Data
+from degan.utils.content_digests import PartName
 from degan.utils.paths import expand
 
 Part = Literal["train", "test"]
@@ -62,9 +64,16 @@ class DataSet:
     is_test_given: bool = True
     in_folds: int = 0
 
-    def record(self, name: str) -> DatasetSummary:
-        """Read both splits, and summarise them. Raises DataError if a split cannot be read."""
+    def record(self, name: str, with_contents: bool = False) -> DatasetSummary:
+        """Read both splits, and summarise them. Raises DataError if a split cannot be read.
+
+        Args:
+            with_contents: whether to compute `DatasetSummary.contents`, which may read a custom dataset's items.
+        """
         train, test = self.read("train"), self.read("test")
+        sources: dict[PartName, Source] = {"train": train, "test": test}
+        if self.valid is not None:
+            sources["valid"] = self.valid
         shape = train.sample_shape
         content = _content_of(train, test) if self.content is None else self.content()
         used = self.files or len(train) + len(test) + len(self.valid or ())
@@ -87,6 +96,7 @@ class DataSet:
             proposed=dict(self.proposed),
             most_lost=most_lost,
             in_folds=self.in_folds,
+            contents=contents.of_sources(name, sources) if with_contents else None,
         )
 
 

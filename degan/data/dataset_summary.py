@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from degan.data.names import shown
+from degan.utils.content_digests import ContentDigests
 
 # Beyond these counts, classes are summarised as a range, and reasons as a total.
 _MAX_NAMES = 20
@@ -74,9 +75,11 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         left_out: as in `LeftOut`.
         warnings: probable mistakes, one sentence each.
         digest: 16 hex digits over the names and sampled content, or all content; equal for two copies of the data.
+            Of a custom dataset it covers only the sizes and labels.
         proposed: the data settings, by key, that would replace the guesses made while reading.
         most_lost: the result of `LeftOut.most_lost`; it is also among the warnings.
         in_folds: with `data.folds`, the number of samples in all folds together.
+        contents: the digests by content; None if they were not computed. They have their own file.
     """
 
     data: str
@@ -96,6 +99,12 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
     proposed: dict[str, Any] = {}
     most_lost: str = ""
     in_folds: int = 0
+    contents: ContentDigests | None = None
+
+    @property
+    def shown_digest(self) -> str:
+        """A digest that depends on the content, for the user."""
+        return str(self.contents or self.digest) if self.data == "own" else self.digest
 
     def summary(self) -> str:
         """Describe the data in one clause."""
@@ -109,6 +118,7 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
         """Serialise the summary as a JSON object."""
         optional = ("valid", "proposed", "most_lost", "in_folds")
         fields = {name: value for name, value in msgspec.structs.asdict(self).items() if value or name not in optional}
+        del fields["contents"]
         return msgspec.json.format(msgspec.json.encode(fields), indent=1).decode()
 
     def details(self) -> list[str]:
@@ -124,7 +134,7 @@ class DatasetSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     def lines(self) -> list[str]:
         """Format the complete summary as log lines."""
-        texts = [f"{self.summary()} (digest {self.digest})", *self.details()]
+        texts = [f"{self.summary()} (digest {self.shown_digest})", *self.details()]
         return [f"data: {text}" for text in texts] + [f"data: warning: {text}" for text in self.warnings]
 
     def _format_classes(self) -> str:

@@ -70,6 +70,9 @@ class RatingSource(Source):
     def content(self) -> Content:
         return [self._cells]
 
+    def sample_digests(self) -> np.ndarray:
+        return np.asarray(1 + self._cells[:, 0] * self.sample_shape[1] + self._cells[:, 1], np.uint64)
+
 
 def movielens(data: Data) -> DataSet:
     """Load the ratings in `data.root`. Raises DataError, which names the file, if it is missing or invalid."""

@@ -13,27 +13,41 @@ Counts Estimated from Survey Data" (1998), for the effective number of cases.
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import numpy as np
 from scipy.special import ndtri, stdtrit
 
-from degan.metrics.paired import MIN_PATIENTS, RESAMPLES
+from degan.metrics.paired import MIN_PATIENTS, RESAMPLES, undefined_caveat
 from degan.metrics.rows import PerCase, Statistic, WholeSet
 from degan.storage.runs.verdict import CONFIDENCE
 
 _UPPER_QUANTILE = (1 + CONFIDENCE) / 2
+# With more undefined resamples there are no bounds: the omitted ones could fill both tails.
 _MAX_UNDEFINED_FRACTION = 0.05
 _SEED = 1031
 
 Bounds = tuple[float, float]
 
 
+class Uncertainty(NamedTuple):
+    """The bounds of a metric, as in `of`; `doubt` says if the metric is undefined in some resamples."""
+
+    bounds: Bounds | None
+    doubt: str = ""
+
+
 def of(statistic: Statistic, patients: np.ndarray) -> Bounds | None:
-    """Return the interval; None for too few patients, a mean of batches, or the same value in all resamples."""
+    """Return the interval; None for too few patients or events, a mean of batches, or one value in all resamples."""
+    return with_doubt(statistic, patients).bounds
+
+
+def with_doubt(statistic: Statistic, patients: np.ndarray) -> Uncertainty:
+    """Return the interval, and the caveat that is shown with it."""
     if isinstance(statistic, PerCase):
         is_kept = ~np.isnan(statistic.values)
-        return mean_interval(statistic.values[is_kept], patients[is_kept])
-    return _bootstrap_interval(statistic, patients) if isinstance(statistic, WholeSet) else None
+        return Uncertainty(mean_interval(statistic.values[is_kept], patients[is_kept]))
+    return _bootstrap_interval(statistic, patients) if isinstance(statistic, WholeSet) else Uncertainty(None)
 
 
 def wilson_interval(share: float, cases: float) -> Bounds:
@@ -65,21 +79,23 @@ def mean_interval(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
     return wilson_interval(mean, min(effective, len(values)) * (float(ndtri(_UPPER_QUANTILE)) / quantile) ** 2)
 
 
-def _bootstrap_interval(statistic: WholeSet, patients: np.ndarray) -> Bounds | None:
+def _bootstrap_interval(statistic: WholeSet, patients: np.ndarray) -> Uncertainty:
     _, patient = np.unique(patients, return_inverse=True)
     count = int(patient.max()) + 1
     all_indices = np.arange(len(patient))
     random = np.random.default_rng(_SEED)
     if count < MIN_PATIENTS or not math.isfinite(statistic.value):
-        return None
+        return Uncertainty(None)
     weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))
     resampled = np.array([statistic.on(np.repeat(all_indices, repeats[patient])) for repeats in weights])
     finite = resampled[np.isfinite(resampled)]
+    doubt = undefined_caveat((RESAMPLES - len(finite)) / RESAMPLES)
     if len(finite) < (1 - _MAX_UNDEFINED_FRACTION) * RESAMPLES or finite.min() == finite.max():
-        return None
+        return Uncertainty(None, doubt)
     low, high = np.quantile(finite, [1 - _UPPER_QUANTILE, _UPPER_QUANTILE]).tolist()
     margin = float(stdtrit(count - 1, _UPPER_QUANTILE) * finite.std()) * math.sqrt(count / (count - 1))
-    return _clip_bounds(min(low, statistic.value - margin), max(high, statistic.value + margin), finite)
+    bounds = _clip_bounds(min(low, statistic.value - margin), max(high, statistic.value + margin), finite)
+    return Uncertainty(bounds, doubt)
 
 
 def _clip_bounds(low: float, high: float, observed: np.ndarray) -> Bounds:

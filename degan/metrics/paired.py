@@ -29,7 +29,7 @@ RESAMPLES = 200
 _MAX_GROUPS = 50
 # The largest accepted fraction of resamples with an undefined metric. A metric that needs events exceeds it if fewer
 # than five patients have one.
-_MAX_UNDEFINED_FRACTION = 0.01
+MAX_UNDEFINED_FRACTION = 0.01
 _SEED = 1021
 
 
@@ -113,10 +113,15 @@ def bootstrap_difference_interval(
     margin = _t_margin(spread / (count + 2) ** 2, dof)
     tails = np.quantile(resampled, [(1 - CONFIDENCE) / 2, (1 + CONFIDENCE) / 2]) if len(resampled) else [0.0, 0.0]
 
-    doubt = _few_patients_caveat(count)
-    if not doubt and undefined > _MAX_UNDEFINED_FRACTION:
-        doubt = f"too few patients have an event; the metric is undefined in {undefined:.0%} of the resamples"
+    doubt = "; ".join(filter(None, [_few_patients_caveat(count), undefined_caveat(undefined)]))
     return _make_interval(min(centre - margin, tails[0]), max(centre + margin, tails[1]), doubt)
+
+
+def undefined_caveat(fraction: float) -> str:
+    """The caveat for a metric that is undefined in this fraction of the resamples; "" if it is negligible."""
+    if fraction <= MAX_UNDEFINED_FRACTION:
+        return ""
+    return f"too few events; the metric is undefined in {fraction:.0%} of the resamples"
 
 
 def _typical_difference(differences: np.ndarray, values: np.ndarray) -> float:

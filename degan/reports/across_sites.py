@@ -97,6 +97,7 @@ def csv_rows(tests: Tests) -> Iterator[CsvRow]:
                     "test_samples": test.cases,
                     "patients": test.patients,
                     "left_out": test.seen,
+                    **({"remark": estimate.doubt} if estimate.doubt else {}),
                 }
 
 
@@ -112,5 +113,6 @@ def _value(name: str, value: float) -> str:
 
 def _interval(name: str, estimate: Estimate) -> str:
     if estimate.low is None or estimate.high is None:
-        return ""
-    return f"({_value(name, estimate.low).rstrip('%')} to {_value(name, estimate.high).rstrip('%')})"
+        return f"(no interval: {printable(estimate.doubt)})" * bool(estimate.doubt)
+    bounds = f"{_value(name, estimate.low).rstrip('%')} to {_value(name, estimate.high).rstrip('%')}"
+    return f"({'; '.join(filter(None, [bounds, printable(estimate.doubt)]))})"

@@ -15,15 +15,14 @@ from statistics import median
 from typing import Any
 
 from degan.errors import UsageError
-from degan.reports import cross_validation
+from degan.reports import cross_validation, data_differences
+from degan.reports.data_differences import USER_DATASETS, DataComparison
 from degan.storage.runs import facts
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run, check_single_run, read_run
 from degan.storage.runs.folds import CrossValidation
 
 REPEAT_KEYS = ("name", "seed")
-# The datasets whose name does not identify their content.
-USER_DATASETS = ("folder", "own", "femnist", "movielens")
 
 
 @dataclass(frozen=True)
@@ -72,7 +71,16 @@ class ComparedRun:
         name = str(self.settings.get("data.name", "unknown data"))
         if name not in USER_DATASETS or not isinstance(block, dict):
             return name
-        return f"{name} {'+'.join(digest[:8] for digest in self.run.digests) or block.get('root') or ''}".strip()
+        if digests := self.run.digests:
+            is_partial = any(one.is_partial for one in self.run.contents.values())
+            return f"{name} {'+'.join(digest[:8] for digest in digests)}" + " (partly read)" * is_partial
+        where = f"{name} {block.get('root') or ''}".strip()
+        if name != "own":
+            return where
+        is_script = self.run.experiment is not None and self.run.experiment.is_script
+        stored = sorted({str(one["digest"])[:8] for one in self.run.data.values() if one.get("digest")})
+        labels = f"; sizes and labels {'+'.join(stored)}" if stored and not is_script else ""
+        return f"{where} (content unknown{labels})"
 
     @property
     def split(self) -> str:
@@ -160,13 +168,23 @@ def by_data(entries: Sequence[ComparedRun]) -> dict[str, list[ComparedRun]]:
     return sets
 
 
+def data_comparison(entries: Sequence[ComparedRun]) -> DataComparison:
+    """What differs between the runs' data, and between their sites."""
+    return DataComparison([data_differences.of_run(entry.run) for entry in entries], [one.label for one in entries])
+
+
 def groups(entries: Sequence[ComparedRun]) -> list[Group]:
     """The runs grouped by their settings, in order of first appearance."""
     by_settings: dict[str, list[ComparedRun]] = {}
+    first_of: dict[str, int] = {}
+    data = data_comparison(entries)
     for index, entry in enumerate(entries):
         key_settings = {key: value for key, value in entry.settings.items() if key not in REPEAT_KEYS}
         # A run with unreadable settings is never grouped with another.
         key = json.dumps([key_settings, entry.data], sort_keys=True, default=str) if key_settings else f"unread {index}"
+        while key in first_of and data.differ(first_of[key], index):
+            key += " with other data"
+        first_of.setdefault(key, index)
         by_settings.setdefault(key, []).append(entry)
     named = _describe_groups([repeats[0] for repeats in by_settings.values()])
     return [Group(name, repeats) for name, repeats in zip(named, by_settings.values(), strict=True)]

@@ -63,8 +63,10 @@ def compare_page(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str
     ]
     for names, result in compare_data.cross_validations(entries):
         blocks.append(stacked_table(cross_validation.table(result), f"Cross-validation of {'; '.join(names)}"))
-    if len(sets) > 1:
+    data = compare_data.data_comparison(entries)
+    if data.differences:
         blocks.append("These runs use different data, so their metrics are not comparable.")
+    blocks.append(" ".join(data.sentences()) or None)
 
     styles: dict[str, int] = {}
     for number, (name, runs) in enumerate(sets.items()):

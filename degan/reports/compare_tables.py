@@ -9,7 +9,7 @@ from dataclasses import asdict
 
 from degan.reports import cross_validation
 from degan.reports.compare_attacks import attacked, attacks_table
-from degan.reports.compare_data import ComparedRun, Group, by_data, cross_validations, differences
+from degan.reports.compare_data import ComparedRun, Group, by_data, cross_validations, data_comparison, differences
 from degan.reports.text import DASH, byte_size, count, finite, many, or_dash, seconds, short, word
 from degan.storage.runs import facts, metrics
 from degan.storage.runs.facts import EvaluationPoint
@@ -134,6 +134,8 @@ def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
         cells[title] = [show(entry) if cell == DASH else cell for entry, cell in zip(entries, before, strict=True)]
     if len(by_data(entries)) == 1:
         del cells["data"]
+    data = data_comparison(entries)
+    cells["data, sites"] = [data.cell(position) or DASH for position in range(len(entries))]
     shown = [title for title, column in cells.items() if any(cell != DASH for cell in column)]
     return shown, [list(row) for row in zip(*(cells[title] for title in shown), strict=True)]
 
@@ -208,7 +210,8 @@ def as_markdown(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
         f"Cross-validation of {_plain('; '.join(names))}:\n\n{cross_validation.table(result).markdown().rstrip()}"
         for names, result in cross_validations(entries)
     ]
-    return "\n\n".join([*(_markdown(*table) for table in tables), *folds])
+    notes = _plain(" ".join(data_comparison(entries).sentences()))
+    return "\n\n".join([*(_markdown(*table) for table in tables), *filter(None, [notes]), *folds])
 
 
 def _markdown(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -229,6 +232,7 @@ def as_json(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
         "groups": [_group_to_dict(group) for group in groups],
         "attacks": [_non_finite_to_none(asdict(row)) for row in attacked(groups)],
         "settings": differences(entries),
+        "data": data_comparison(entries).to_dict(),
     }
     if folds := cross_validations(entries):
         comparison["cross_validations"] = [{"runs": names, **cross_validation.to_dict(one)} for names, one in folds]

@@ -6,8 +6,9 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from degan.reports import text, verdict_text
-from degan.reports.study_table import StudyTable, TableCell, printable
+from degan.reports import data_differences, text, verdict_text
+from degan.reports.data_differences import DataComparison
+from degan.reports.study_table import StudyTable, TableCell, printable, remark_cell
 from degan.storage.runs import folds, metrics, provenance
 from degan.storage.runs.folder import Run
 from degan.storage.runs.folds import AT_BEST_SUFFIX, CombinedMetric, CrossValidation, FoldRun
@@ -34,8 +35,21 @@ def group_folds(runs: Sequence[Run]) -> list[list[int]]:
 
 
 def combine_folds(runs: Sequence[Run]) -> CrossValidation:
-    """Combine the runs of one group from `group_folds`."""
-    return folds.combine([final_results(run) for run in runs])
+    """Combine the runs of one group from `group_folds`. A site whose data differs between the folds is incomplete."""
+    result = folds.combine([final_results(run) for run in runs])
+    names = [str(run.experiment and run.experiment.data.fold) for run in runs]
+    data = DataComparison([data_differences.of_run(run) for run in runs], names, "fold")
+    changed = {one.site for one in data.differences} | data.changed.keys()
+
+    def remark(site: str) -> str:
+        return "differs between the folds" if site in changed else "unknown" * (site in data.unknown)
+
+    rows = [
+        row._replace(is_complete=row.is_complete and row.site not in changed, data=remark(row.site))
+        for row in result.rows
+    ]
+    notes = [f"{one[0].lower()}{one[1:-1]}" for one in data.sentences()]
+    return result._replace(rows=rows, notes=[*result.notes, *notes])
 
 
 def final_results(run: Run) -> FoldRun:
@@ -109,8 +123,11 @@ def table(result: CrossValidation, unit: str = "step", test_sites: Sequence[str]
             {} if combined_row.deviation is None else {f"{title} SD": combined_row.deviation}
         )
         row[title] = TableCell(format_mean_sd(combined_row), dict(raw_values))
+        row |= {"data": TableCell(combined_row.data, {"data": combined_row.data})} if combined_row.data else {}
+        row |= remark_cell(combined_row.doubt)
 
     head = list({title: None for row in rows.values() for title in row}) or ["site"]
+    head.sort(key=lambda title: title in ("data", "remark"))
     is_partial = any(not combined_row.is_complete for combined_row in result.rows)
     notes = [
         f"{result.folds}-fold cross-validation. {METHOD_NOTE}" if rows else "No fold has a result yet.",

@@ -137,12 +137,13 @@ def build_table(study: Study, records: Records, settings: Experiment) -> StudyTa
             rows.append(_name_cell(title) | _comparison_cells(verdict.personal.gain))
     # A site that is not in the sums has not trained together with the others.
     omitted = left_out(study, settings)
-    gains = [verdict.overall for name, verdict in verdicts.items() if verdict.overall and name not in omitted]
+    gains = {name: verdict.overall for name, verdict in verdicts.items() if verdict.overall and name not in omitted}
     if len(gains) > 1:
         rows.append(_name_cell(f"mean of {len(gains)} sites") | _mean_cells(gains))
 
     # The row with the most cells determines the column order.
     head = list({title: None for row in sorted(rows, key=len, reverse=True) for title in row})
+    head.sort(key=lambda title: title == "remark")
     if all(site.state == "finished" for site in study.sites) and sends_report and len(head) > 2:
         head.remove("state")
     awaited = [
@@ -154,7 +155,9 @@ def build_table(study: Study, records: Records, settings: Experiment) -> StudyTa
     notes = [
         f"The sites of the study {settings.name}.",
         whose_data(study, settings),
-        "Each is tested on its own data, whose classes may differ from the others'." if names or comparisons else "",
+        "Each is tested on its own data, whose classes may differ from the others'."
+        if (names or comparisons) and not settings.splits_one_dataset
+        else "",
         f"The study ended after {unit} {last:,} (run.patience)." if last < settings.run.steps else "",
         f"The best {unit} on the sites' validation data is {best:,}." if best else "",
         "A validation value is of the model that the site's script scored in its last pass, not of the final model."
@@ -284,18 +287,32 @@ def _comparison_cells(comparison: Comparison) -> dict[str, TableCell]:
         "together": TableCell(verdict_text.value(comparison, comparison.together), {"together": comparison.together}),
         "difference": TableCell(verdict_text.change(comparison), {"difference": comparison.difference}),
         verdict_text.INTERVAL: TableCell(
-            verdict_text.interval(comparison), {"low": comparison.low, "high": comparison.high}
+            verdict_text.bounds(comparison), {"low": comparison.low, "high": comparison.high}
         ),
         "verdict": TableCell(comparison.outcome, {"verdict": comparison.outcome}),
+        **remark_cell(comparison.doubt),
     }
 
 
-def _mean_cells(comparisons: Sequence[Comparison]) -> dict[str, TableCell]:
+def remark_cell(remark: str) -> dict[str, TableCell]:
+    """The cell with a row's caveat; none for ""."""
+    return {"remark": TableCell(printable(remark), {"remark": remark})} if remark else {}
+
+
+def doubts_by_site(doubts: Mapping[str, str]) -> str:
+    """The caveat of a mean over sites, from each site's `Comparison.doubt`."""
+    return "; ".join(f"at {site}: {doubt}" for site, doubt in doubts.items() if doubt)
+
+
+def _mean_cells(by_site: Mapping[str, Comparison]) -> dict[str, TableCell]:
     """The unweighted mean over sites. It has no interval, because the test samples stay at the sites."""
+    comparisons = list(by_site.values())
+    doubt = doubts_by_site({site: one.doubt for site, one in by_site.items()})
     alone = statistics.fmean(one.alone for one in comparisons)
     together = statistics.fmean(one.together for one in comparisons)
     cells = _comparison_cells(msgspec.structs.replace(comparisons[0], alone=alone, together=together))
-    return {title: cell for title, cell in cells.items() if cell.plain.keys() & {"alone", "together", "difference"}}
+    means = {title: cell for title, cell in cells.items() if cell.plain.keys() & {"alone", "together", "difference"}}
+    return means | remark_cell(doubt)
 
 
 def escape_markdown(text: str) -> str:

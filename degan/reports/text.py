@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from degan.reports.labels import Labels
 from degan.storage.runs import metrics
@@ -132,3 +132,8 @@ def format_step(value: float) -> str:
 def time_unit(longest_s: float) -> tuple[str, float]:
     """The unit of a time axis, and the seconds in one unit."""
     return next((unit for unit in (("s", 1), ("min", 60)) if longest_s <= 120 * unit[1]), ("h", 3600))
+
+
+def joined(words: Sequence[str]) -> str:
+    """`a, b and c`."""
+    return " and ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))

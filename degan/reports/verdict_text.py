@@ -68,8 +68,6 @@ def _single_worker_sentence(name: str, verdict: Verdict) -> str:
     own = verdict.own
     assert overall is not None, "the worker has a verdict"
     text = f"Training together was {WORDS[overall.outcome]} for {name}: {word(overall)} {_format_comparison(overall)}"
-    if overall.doubt:
-        return f"{text}; it is unclear because of {overall.doubt}."
     if own is None and all(each.train is None for each in verdict.classes):
         return f"{text}."
     if own is not None:
@@ -119,6 +117,11 @@ def change(comparison: Comparison, number: float | None = None) -> str:
 
 
 def interval(comparison: Comparison) -> str:
+    """`bounds`, followed by the comparison's caveat if it has one."""
+    return bounds(comparison) + f"; {comparison.doubt}" * bool(comparison.doubt)
+
+
+def bounds(comparison: Comparison) -> str:
     """`-1.3 to +4.2`."""
     return f"{change(comparison, comparison.low)} to {change(comparison, comparison.high)}"
 
@@ -219,11 +222,10 @@ def for_terminal(verdicts: Verdicts) -> str:
             value(comparison, comparison.alone),
             value(comparison, comparison.together),
             change(comparison),
-            interval(comparison),
+            bounds(comparison),
         )
-        table.append(
-            (f"  {title}" if own else title, *values, f"{comparison.outcome} on {own}" if own else comparison.outcome)
-        )
+        outcome = comparison.outcome + f" on {own}" * bool(own) + f": {comparison.doubt}" * bool(comparison.doubt)
+        table.append((f"  {title}" if own else title, *values, outcome))
     lines = align_table(table)
     if len(shown) < len(verdicts):
         lines.append(f"and {count(len(verdicts) - len(shown))} more workers in the report")

@@ -26,6 +26,7 @@ from degan.storage.runs.environment import describe
 from degan.storage.runs.folder import CODE, DATA, ENVIRONMENT, PRIVACY, REALS, SHARDS
 from degan.storage.runs.lines import read_object
 from degan.training.random_generators import RNG_LOCK
+from degan.utils import content_digests
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
 from degan.worker.setup import Setup, shards_json
@@ -58,6 +59,13 @@ def write_files(setup: Setup, run: Path, is_first: bool, is_start: bool = False)
     if is_first or not (run / SHARDS).exists():
         write_atomically(run / SHARDS, shards_json(setup))
     _write_reals(setup, run / REALS, is_start)
+
+
+def write_contents(setup: Setup, run: Path, is_resumed: bool, log: Callable[[str], None]) -> None:
+    """Record the data on which the worker trains or tests from now on."""
+    is_new = content_digests.write(run / f"w{setup.worker}", setup.found.contents, is_resumed)
+    if is_new and not setup.changes:
+        log("the content of the data has changed since the last start; comparisons of this run will say so")
 
 
 def _write_reals(setup: Setup, path: Path, is_start: bool) -> None:

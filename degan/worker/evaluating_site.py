@@ -95,6 +95,7 @@ class EvaluatingSite:
         setup = self.setup
         step = self.setup.settings.run.steps
         describe.write_files(setup, self.run, is_first=setup.worker == 0)
+        describe.write_contents(setup, self.run, False, self.console.log)
         self._save(step)
         tests = [self._evaluate(setup.learner, "given", step)]
         model_testing.save(setup, self._home, tests, self.console)
@@ -108,6 +109,7 @@ class EvaluatingSite:
         setup = self.setup
         tests = []
         describe.write_files(setup, self.run, is_first=False)
+        describe.write_contents(setup, self.run, False, self.console.log)
 
         best = choice.from_checkpoint(self._checkpoints.values(step)).best
         if best is not None and best != step and best in self._checkpoints.steps():

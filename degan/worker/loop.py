@@ -114,6 +114,8 @@ class Loop:
 
         step = self._begin()
         self.is_outdated &= step == newest
+        if not has_finished or step != newest:
+            describe.write_contents(self._setup, self._run_folder, bool(step and self._resume_from), self._log)
         try:
             with self._monitor.tracking(step):
                 step = self._train(step)
@@ -333,6 +335,7 @@ class Loop:
         origin, steps = result
 
         describe.write_files(self._setup, self._run_folder, is_first=False)
+        describe.write_contents(self._setup, self._run_folder, bool(self._resume_from), self._log)
         self._best.learn(bus, steps)
         with self._monitor.tracking(steps):
             self._monitor.evaluate(steps)

@@ -43,9 +43,9 @@ def evaluate_model(setup: Setup, learner: Learner, model: TestedModel, step: int
         for name, statistic in evaluator.rows(network, cases, for_interval=True).statistics.items():
             # Resampling is slow, and the matrix shows only the primary metric.
             with evaluator.isolated(network):
-                bounds = None if owner and by_metric else intervals.of(statistic, cases.patients)
+                bounds, doubt = (None, "") if owner and by_metric else intervals.with_doubt(statistic, cases.patients)
             value, low, high = map(_finite_or_none, (statistic.value, *(bounds or (math.nan, math.nan))))
-            by_metric[metrics.plain(name)] = Estimate(value, low, high, metrics.kind_of(name).better)
+            by_metric[metrics.plain(name)] = Estimate(value, low, high, metrics.kind_of(name).better, doubt)
         return by_metric
 
     return ModelTest(

@@ -88,7 +88,7 @@ def read(settings: Experiment) -> LoadedData:
     """Read the data. Raises UsageError: the data is missing or not readable."""
     check_model_given(settings)
     data_set = dataset(settings.data)
-    summary = data_set.record(settings.data.name)
+    summary = data_set.record(settings.data.name, with_contents=True)
     source = data_set.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
     has_user_code = _has_custom_networks(settings) or settings.data.name == "own"
     generators = inherited.generators(source, data_set, *map(user_code.optional_part, HOOKS)) if has_user_code else ()

@@ -16,6 +16,7 @@ from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_count, as_finite
 from degan.storage.runs.sites import SiteReport
+from degan.worker import data_tags
 from degan.worker.setup import Setup
 from degan.worker.site_details import SiteDetails
 from peers.bus.interface import Bus
@@ -104,6 +105,7 @@ def _build_report(setup: Setup, run: Path, step: int) -> SiteReport:
         history=details.history(step),
         by_class=details.by_class(step, shared_verdict),
         tests=_current_tests(setup, home) if outgoing.is_sent(settings, "tests") else [],
+        data=data_tags.of(settings, setup.worker, home),
     )
 
 

@@ -26,6 +26,7 @@ from degan.reports.text import byte_size
 from degan.settings import code_option, script
 from degan.settings.loading import FILE as SETTINGS
 from degan.storage.runs import choice, lock
+from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import METRICS, STATS
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import EVENTS, LOG, Log
@@ -181,7 +182,9 @@ def _watch(
         board = ProgressBoard(RunFolder(plan.out), workers, plan.experiment.run.steps, plan.experiment)
         with table.display(board, log, plan.limits.plain_every_s) as display:
             survives_errors = plan.experiment.is_script
-            return Supervisor(fleet, None, interrupts, log, plan.limits, display.update, survives_errors).run(), board
+            least = sites_in_a_round(plan.experiment)
+            supervisor = Supervisor(fleet, None, interrupts, log, plan.limits, display.update, survives_errors, least)
+            return supervisor.run(), board
     finally:
         fleet.close()
 

@@ -12,6 +12,7 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings import relative_paths, script
 from degan.storage.runs import environment, events, lock, next_command
+from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import DATA, ENVIRONMENT
 from degan.utils.console import USAGE_ERROR
 from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp
@@ -79,7 +80,14 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
                 # With a secure sum, the others would wait forever for the failed site.
                 survives_errors = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
                 outcome = Supervisor(
-                    fleet, servers, interrupts, log, plan.limits, display.update, survives_errors
+                    fleet,
+                    servers,
+                    interrupts,
+                    log,
+                    plan.limits,
+                    display.update,
+                    survives_errors,
+                    sites_in_a_round(plan.experiment),
                 ).run()
         except Interrupted as interrupted:
             log.error(f"{interrupted}; no worker was started")

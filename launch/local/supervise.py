@@ -50,10 +50,12 @@ class Supervisor:
         limits: Limits,
         update: Callable[[], None],
         survives_errors: bool = False,
+        least_workers: int = 1,
     ) -> None:
         """`update` is called several times a second, to refresh the display.
 
         `servers` is None for a fleet on remote hosts. With `survives_errors`, one worker's error stops no other.
+        With fewer than `least_workers`, the remaining workers wait.
         """
         self._fleet = fleet
         self._servers = servers
@@ -64,6 +66,7 @@ class Supervisor:
         self._lost: list[WorkerProcess] = []
         self._alone: list[WorkerProcess] = []
         self._survives_errors = survives_errors
+        self._least_workers = least_workers
         self._failed: list[WorkerProcess] = []
         self._awaited: list[int] = []
 
@@ -97,10 +100,17 @@ class Supervisor:
             lines = "".join(f"\n  {text}" for text in server.last_lines()[-3:])
             self._log.log(f"the Redis server at {server.url} has ended ({how}); its log: {server.log}{lines}")
 
+    def _others(self) -> str:
+        """What the remaining workers do, as the end of a sentence."""
+        if not self._fleet.running:
+            return ""
+        are_enough = len(self._fleet.running) + len(self._fleet.adopted) >= self._least_workers
+        return "; the others continue" if are_enough else "; the others wait for it"
+
     def _log_died(self, worker: WorkerProcess) -> None:
         self._lost.append(worker)
         self._log.record("lost", worker.number)
-        others = "; the others continue" if self._fleet.running else ""
+        others = self._others()
         self._log.log(
             f"worker {worker.number} died: {processes.describe_exit(worker.code)}{others}. "
             f"Its log: {worker.log}\nrestart it with: {worker.restart_command}"
@@ -116,7 +126,7 @@ class Supervisor:
 
     def _log_tolerated_failure(self, worker: WorkerProcess) -> None:
         self._failed.append(worker)
-        others = "; the others continue" if self._fleet.running else ""
+        others = self._others()
         last_line = strip_timestamp("".join(worker.last_lines()[-1:]))
         self._log.log(f"worker {worker.number} has failed{others}: {last_line}")
 

@@ -20,9 +20,10 @@ from rich.text import Text
 from degan.errors import UsageError
 from degan.reports.labels import Labels
 from degan.reports.text import duration
+from degan.settings import build, parse
 from degan.settings.loading import FILE
-from degan.storage.runs import facts, sites, state
-from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run
+from degan.storage.runs import absence, facts, sites, state
+from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run, worker_folders
 from degan.utils.logs import Log
 from degan.utils.pid_files import holder
 from launch import processes
@@ -186,10 +187,19 @@ def _stop_message(target: Path) -> str:
         return "all sites are asked to save and stop after their present round; each resumes with its own command"
     file = target / FILE if target.is_dir() else target
     if invitation.study_of(file):
-        return "this site is asked to save and stop; the others continue, and the same command resumes"
+        return f"this site is asked to save and stop; {_others_without_site(file)}; the same command resumes"
     # A worker that still waits for the others has not written its settings yet.
     study_note = "" if file.exists() else " (a site of a study stops only itself)"
     return f"all workers are asked to agree on a last step, and to save{study_note}; --resume latest resumes"
+
+
+def _others_without_site(file: Path) -> str:
+    """What the others do while the site with these settings is absent."""
+    try:
+        settings = build(parse(file.read_text(encoding="utf-8")), is_start=False)
+    except (OSError, ValueError, UsageError):
+        return "the others are not"
+    return absence.others_without(settings, next(iter(worker_folders(file.parent)), None))
 
 
 def _signal_local_worker(folder: Path) -> bool:

@@ -12,7 +12,6 @@ import msgspec
 from degan.errors import UsageError
 from degan.settings import Experiment, parse
 from degan.settings.schema.base import Natural, Positive, Settings, Weight
-from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.privacy import MIN_SITES, Epsilon
 from degan.settings.validation import to_struct
 from degan.storage.runs import outgoing
@@ -147,17 +146,6 @@ def data_sent(experiment: Experiment) -> dict[str, str]:
 def sites_at_start(experiment: Experiment) -> int:
     """The minimum number of training sites with which an experiment begins."""
     return experiment.bus.begin_with or experiment.workers
-
-
-def sites_in_a_round(experiment: Experiment) -> int:
-    """The minimum number of training sites with which an experiment that has begun continues."""
-    if experiment.has_epsilon:
-        return sites_at_start(experiment)
-    if experiment.privacy.has_secure_sum:
-        return experiment.privacy.min_sites(experiment.workers) + (not as_round_settings(experiment.mode).leader_trains)
-    if experiment.mode.traits.exchanges_at_end:
-        return 1
-    return 1 + max(experiment.bus.waits_when_alone(experiment.workers), experiment.bus.min_peers)
 
 
 def policy_violations(policy: Policy, experiment: Experiment) -> Iterator[str]:

@@ -23,6 +23,7 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.settings import code_option
 from degan.settings.security import RUN_KEY
+from degan.storage.runs.absence import others_without, sites_in_a_round
 from degan.utils.logs import Log
 from launch import processes
 from launch.hosts import nodes
@@ -130,7 +131,9 @@ def _prepare(file: str, folder: Path, code: str | None, script_words: Sequence[s
     if not (folder / RELAY / nodes.CONF).is_file():
         create_folder(experiment, folder, datetime.datetime.now(datetime.timezone.utc))
         log.log(f"made {folder}: keep it secret; only {folder / RELAY} may be copied to the relay's machine")
-        if experiment.bus.begin_with is None and not experiment.has_epsilon:
+        if sites_in_a_round(experiment) >= experiment.workers > 2 or experiment.has_epsilon:
+            log.log(f"if a site drops out, {others_without(experiment)}")
+        elif experiment.bus.begin_with is None:
             log.log("all sites must be there at the start; with bus.begin_with: N the study begins with N of them")
     warn_if_one_dataset(experiment, log)
     passwords = read_passwords(folder, file)

@@ -274,8 +274,8 @@ def _conclude(sweep: Sweep, log: Log) -> int:
     done = [point for point in sweep.cells if point.name in finished]
     if done:
         log.log(table(sweep, done))
-    if len(done) > 1 and any(setting.startswith("data.fold=") for setting in done[0].settings):
-        _log_cross_validations([sweep.folder(point) for point in done], log)
+    if len(done) > 1:
+        _log_comparison([sweep.folder(point) for point in done], log)
     reasons = {line.get("run"): line.get("why") for line in sweep.journal()}
     for point in sweep.cells:
         if point.name not in finished:
@@ -289,10 +289,16 @@ def _conclude(sweep: Sweep, log: Log) -> int:
     return 0 if len(done) == len(sweep.cells) else 1
 
 
-def _log_cross_validations(folders: Sequence[Path], log: Log) -> None:
+def _log_comparison(folders: Sequence[Path], log: Log) -> None:
+    """Say what differs between the runs' data and sites, and tabulate each cross-validation."""
     # The user may have removed the folder of a finished run.
     with contextlib.suppress(UsageError):
-        for names, result in compare_data.cross_validations(compare_data.read(folders)):
+        entries = compare_data.read(folders)
+        for sentence in compare_data.data_comparison(entries).sentences():
+            log.log(sentence)
+        # A sweep over another setting may have the same fold in all runs.
+        has_folds = len({entry.settings.get("data.fold") for entry in entries}) > 1
+        for names, result in compare_data.cross_validations(entries) if has_folds else ():
             log.log(f"cross-validation of {'; '.join(names)}:\n{cross_validation.table(result).markdown().rstrip()}")
 
 

@@ -6,15 +6,16 @@
 | a tuple or a dict of arrays or tensors of one length | a dataset of their rows |
 | `(train, test)`, or `{"train": train, "test": test}`, each in one of these forms | two datasets |
 
-A small dataset's items are read once at startup, to find duplicates. A large dataset's items are read only on demand,
-unless a split by class or `data.classes` needs their labels. With `data.classes`, the loss receives each label as the
-index of its declared class.
+A small dataset's items are read once at startup, to find duplicates. Of a large dataset only a few are read, for its
+digest, unless a split by class or `data.classes` needs the labels. With `data.classes`, the loss receives
+each label as the index of its declared class.
 """
 
 from __future__ import annotations
 
+import functools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -24,16 +25,19 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default
 
 from degan import user_code
 from degan.data import history
-from degan.data.base import Content, Indices, Source, sha256_of
+from degan.data.base import Content, Indices, Source, as_digests, sha256_of
 from degan.data.custom import raw_labels
 from degan.data.custom.classes import agree, renumbering
 from degan.data.custom.forms import EXPECTED_PARTS, TEST_KEYS, group_by_part, part_indices, warn_of_guess
 from degan.data.custom.patients import patients_of, shared
+from degan.data.custom.raw_contents import is_reproducible, some_digests
 from degan.data.custom.raw_parts import (
+    ItemContents,
     RawPart,
     assign_parts,
     class_names_or_empty,
     get_items,
+    item_at,
     map_to_declared,
     read_labels,
 )
@@ -73,10 +77,22 @@ class ZippedColumns:
 
 
 class RawSource(Source):
-    """A subset of a raw dataset. Its `sample_shape` is (), and `take` returns the collated items."""
+    """A subset of a raw dataset. Its `sample_shape` is (), and `take` returns the collated items.
 
-    def __init__(self, part: RawPart, classes: Sequence[str], class_names: Sequence[str]) -> None:
+    Args:
+        contents: returns the digests of the items, if the search for duplicates can compute them; otherwise None.
+    """
+
+    def __init__(
+        self,
+        part: RawPart,
+        classes: Sequence[str],
+        class_names: Sequence[str],
+        contents: Callable[[], list[str] | None] = lambda: None,
+    ) -> None:
         super().__init__(part.labels, classes, ())
+        self._contents = contents
+        self._digests: np.ndarray | None = None
         self._dataset = part.dataset
         self._numbers = part.numbers
         self._class_names = tuple(class_names)
@@ -106,6 +122,16 @@ class RawSource(Source):
             why = f"returns items that cannot be collated into a batch ({' '.join(str(error).split())})"
             fix = "return tensors of one shape, or add a function collate_fn(items)"
             raise user_code.result_error("dataset", self._dataset.__getitem__, f"{why}; {fix}") from None
+
+    def sample_digests(self) -> np.ndarray:
+        def item(index: int) -> Any:
+            return item_at(self._dataset, int(self._numbers[index]))
+
+        if self._digests is None and not is_reproducible(item, len(self)):
+            self._digests = as_digests([None] * len(self))
+        elif self._digests is None:
+            self._digests = as_digests(self._contents() or some_digests(item, len(self)))
+        return self._digests
 
     def content(self) -> Content:
         """Yield all values. They may be random, so the dataset's digest does not include them."""
@@ -212,17 +238,22 @@ def _build_with_label_key(key: Any, datasets: Sequence[Any], data: Data, valid: 
 
     content: list[Any] = [repr([len(part.numbers) for part in parts[:2]]).encode(), parts[0].labels, parts[1].labels]
     old_indices = [part.numbers for part in parts[:2]]
+    items = ItemContents(parts[:2])
     record = None
     if not data.is_external:
         item_patients = patients[0] if patients is not None and len(datasets) == 1 else None
         parts[:2], record, split_warnings = assign_parts(
-            parts[:2], len(datasets) == 1, item_patients, sha256_of(content), data
+            parts[:2], items, len(datasets) == 1, item_patients, sha256_of(content), data
         )
         warnings += split_warnings
     if not all(map(np.array_equal, old_indices, (part.numbers for part in parts))):
         content.append(parts[1].numbers)
 
-    sources = [RawSource(part, classes, names) for part in parts]
+    sources = [
+        RawSource(part, classes, names, functools.partial(items.of, position, part.numbers))
+        for position, part in enumerate(parts[:2])
+    ]
+    sources += [RawSource(part, classes, names) for part in parts[2:]]
     groups = []
     if patients is not None:
         split_patients = patients * 2 if len(datasets) == 1 else patients

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -41,6 +42,33 @@ def get_items(dataset: Any, numbers: list[int]) -> list[Any]:
     if callable(getattr(dataset, "__getitems__", None)):
         return list(dataset.__getitems__(numbers))
     return [dataset[index] for index in numbers]
+
+
+class ItemContents:
+    """The digests of the items of a training and a test set, which are read at most once."""
+
+    def __init__(self, parts: list[RawPart]) -> None:
+        self._parts = parts
+
+    @cached_property
+    def all(self) -> list[str] | None:
+        """The result of `item_digests`, in the order of the parts."""
+        items = (item_at(part.dataset, number) for part in self._parts for number in part.numbers.tolist())
+        return item_digests(items, sum(len(part.numbers) for part in self._parts))
+
+    def of(self, position: int, numbers: np.ndarray) -> list[str] | None:
+        """The digests of the items that now form the part at `position`; they may come from the other part."""
+        if self.all is None:
+            return None
+        first, second = (part.numbers.tolist() for part in self._parts)
+        given = [dict(zip(first, self.all, strict=False)), dict(zip(second, self.all[len(first) :], strict=True))]
+        by_number = given[1 - position] | given[position]
+        return [by_number[number] for number in numbers.tolist()]
+
+
+def item_at(dataset: Any, number: int) -> Any:
+    """Return one item. Raises UsageError if the user's code fails."""
+    return user_code.call("dataset", get_items, dataset, [number])[0]
 
 
 def class_names_or_empty(dataset: Any, data: Data) -> tuple[str, ...]:
@@ -87,7 +115,7 @@ def map_to_declared(
 
 
 def assign_parts(
-    parts: list[RawPart], is_single: bool, patients: np.ndarray | None, digest: str, data: Data
+    parts: list[RawPart], items: ItemContents, is_single: bool, patients: np.ndarray | None, digest: str, data: Data
 ) -> tuple[list[RawPart], History | None, list[str]]:
     """Apply `degan.data.custom.division`, and return the training and test sets, their history, and warnings.
 
@@ -107,12 +135,7 @@ def assign_parts(
         is_test = [recorded.get(name) for name in names]
         record = before
     else:
-        items = (
-            user_code.call("dataset", get_items, part.dataset, [index])[0]
-            for part in parts
-            for index in part.numbers.tolist()
-        )
-        if (contents := item_digests(items, len(numbers))) is None:
+        if (contents := items.all) is None:
             return parts, None, [DUPLICATES_UNCHECKED] * (is_single and patients is None)
         if not division.can_have_copies(contents):
             return parts, None, []
@@ -151,7 +174,7 @@ def read_labels(part: RawPart, key: Any, why: str, alternative: str) -> list[Lab
     """Return the class labels of a split's items. Raises UsageError if a label is missing."""
     labels = []
     for number in part.numbers.tolist():
-        label = raw_labels.label_at(user_code.call("dataset", get_items, part.dataset, [number])[0], key)
+        label = raw_labels.label_at(item_at(part.dataset, number), key)
         if label is None:
             raise DataError(
                 f"{why}, but sample {number} of your dataset has none (an integer as its second value, or under the "

@@ -19,11 +19,12 @@ from torch.utils.data import ConcatDataset, default_collate
 
 from degan import user_code
 from degan.data import history
-from degan.data.base import Content, Indices, Source, scale_pixels, sha256_of
+from degan.data.base import Content, Indices, Source, as_digests, scale_pixels, sha256_of
 from degan.data.custom import division, float_labels, raw, valid_part
 from degan.data.custom.classes import Label, agree, class_names_of, parse_label, renumbering
 from degan.data.custom.forms import TEST_KEYS, check_column, datasets_of, part_indices, split_item
 from degan.data.custom.patients import patients_of, shared
+from degan.data.custom.raw_contents import is_reproducible
 from degan.data.custom.sample import BYTES, EIGHT_BITS, UNSCALED, ParsedSample, common, format_shape, read
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
@@ -273,7 +274,8 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
 
 def _scan_valid(items: _Items, classes: Sequence[str]) -> tuple[_ScannedPart, np.ndarray]:
     """Scan a validation set, and map its labels to the other splits' classes. Raises UsageError on a mismatch."""
-    scanned = _scan(items, Ranges())
+    with user_code.fixed_seed():
+        scanned = _scan(items, Ranges())
     valid_classes = class_names_of(items.dataset, items.label_column)
     if not set(valid_classes) <= set(classes):
         raise DataError(f"its classes are {', '.join(valid_classes)}; give all parts the same ones")
@@ -397,6 +399,7 @@ class CustomSource(Source):
     ) -> None:
         super().__init__(labels, classes, sample_shape)
         self._items, self._digest = part.items, part.digest
+        self._contents = part.contents
         self._scales = scales
         self.numbers = part.items.numbers
 
@@ -419,6 +422,10 @@ class CustomSource(Source):
 
     def content(self) -> Content:
         return [self._digest, repr(sorted(self._scales.items())).encode() if self._scales else b""]
+
+    def sample_digests(self) -> np.ndarray:
+        is_known = is_reproducible(lambda index: self._read(index).numbers, len(self))
+        return as_digests(self._contents if is_known else [None] * len(self))
 
     def _read(self, index: int) -> ParsedSample:
         """Read one sample. Raises DataError if its shape or kind of values was not seen in the startup scan."""

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from degan.data import history, npz
-from degan.data.base import Content, Indices, Source, scale_pixels, sha256_of
+from degan.data.base import Content, Indices, Source, as_digests, scale_pixels, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet, Part, root_of
 from degan.data.dataset_summary import UNREADABLE, LeftOut
 from degan.data.declared import UNUSED_WINDOW
@@ -193,6 +193,7 @@ def _build(
             key for key, is_test in zip(parts.group_names, parts.is_test, strict=True) if is_test == (part == "test")
         ]
         source.file_sizes = [files[one.file].size for one in records[part]]
+        source.file_digests = [content_digest(one, files) for one in records[part]]
         return source
 
     valid = None
@@ -253,6 +254,7 @@ def _valid_source(
     source.groups = np.array(valid.groups(is_test=False))
     source.patient_keys = valid.group_names
     source.file_sizes = [files[one.file].size for one in valid.records]
+    source.file_digests = [content_digest(one, files) for one in valid.records]
     return source if len(source) else None
 
 
@@ -316,6 +318,7 @@ class FolderSource(Source):
         super().__init__(labels, common.classes, (common.channels, image_size, image_size))
         self.data_digest = common.digest
         self.records = records
+        self.file_digests: Sequence[str | None] = [None] * len(records)
         self._content = content
         self._common = common
 
@@ -344,9 +347,13 @@ class FolderSource(Source):
     def content(self) -> Content:
         return [repr(sorted(self._common.scales.items())).encode(), self._content]
 
+    def sample_digests(self) -> np.ndarray:
+        return as_digests(self.file_digests)
+
     def resized(self, image_size: int) -> Source:
         source = FolderSource(self.records, self._content, self._common, image_size)
         source.groups = self.groups
+        source.file_digests = self.file_digests
         return source
 
     def _indices_in_same_file(self, index: int) -> list[int]:

@@ -20,22 +20,34 @@ def section(run: Run) -> list[Block]:
     labels = Labels.of(run.experiment)
     if run.experiment is not None and run.experiment.is_script:
         # A script reports only its number of training samples.
-        rows = [(labels.name(worker), count(sum(_counts(one, "train")))) for worker, one in sorted(run.data.items())]
-        return [Heading("Data"), Table(["", "training samples"], rows)]
+        rows = [
+            (labels.name(worker), count(sum(_counts(one, "train"))), _digest(run, worker))
+            for worker, one in sorted(run.data.items())
+        ]
+        return [Heading("Data"), Table(["", "training samples", "digest of the files in data.root"], rows)]
+
+    records = {worker: record | {"digest": _digest(run, worker)} for worker, record in run.data.items()}
 
     # The same data may lie in different folders on two hosts.
     workers_by_data: dict[str, list[int]] = {}
-    for worker, record in sorted(run.data.items()):
+    for worker, record in sorted(records.items()):
         workers_by_data.setdefault(repr({**record, "root": ""}), []).append(worker)
 
     blocks: list[Block] = [Heading("Data"), _shards(run.shards, labels) if run.shards else None]
     for workers in workers_by_data.values():
-        record = run.data[workers[0]]
+        record = records[workers[0]]
         loaded_by = labels.names(workers) if len(workers_by_data) > 1 or labels.seats else "the workers"
         tables = Grid([Table([], list(_summary_rows(record))), _class_counts(record)], "wide")
         has_problems = bool(record.get("left_out") or record.get("warnings"))
         blocks.append(Fold(f"The dataset as found by {loaded_by}", [tables], is_open=has_problems))
     return blocks
+
+
+def _digest(run: Run, worker: int) -> str:
+    contents = run.contents.get(worker)
+    return (
+        str(contents) if contents and contents.digest == run.digest_of(worker) else run.digest_of(worker) or "unknown"
+    )
 
 
 def _shards(shards: Shards, labels: Labels) -> Table | None:

@@ -6,6 +6,7 @@ Each row has its label above its bar, so that long names stay readable at a widt
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Callable, Sequence
 from html import escape
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from degan.reports import svg
 
 MARGIN = 14
 ROW_HEIGHT = 36
+NOTE_HEIGHT = 13
 # The characters that fit into one line of a chart.
 LINE_LENGTH = 58
 # The light theme of templates/style.css, which a standalone file cannot refer to.
@@ -37,6 +39,7 @@ class Effect(NamedTuple):
         text: the difference and its interval, as printed beside the label.
         interval: None for a mean without an interval, which is drawn as a diamond.
         css: the class that colours the row.
+        note: a caveat, printed below the bar.
     """
 
     label: str
@@ -44,6 +47,7 @@ class Effect(NamedTuple):
     difference: float
     interval: tuple[float, float] | None
     css: str
+    note: str = ""
 
 
 class Presence(NamedTuple):
@@ -63,11 +67,12 @@ def forest(effects: Sequence[Effect], tick_text: Callable[[float], str], axis_la
     x_at = svg.scale(ticks[0], ticks[-1], MARGIN, svg.WIDTH - MARGIN)
 
     parts = []
-    for row, effect in enumerate(effects):
-        y = row * ROW_HEIGHT + 25
+    top = 0
+    for effect in effects:
+        y = top + 25
         x = x_at(effect.difference)
         parts += [
-            _labels(effect.label, effect.text, row),
+            _labels(effect.label, effect.text, top),
             f'<path class="grid" d="M{MARGIN} {y}H{svg.WIDTH - MARGIN}"/>',
         ]
         parts.append(f'<path class="axis" d="M{x_at(0):.1f} {y - 8}v16"/>')
@@ -77,7 +82,11 @@ def forest(effects: Sequence[Effect], tick_text: Callable[[float], str], axis_la
             low, high = map(x_at, effect.interval)
             parts.append(f'<path class="line {effect.css}" d="M{low:.1f} {y - 3}v6v-3H{high:.1f}v-3v6"/>')
             parts.append(f'<circle class="dot {effect.css}" cx="{x:.1f}" cy="{y}" r="4"/>')
-    return _with_axis(parts, len(effects), [(x_at(tick), tick_text(tick)) for tick in ticks], axis_label)
+        top += ROW_HEIGHT
+        for line in textwrap.wrap(effect.note, LINE_LENGTH):
+            parts.append(f'<text class="tick" x="{MARGIN}" y="{top + 8}">{escape(line)} </text>')
+            top += NOTE_HEIGHT
+    return _with_axis(parts, top, [(x_at(tick), tick_text(tick)) for tick in ticks], axis_label)
 
 
 def attendance(rows: Sequence[Presence], last_step: int, unit: str) -> Markup:
@@ -92,10 +101,10 @@ def attendance(rows: Sequence[Presence], last_step: int, unit: str) -> Markup:
 
     parts = []
     for row, presence in enumerate(rows):
-        parts += [_labels(presence.label, presence.text, row), bar(1, presence.known_until, row, "absent")]
+        parts += [_labels(presence.label, presence.text, row * ROW_HEIGHT), bar(1, presence.known_until, row, "absent")]
         parts += [bar(first, last, row, f"dot c{presence.style % svg.COLOURS}") for first, last in presence.spans]
     ticks = [(x_at(tick), f"{tick:,.0f}") for tick in svg.step_ticks(last_step) if tick <= last_step]
-    return _with_axis(parts, len(rows), ticks, unit)
+    return _with_axis(parts, len(rows) * ROW_HEIGHT, ticks, unit)
 
 
 def standalone_svg(chart: Markup, title: str, legend: Sequence[tuple[int, str, str]] = ()) -> str:
@@ -115,20 +124,20 @@ def standalone_svg(chart: Markup, title: str, legend: Sequence[tuple[int, str, s
     )
 
 
-def _labels(label: str, text: str, row: int) -> str:
+def _labels(label: str, text: str, top: int) -> str:
     max_length = max(8, LINE_LENGTH - len(text) - 2)
     shown = (
         label if len(label) <= max_length else f"{label[: max_length // 2]}…{label[max_length // 2 + 1 - max_length :]}"
     )
-    y = row * ROW_HEIGHT + 13
+    y = top + 13
     return (
         f'<text class="name" x="{MARGIN}" y="{y}"><title>{escape(label)}</title>{escape(shown)}</text>'
         f'<text x="{svg.WIDTH - MARGIN}" y="{y}" text-anchor="end">{escape(text)}</text>'
     )
 
 
-def _with_axis(parts: list[str], rows: int, ticks: Sequence[tuple[float, str]], label: str) -> Markup:
-    y = rows * ROW_HEIGHT + 4
+def _with_axis(parts: list[str], height: int, ticks: Sequence[tuple[float, str]], label: str) -> Markup:
+    y = height + 4
     axis = [f'<path class="axis" d="M{MARGIN} {y}H{svg.WIDTH - MARGIN}"/>']
     for x, text in ticks:
         anchor = "start" if x < MARGIN + 8 else "end" if x > svg.WIDTH - MARGIN - 8 else "middle"

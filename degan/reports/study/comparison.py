@@ -10,13 +10,23 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from degan.reports import cross_validation, svg, text
+from degan.reports import cross_validation, data_differences, svg, text
 from degan.reports.blocks import Block, Figure, Grid, Heading, Legend, Table
 from degan.reports.cross_validation import GAIN, format_value
+from degan.reports.data_differences import DataComparison
 from degan.reports.page import render_page, write_page
 from degan.reports.study.page import stacked_table
-from degan.reports.study.results import Results, joined
-from degan.reports.study_table import StudyTable, TableCell, printable, privacy_mechanism, whose_data
+from degan.reports.study.results import Results
+from degan.reports.study_table import (
+    StudyTable,
+    TableCell,
+    doubts_by_site,
+    printable,
+    privacy_mechanism,
+    remark_cell,
+    whose_data,
+)
+from degan.reports.text import joined
 from degan.storage.runs import metrics
 from degan.storage.runs.folds import CombinedMetric, CrossValidation
 
@@ -89,6 +99,14 @@ class ComparisonRow:
         return {site: ((one.metric or "accuracy") + GAIN, one.difference) for site, one in overall.items()}
 
     @cached_property
+    def doubts(self) -> dict[str, str]:
+        """By site, why its data cannot show whether its gain is real."""
+        if self.folds is not None:
+            return {one.site: one.doubt for one in self.folds.rows if one.doubt}
+        verdicts = cross_validation.final_results(self.first.run).verdicts
+        return {site: one.overall.doubt for site, one in verdicts.items() if one.overall and one.overall.doubt}
+
+    @cached_property
     def settings(self) -> dict[str, Any]:
         """The settings that may distinguish this row from the others."""
         first = self.first
@@ -127,6 +145,8 @@ class StudyComparison:
 
         keys = dict.fromkeys(key for one in self.outcomes for key in one.settings)
         self._differing = [key for key in keys if len({_text(one.settings.get(key)) for one in self.outcomes}) > 1]
+        data = [data_differences.of_folds([member.results.run for member in one.members]) for one in self.outcomes]
+        self._data = DataComparison(data, [one.numbers for one in self.outcomes], "experiment")
 
     def _label(self, outcome: ComparisonRow) -> str:
         """Label a row with its differing settings; if there are too many, keep those with the rarest values."""
@@ -147,14 +167,16 @@ class StudyComparison:
 
     def table(self) -> StudyTable:
         """A row for each outcome, with the value of its final model at each site."""
-        rows = [self._row(one) for one in self.outcomes]
+        rows = [self._row(one, self._data.cell(position)) for position, one in enumerate(self.outcomes)]
         sites = [site.name for one in self.outcomes for site in one.first.study.sites]
-        order = ["experiment", "settings", "state", "metric", *(f"at {site}" for site in sites), "mean", "mean gain"]
+        order = ["experiment", "settings", "state", "data", "metric", *(f"at {site}" for site in sites)]
+        order += ["mean", "mean gain", "remark"]
         head = [title for title in dict.fromkeys(order) if any(title in row for row in rows)]
         return StudyTable(rows, head, " ".join(filter(None, self._notes(head))))
 
-    def _row(self, outcome: ComparisonRow) -> dict[str, TableCell]:
+    def _row(self, outcome: ComparisonRow, data: str) -> dict[str, TableCell]:
         texts = {"experiment": outcome.numbers, "settings": self._label(outcome), "state": outcome.state}
+        texts["data"] = data
         texts["metric"] = text.word(outcome.metric) if outcome.metric else ""
         row = {title: TableCell(value, {title: value}) for title, value in texts.items() if value}
         for site, score in outcome.scores.items():
@@ -176,6 +198,7 @@ class StudyComparison:
                     + f" in {name.removesuffix(GAIN)}" * (name != texts["metric"] + GAIN)
                 )
                 row["mean gain"] = TableCell(shown, {"mean_gain": gain})
+                row |= remark_cell(doubts_by_site({site: outcome.doubts.get(site, "") for site in common}))
         return row
 
     def _notes(self, head: Sequence[str]) -> Iterator[str]:
@@ -195,6 +218,7 @@ class StudyComparison:
             yield "A row with folds has their mean ± standard deviation; an asterisk marks an incomplete one."
         if data := [key for key in self._differing if key.startswith("data.") and key != "data.batch_size"]:
             yield f"The rows differ in {joined(data)}, so their test data may differ."
+        yield from self._data.sentences()
         remarks: dict[str, list[int]] = {}
         for number, _, results in (member for one in self.outcomes for member in one.members):
             if protection := privacy_mechanism(results.settings):
@@ -227,11 +251,14 @@ class StudyComparison:
                 "metric": one.metric and metrics.plain(one.metric),
                 "sites": {site: score.value for site, score in one.scores.items()},
                 "gains": {site: gain for site, (_, gain) in one.gains.items()},
+                "doubts": one.doubts,
                 "cross_validation": one.folds and cross_validation.to_dict(one.folds),
             }
             for one in self.outcomes
         ]
-        return json.dumps({"study": self._name, "results": results}, indent=1, default=str)
+        return json.dumps(
+            {"study": self._name, "results": results, "data": self._data.to_dict()}, indent=1, default=str
+        )
 
     def page(self, command: str) -> str:
         blocks: list[Block] = [stacked_table(self.table(), "Experiments")]

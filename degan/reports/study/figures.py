@@ -11,8 +11,9 @@ from degan.reports import across_sites, svg, text, verdict_text
 from degan.reports.blocks import Block, Cell, Figure, Row, Table
 from degan.reports.figures import needs_log_scale
 from degan.reports.study import charts
-from degan.reports.study.results import Results, joined
-from degan.reports.study_table import left_out, printable
+from degan.reports.study.results import Results
+from degan.reports.study_table import doubts_by_site, left_out, printable
+from degan.reports.text import joined
 from degan.storage.runs import metrics
 from degan.storage.runs.site_details import ClassResult
 from degan.storage.runs.verdict import FEW_SAMPLES, Comparison
@@ -33,10 +34,13 @@ def gains(results: Results) -> Figure | Table:
     effects = [effect(label, one) for label, one in comparisons]
     omitted = left_out(results.study, results.settings).intersection(results.verdicts)
     notes += [f"Not in the sums, and so not in the mean: {joined(sorted(omitted))}."] if omitted else []
-    overall = [one.overall for name, one in results.verdicts.items() if one.overall and name not in omitted]
+    overall = {name: one.overall for name, one in results.verdicts.items() if one.overall and name not in omitted}
     if len(overall) > 1:
-        mean = statistics.fmean(one.difference for one in overall)
-        effects.append(charts.Effect(f"mean of {len(overall)} sites", verdict_text.change(first, mean), mean, None, ""))
+        mean = statistics.fmean(one.difference for one in overall.values())
+        doubt = printable(doubts_by_site({name: one.doubt for name, one in overall.items()}))
+        effects.append(
+            charts.Effect(f"mean of {len(overall)} sites", verdict_text.change(first, mean), mean, None, "", doubt)
+        )
     legend = (
         f"Together minus alone, with {verdict_text.INTERVAL}s; {first.better} is better. Green is a gain, red a loss, "
         "and a grey interval includes zero."
@@ -47,9 +51,10 @@ def gains(results: Results) -> Figure | Table:
 
 
 def effect(label: str, comparison: Comparison) -> charts.Effect:
-    numbers = f"{verdict_text.change(comparison)} ({verdict_text.interval(comparison)})"
+    numbers = f"{verdict_text.change(comparison)} ({verdict_text.bounds(comparison)})"
     interval = comparison.low, comparison.high
-    return charts.Effect(label, numbers, comparison.difference, interval, verdict_text.TONES[comparison.outcome])
+    tone = verdict_text.TONES[comparison.outcome]
+    return charts.Effect(label, numbers, comparison.difference, interval, tone, printable(comparison.doubt))
 
 
 def forest(effects: Sequence[charts.Effect], comparison: Comparison) -> Markup:

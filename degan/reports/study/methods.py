@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 
 from degan.reports import verdict_text
-from degan.reports.study.results import Results, joined
-from degan.reports.study_table import left_out, printable, privacy_mechanism, whose_data
-from degan.reports.text import many
+from degan.reports.study.results import Results
+from degan.reports.study_table import doubts_by_site, left_out, printable, privacy_mechanism, whose_data
+from degan.reports.text import joined, many
 from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
-from degan.storage.runs import outgoing, protection
+from degan.storage.runs import metrics, outgoing, protection
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.outgoing import MessageKind, WithNoise
 from degan.storage.runs.provenance import BEST
@@ -171,8 +171,8 @@ def _evaluation(results: Results) -> Iterator[str]:
         return
     if settings.splits_one_dataset:
         yield f"The sites divided one dataset ({settings.data.name}, split {_format_value(settings.data.split)})."
-    elif verdicts or results.run.measures:
-        yield "Each site evaluated on its own test data."
+    elif evaluators := [site for site in results.counted if _has_test_result(site, results)]:
+        yield f"{_subject(evaluators, results)} evaluated on its own test data."
     if settings.data.folds:
         yield f"Training sites tested on fold {settings.data.fold} (counted from 0) of {settings.data.folds}."
     has_initial_weights = INITIAL_WEIGHTS in results.study.digests
@@ -186,7 +186,9 @@ def _evaluation(results: Results) -> Iterator[str]:
 
     comparisons = [one.overall for one in verdicts.values() if one.overall]
     if comparisons:
-        yield f"Each site compared the joint model with training alone. {verdict_text.method(verdicts, 'site')}"
+        compared = [site for site in results.counted if site.name in verdicts and verdicts[site.name].overall]
+        yield f"{_subject(compared, results)} compared the joint model with training alone."
+        yield verdict_text.method(verdicts, "site")
         if has_initial_weights:
             yield "Training alone also began from the given weights, so it has what these had learned at other sites."
         by_patient = ", in which each patient counts once (each sample, where the data names no patients)"
@@ -195,6 +197,14 @@ def _evaluation(results: Results) -> Iterator[str]:
             f"{by_patient * all(one.patients is not None for one in comparisons)}; the intervals are not corrected "
             "for multiple comparisons."
         )
+        if doubts := doubts_by_site({name: one.overall.doubt for name, one in verdicts.items() if one.overall}):
+            yield f"The interval is unreliable {doubts}."
+
+
+def _has_test_result(site: SiteRecord, results: Results) -> bool:
+    verdict = results.verdicts.get(site.name)
+    tested = (by_worker for name, by_worker in results.run.measures.items() if not metrics.is_validation(name))
+    return bool(verdict and verdict.overall) or site.name in results.tests or any(site.worker in one for one in tested)
 
 
 def _disclosure(results: Results) -> Iterator[str]:

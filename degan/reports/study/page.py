@@ -13,6 +13,7 @@ from degan.storage.runs import metrics, protection, sites
 from degan.utils.atomic import write_atomically
 
 FILES = ("methods.md", "gains.svg", "curves.svg", "curves.csv", "classes.csv", "tests.csv")
+PROSE_COLUMNS = ("settings", "data", "remark")
 
 
 def site_table(results: Results) -> list[Block]:
@@ -27,7 +28,7 @@ def stacked_table(table: study_table.StudyTable, title: str) -> Table:
     """A table whose rows become lists on a narrow screen, without their empty cells."""
     classes = verdict_text.TONES | {study_table.UNKNOWN: "none"}
     rows: list[Row] = [[name, *(Cell(one, css=classes.get(one, "")) for one in rest)] for name, *rest in table.texts()]
-    head: Row = [Cell(title, css="left") if title == "settings" else title for title in table.head]
+    head: Row = [Cell(title, css="left") if title in PROSE_COLUMNS else title for title in table.head]
     return Table(head, rows, title, table.caption, "stacked")
 
 

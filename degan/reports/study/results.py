@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from degan.reports import study_table
+from degan.reports.text import joined
 from degan.settings import Experiment
 from degan.storage.runs import outgoing
 from degan.storage.runs.folder import Run
@@ -87,8 +88,3 @@ class Results:
         if names := [site.name for site in sites if site.state == OTHER_MODEL]:
             sentences.append(f"Left out for a different final model: {joined(names)}.")
         return " ".join(sentences)
-
-
-def joined(words: Sequence[str]) -> str:
-    """`a, b and c`."""
-    return " and ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))

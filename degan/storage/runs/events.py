@@ -7,7 +7,7 @@
 | a worker's | failed | why | it has ended with an error |
 | a worker's | activity | activity, done | it runs an `evaluation` or trains its `baseline`, until the next event |
 | a worker's | warning | why | a script's worker has warned |
-| the launcher's | lost | worker | it was killed, or ended alone; the others continue |
+| the launcher's | lost | worker | it was killed, or ended alone; the others are not stopped |
 | the launcher's | failed | worker, why | it is the cause of the run's exit code |
 | the launcher's | stopped | worker | it was ended on request, before it could save |
 """

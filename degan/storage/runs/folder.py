@@ -31,6 +31,8 @@ from degan.storage.runs.images import RunImage
 from degan.storage.runs.lines import Line, Tail, last_bytes, read_object
 from degan.storage.runs.records import Records, WorkerRecord, as_count, as_finite
 from degan.storage.runs.verdict import Verdict
+from degan.utils import content_digests
+from degan.utils.content_digests import ContentDigests
 from degan.utils.logs import LOG
 
 SETTINGS = FILE
@@ -72,6 +74,7 @@ class Run(Records):
         environment, hosts: the launcher's environment.json, and each worker's.
         absent: the workers whose folders are on other hosts, each with its Redis address, or "" if it has none.
         data: each worker's dataset summary (`degan.data.dataset_summary`).
+        contents: the digests of each worker's data by content; older runs have none.
         attacks: the findings of privacy attacks on the run.
         privacy: the content of privacy.json, which states what the noise guarantees.
         students: the final results of each student of a one-shot run.
@@ -92,6 +95,7 @@ class Run(Records):
     absent: dict[int, str] = field(default_factory=dict)
     shards: Shards | None = None
     data: dict[int, dict[str, Any]] = field(default_factory=dict)
+    contents: dict[int, ContentDigests] = field(default_factory=dict)
     attacks: list[AttackFinding] = field(default_factory=list)
     privacy: dict[str, Any] = field(default_factory=dict)
     students: dict[int, dict[str, Any]] = field(default_factory=dict)
@@ -173,7 +177,14 @@ class Run(Records):
     @property
     def digests(self) -> list[str]:
         """The different digests of the workers' data, sorted."""
-        return sorted({str(record["digest"]) for record in self.data.values() if record.get("digest")})
+        return sorted(set(filter(None, map(self.digest_of, self.data))))
+
+    def digest_of(self, worker: int) -> str:
+        """As `DatasetSummary.shown_digest`; "" if no digest of the worker's data depends on its content."""
+        record = self.data.get(worker, {})
+        if record.get("data") != "own":
+            return str(record.get("digest") or "")
+        return self.contents[worker].digest if worker in self.contents else ""
 
     def _raw_run_setting(self, key: str) -> int | None:
         """Read a `run` setting from the raw file, for settings that do not load, such as those of another version."""
@@ -324,6 +335,7 @@ def _read_small_files(run: Run, worker_dirs: Mapping[int, Path]) -> None:
     run.environment = read_object(run.folder / ENVIRONMENT)
     run.hosts = _read_per_worker(worker_dirs, ENVIRONMENT)
     run.data = _read_per_worker(worker_dirs, DATA)
+    run.contents = {index: found for index, home in worker_dirs.items() if (found := content_digests.read(home))}
     run.shards = _parse_shards(read_object(run.folder / SHARDS), run.data)
     run.attacks, damaged = read_findings(run.folder)
     if damaged:

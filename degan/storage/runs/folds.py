@@ -41,6 +41,8 @@ class CombinedMetric(NamedTuple):
         values: by fold; a fold without a finite value is missing.
         deviation: the sample standard deviation over the folds; None for one fold.
         is_complete: whether all folds have a value, and their cases add up to the site's data.
+        doubt: of a gain, `Comparison.doubt` of each fold that has one.
+        data: a remark if the site's data is not known to be the same in all folds.
     """
 
     site: str
@@ -51,6 +53,8 @@ class CombinedMetric(NamedTuple):
     mean: float
     deviation: float | None
     is_complete: bool
+    doubt: str = ""
+    data: str = ""
 
 
 class CrossValidation(NamedTuple):
@@ -67,6 +71,7 @@ class _FoldValue(NamedTuple):
     cases: int
     better: Better
     pooled: int | None
+    doubt: str = ""
 
 
 def group_runs(runs: Sequence[Experiment]) -> list[list[int]]:
@@ -111,11 +116,9 @@ def combine(runs: Sequence[FoldRun]) -> CrossValidation:
         if site in test_only_sites:
             # A test site tests the model of every fold on the same cases.
             cases = max(one.cases for one in per_fold.values())
-        rows.append(
-            CombinedMetric(
-                site, metric, next(iter(per_fold.values())).better, values, cases, mean, deviation, is_complete
-            )
-        )
+        better = next(iter(per_fold.values())).better
+        doubt = "; ".join(f"fold {fold}: {one.doubt}" for fold, one in per_fold.items() if one.doubt)
+        rows.append(CombinedMetric(site, metric, better, values, cases, mean, deviation, is_complete, doubt))
     return CrossValidation(folds, missing, rows, list(dict.fromkeys(notes)))
 
 
@@ -164,7 +167,7 @@ def _fold_values(run: FoldRun) -> Iterator[tuple[str, str, _FoldValue]]:
                 yield (
                     site,
                     f"{overall.metric or 'accuracy'} {suffix}",
-                    _FoldValue(value, overall.samples, overall.better, None),
+                    _FoldValue(value, overall.samples, overall.better, None, overall.doubt * (suffix == "gain")),
                 )
 
 

@@ -20,12 +20,17 @@ TestedModel = Literal["joint", "best", "given", "alone"]
 
 
 class Estimate(msgspec.Struct, frozen=True):
-    """A metric with its 95% interval, in which each patient counts once; None if the cases give no value."""
+    """A metric with its 95% interval, in which each patient counts once; None if the cases give no value.
+
+    Attributes:
+        doubt: why the interval is unreliable or missing.
+    """
 
     value: Value | None
     low: Value | None = None
     high: Value | None = None
     better: Better = "higher"
+    doubt: Annotated[str, msgspec.Meta(max_length=200)] = ""
 
 
 class ModelTest(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +63,7 @@ class ModelTest(msgspec.Struct, frozen=True, kw_only=True):
             model = f"the lone model of worker {self.owner}"
         value = "undefined" if estimate.value is None else f"{estimate.value:.4g}"
         interval = "" if estimate.low is None else f" (95% interval {estimate.low:.4g} to {estimate.high:.4g})"
+        interval += f" ({estimate.doubt})" * bool(estimate.doubt)
         seen = f"; {self.seen:,} cases that it has seen are left out" * bool(self.seen)
         return f"{model}: {name} {value}{interval} on {self.cases:,} cases of {self.patients:,} patients{seen}"
 

@@ -564,7 +564,8 @@ KINDS = (
         ("report",),
         "when it finishes, stops or fails, for the organiser's table: in how many rounds or steps it has trained, "
         "each metric that is one number at the last and the best of them, digests of its settings, class names and "
-        "weights, and whether an error has ended it (not its text)",
+        "weights, tags that show only whether its data is the same as in its other experiments, and whether an error "
+        "has ended it (not its text)",
         "a study",
         _is_site,
         details=_describe_report,

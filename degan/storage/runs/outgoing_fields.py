@@ -104,13 +104,16 @@ REPORT_KINDS = {
     "verdict": "verdict",
     **DETAIL_KINDS,
     "tests": "tests",
+    # The tags qualify the metrics, and stay at the site whenever these do: with noise, or with a secure sum.
+    "data": "metrics",
 }
+DATA_FIELDS = ("method", "classes", "parts", "is_partial", "has_changed")
 PROVENANCE_FIELDS = ("experiment", "terms", "seat", "classes", "models", "is_taken")
 VERDICT_FIELDS = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen", "personal")
 PERSONAL_FIELDS = ("chosen", "why_not", "gain", "joint", "decision")
 COMPARISON_FIELDS = ("samples", "alone", "together", "low", "high", "metric", "better", "patients", "left_out", "doubt")
 TEST_FIELDS = ("model", "owner", "weights", "step", "cases", "patients", "seen", "metrics")
-ESTIMATE_FIELDS = ("value", "low", "high", "better")
+ESTIMATE_FIELDS = ("value", "low", "high", "better", "doubt")
 
 
 def classify_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -121,6 +124,7 @@ def classify_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     yield from _unlisted_details(report)
     verdict = report.get("verdict") or {}
     yield from _unlisted(report.get("provenance"), PROVENANCE_FIELDS, "provenance")
+    yield from _unlisted(report.get("data"), DATA_FIELDS, "data tag")
     yield from _unlisted(verdict, VERDICT_FIELDS, "verdict")
     personal = verdict.get("personal") or {}
     yield from _unlisted(personal, PERSONAL_FIELDS, "verdict")

@@ -18,6 +18,7 @@ from degan.storage.runs.provenance import Provenance, Vote
 from degan.storage.runs.site_details import ByClass, History
 from degan.storage.runs.verdict import Count, Verdict
 from degan.utils.atomic import write_atomically
+from degan.utils.content_digests import ContentDigests
 
 FILE = "sites.json"
 # The key of the weights' digest in the values of the final model's checkpoint.
@@ -40,6 +41,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
         provenance: None in a report of degan 0.2.0.
         has_failed: whether the site ended with an error. The message is not sent, because it may quote the data.
         tests: its results for models that it did not train and, for comparison, for its own models.
+        data: the tags of its data (`degan.worker.data_tags`); None if they are unknown or withheld.
     """
 
     step: Count
@@ -52,6 +54,7 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     history: History | None = None
     by_class: ByClass | None = None
     tests: list[ModelTest] = []
+    data: ContentDigests | None = None
 
 
 class SiteRecord(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ import torch
 
 import degan.settings
 from degan import user_code
+from degan.data import contents
 from degan.data.dataset_summary import UNLABELLED, DatasetSummary
 from degan.data.shard import Shard
 from degan.errors import UsageError
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from degan.worker.script.site import ScriptSite
 
 KEEP_PREFIX, EXACT_PREFIX, MODE_PREFIX = "keep.", "exact.", "mode."
-# The script may read anything, so its data has no digest.
+# The script may read anything, so its checkpoints do not identify its data.
 DATA_DIGEST = "script"
 
 
@@ -59,7 +60,7 @@ class ScriptData(DatasetSummary, frozen=True):
         return f"{sum(self.train):,} training samples, which the script reads{f' in {self.root}' if self.root else ''}"
 
     def lines(self) -> list[str]:
-        return [f"data: {self.summary()}"]
+        return [f"data: {self.summary()}" + f" (digest of the files {self.contents})" * bool(self.contents)]
 
 
 @dataclass(kw_only=True)
@@ -80,7 +81,13 @@ class ScriptSetup(Setup):
         samples = learner.samples
         root = settings.data.folder or ""
         summary = ScriptData(
-            data=settings.data.name, root=root, classes=(UNLABELLED,), train=(samples,), test=(0,), digest=DATA_DIGEST
+            data=settings.data.name,
+            root=root,
+            classes=(UNLABELLED,),
+            train=(samples,),
+            test=(0,),
+            digest=DATA_DIGEST,
+            contents=contents.of_folder(Path(root).expanduser()) if root else None,
         )
         return cls(
             settings=settings,

@@ -24,6 +24,7 @@ from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.settings.syntax_trees import parse_source
+from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import seats_of
 from degan.utils import service_terms
@@ -32,7 +33,7 @@ from degan.utils.command_names import INVITED
 from launch.study import allowed, drafts, seat
 from launch.study.invitation import Invitation
 from launch.study.kinds import KINDS
-from launch.study.policy import Policy, data_sent, policy_violations, sites_in_a_round
+from launch.study.policy import Policy, data_sent, policy_violations
 from launch.study.service import consent
 from launch.study.service.folder import ApprovalRequest, ServiceFolder
 from launch.study.study_code import StudyCode
