@@ -7,7 +7,6 @@ import html
 import http.server
 import os
 import re
-import shutil
 import subprocess
 import sys
 import threading
@@ -15,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.browser import CHROMIUM, open_browser
+
 ROOT = Path(__file__).resolve().parent.parent.parent
-CHROMIUM = shutil.which("chromium")
 
 
 @pytest.fixture(scope="module")
@@ -69,8 +69,8 @@ def address(request, site):
 def test_the_search_finds_a_page(address):
     from playwright.sync_api import sync_playwright
 
-    with sync_playwright() as play:
-        page = play.chromium.launch(executable_path=CHROMIUM).new_page()
+    with sync_playwright() as play, open_browser(play) as browser:
+        page = browser.new_page()
         page.goto(f"{address}/modes/gossip.html")
         page.locator("input[name=query]").press_sequentially("invitation")
         page.wait_for_selector(".md-search-result__link[href*='study.html']", timeout=120_000)

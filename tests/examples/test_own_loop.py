@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import importlib
+import itertools
 import os
 import re
 import runpy
@@ -56,26 +57,31 @@ def test_the_manual_shows_each_changed_line(name):
     assert f"```diff\n# loop_{name}.py\n{difference(name).removeprefix(common)}```" in manual
 
 
-def _run_each(jobs: list[tuple[str, list[str]]]) -> None:
-    """Each job in a fork that has the libraries: a worker with these words, or a plain script and its variable."""
-    for library in LIBRARIES:
+def _start(name: str, words: list[str]) -> int:
+    """Fork a worker with these words, or a plain script and its variable; returns the pid."""
+    if pid := os.fork():
+        return pid
+    code = 1
+    try:
+        sys.stdout = sys.stderr = open(f"{name}.log", "w", buffering=1)  # noqa: SIM115
+        if words[0].isdigit():
+            code = importlib.import_module("degan.worker.__main__").main(words)
+        else:
+            save_file(runpy.run_path(words[0], run_name="__main__")[words[1]].state_dict(), f"{name}.safetensors")
+            code = 0
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(code)
+
+
+def _run_each(jobs: list[tuple[str, list[str]]], at_once: int = 1, libraries: tuple[str, ...] = LIBRARIES) -> None:
+    """Run the jobs in forks that have the libraries, and write their exit codes."""
+    for library in libraries:
         importlib.import_module(library)
-    for name, words in jobs:
-        if pid := os.fork():
+    for first in range(0, len(jobs), at_once):
+        for name, pid in [(name, _start(name, words)) for name, words in jobs[first : first + at_once]]:
             Path(f"{name}.code").write_text(str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
-            continue
-        code = 1
-        try:
-            sys.stdout = sys.stderr = open(f"{name}.log", "w", buffering=1)  # noqa: SIM115
-            if words[0] == "0":
-                code = importlib.import_module("degan.worker.__main__").main(words)
-            else:
-                save_file(runpy.run_path(words[0], run_name="__main__")[words[1]].state_dict(), f"{name}.safetensors")
-                code = 0
-        except BaseException:
-            traceback.print_exc()
-        finally:
-            os._exit(code)
 
 
 def edit(source: str, target: str, changes: dict[str, str]) -> None:
@@ -134,3 +140,27 @@ def test_one_worker_that_resumes_ends_as_the_plain_script(tmp_path, monkeypatch,
         (printed,) = re.findall(r"test \w+ (\d\.\d+)", log(f"{name}-plain"))
         tests = [line for line in read_lines(Path(f"runs/{name}/metrics.jsonl")) if line["metric"] == metric]
         assert {f"{line['value']:.3f}" for line in tests if line["step"] == 3} == {printed}, name
+
+
+@pytest.mark.slow
+def test_the_trainers_of_two_sites_learn_the_digits_that_each_has_never_seen(tmp_path, monkeypatch, redis_url):
+    """Each site lacks three other digits of the ten, so that alone it stays near an accuracy of 0.7 at best."""
+    monkeypatch.chdir(tmp_path)
+    assert examples.main(["."]) == 0
+    runpy.run_path("loop_data.py")
+
+    jobs = []
+    for name, site in itertools.product(BY_STEPS, (0, 1)):
+        settings = [f"name=two-{name}", f"peers=[{redis_url}, {redis_url}]", f"data.root=data/site{site}"]
+        settings += [f"run.steps={LOOPS[name][2]}", "connect_timeout_s=300"]
+        words = [str(site), "--script", f"loop_{name}.py", "--out", f"runs/{name}"]
+        jobs.append((f"{name}{site}", [*words, *(word for one in settings for word in ("--set", one))]))
+    assert Fork(_run_each, jobs, 2, ("lightning", "transformers.trainer")).join(590) == 0
+
+    for name, _ in jobs:
+        log = Path(f"{name}.log").read_text()
+        assert Path(f"{name}.code").read_text() == "0", log
+        assert float(re.findall(r"test accuracy (\d\.\d+)", log)[-1]) > 0.8, log
+    for name in BY_STEPS:
+        files = [f"runs/{name}/w{site}/checkpoints/{LOOPS[name][2]:06d}/model.safetensors" for site in (0, 1)]
+        torch.testing.assert_close(*map(load_file, files), rtol=0, atol=0)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import costs, extended
+from tests.support import costs, extended, promises
 from tests.support.tiers import CORE
 
 ROOT = Path(__file__).parents[2]
@@ -159,6 +159,35 @@ def test_a_case_that_ci_keeps_cannot_disappear_unnoticed(tmp_path):
     (tmp_path / extended.LIST).write_text("file.py::test_a\n!file.py::test_a[old]\n")
     with pytest.raises(pytest.UsageError, match=r"test_a\[old\]"):
         extended.select(tmp_path, ["file.py::test_a[new]"])
+
+
+@pytest.mark.parametrize("line", ["file.py::test_a[large]", "file.py::test_a[renamed]", "file.py::test_b"])
+def test_the_test_of_a_promise_cannot_leave_ci(tmp_path, line):
+    nodeids = ["file.py::test_a[small]", "file.py::test_a[large]", "file.py::test_b"]
+    (tmp_path / promises.LIST).parent.mkdir()
+    (tmp_path / promises.LIST).write_text("file.py::test_a\nfile.py::test_a[small]\nother.py::test_c\n")
+    promises.check(tmp_path, nodeids, beyond_ci=nodeids[1:])
+
+    (tmp_path / promises.LIST).write_text(line)
+    with pytest.raises(pytest.UsageError, match=re.escape(line)):
+        promises.check(tmp_path, nodeids, beyond_ci=nodeids[1:])
+
+
+def test_the_test_of_a_promise_cannot_be_renamed(tmp_path):
+    (tmp_path / "file.py").write_text("\ndef test_a(case): ...\ndef test_b_renamed(): ...\n")
+    (tmp_path / promises.LIST).parent.mkdir()
+    (tmp_path / promises.LIST).write_text("file.py::test_a[1]\nfile.py::test_b\nmoved.py::test_a\n")
+    assert promises.undefined(tmp_path) == ["file.py::test_b", "moved.py::test_a"]
+
+
+def test_a_run_names_a_skipped_promise_and_refuses_an_extended_one(tmp_path):
+    suite = "import pytest\ndef test_promised(): pytest.skip()\ndef test_other(): pytest.skip()\n"
+    (tmp_path / promises.LIST).parent.mkdir()
+    (tmp_path / promises.LIST).write_text("test_suite.py::test_promised")
+    assert re.findall(r"not tested: (\S+)", run(tmp_path, suite)) == ["test_suite.py::test_promised"]
+
+    (tmp_path / extended.LIST).write_text("test_suite.py::test_promised")
+    assert "no tests ran" in run(tmp_path, suite)
 
 
 def test_the_core_of_the_quick_tier_and_the_tests_of_the_extended_tier_exist():

@@ -1,6 +1,6 @@
 """The tiers of the suite, as a pytest plugin. CI runs `--tier quick`, which is `make test`, and `--tier long`.
 
-The extended tier has the tests that `tests.support.extended` selects.
+The extended tier has the tests that `tests.support.extended` selects, and none that `tests.support.promises` lists.
 
 A test is in the long tier if it starts a process or a server, if it is marked `slow`, or if it was
 measured as expensive (`tests.support.costs`).
@@ -24,7 +24,7 @@ from types import CodeType, FunctionType, ModuleType
 
 import pytest
 
-from tests.support import costs, extended
+from tests.support import costs, extended, promises
 from tests.support.forks import Fork
 
 STARTERS = (
@@ -56,7 +56,7 @@ CORE = (
     "tests/test_surface.py",
 )
 # These take minutes each. They run first, so that no core is idle while the last of them ends.
-LONGEST = ("tests/docs/test_blocks.py", "tests/degan/test_learning.py", "tests/chaos/test_scenarios.py")
+LONGEST = ("tests/docs/test_blocks.py", "tests/test_readme.py", "tests/degan/test_learning.py", "tests/chaos/")
 TIERS = "quick", "long", "extended"
 MARKS = (
     "slow: takes many seconds; in the long tier, and left out by plain pytest",
@@ -108,7 +108,9 @@ def pytest_collection_modifyitems(config, items):
     expensive = costs.listed(config.rootpath)
     # The lines for single cases can be checked only where all cases are collected.
     is_whole = not config.getoption("lf", False) and not any("[" in argument for argument in config.args)
-    beyond_ci = extended.select(config.rootpath, [item.nodeid for item in items]) if is_whole else set()
+    nodeids = [item.nodeid for item in items] if is_whole else []
+    beyond_ci = extended.select(config.rootpath, nodeids)
+    promises.check(config.rootpath, nodeids, beyond_ci)
     for item in items:
         if item.nodeid in beyond_ci:
             item.add_marker("extended")
@@ -209,3 +211,9 @@ def pytest_runtest_call(item):
     if started and tier_of(item) == "quick" and not item.get_closest_marker("processes"):
         pytest.fail(f"this test started {started[0]!r}; let it request the fixture `processes`", pytrace=False)
     return result
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    skipped = [report.nodeid for report in terminalreporter.stats.get("skipped", [])]
+    for nodeid in promises.among(config.rootpath, skipped):
+        terminalreporter.line(f"a promise of README was not tested: {nodeid} was skipped", yellow=True)

@@ -21,6 +21,7 @@ from degan.cli.record import main as record
 from degan.storage.runs.lines import read_lines
 from launch.__main__ import main
 from launch.study import study_folder as studies
+from tests.support import sockets
 from tests.support.http_proxy import VARIABLES
 from tests.support.secured import tls_server
 from tests.support.servers import free_port
@@ -120,7 +121,9 @@ def test_a_study_from_the_relay_to_the_report_without_one_of_its_sites(make, cap
     for site in ("hamburg", "berlin"):
         study.invite(site)
     sites = [study.join(site) for site in ("hamburg", "berlin")]
-    assert [site.wait(DEADLINE_S) for site in sites] == [0, 0], read_text(sites[0].log)
+    with sockets.watch(*(site.pid for site in sites)) as opened:
+        assert [site.wait(DEADLINE_S) for site in sites] == [0, 0], read_text(sites[0].log)
+    assert opened.listening == set() and (len(opened.connected) >= 2 or sys.platform != "linux")
     said = read_text(sites[0].log)
     assert "To the other sites alone go:" in said.partition("starting:")[0], "before anything leaves"
     assert "berlin" in said and "worker 1" not in said

@@ -1,0 +1,79 @@
+"""What README shows on its first screens: the demo's gain, and a classifier from the real pretrained weights."""
+
+from __future__ import annotations
+
+import csv
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import torchvision
+from PIL import Image
+from safetensors.torch import load_file
+from sklearn.datasets import load_digits
+
+import degan
+import degan.settings
+from degan.__main__ import main
+from degan.models import pretrained
+from degan.models.backbone import Backbone
+from degan.storage.runs import verdict
+from tests.degan.test_pretrained_classifier import features_of
+from tests.support import promises
+from tests.support.pretrained import need
+from tests.support.run_folders import Page
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+def test_the_test_of_each_promise_exists():
+    assert promises.undefined(ROOT) == []
+
+
+def test_each_example_is_among_the_promises():
+    words = (ROOT / promises.LIST).read_text(encoding="utf-8").replace(",", " ").split()
+    assert [file.name for file in (ROOT / "examples").glob("*.py") if file.name not in words] == []
+
+
+@pytest.mark.slow
+def test_each_worker_of_the_demo_gains_over_training_alone(tmp_path, monkeypatch):
+    """The experiment of `make demo`, with fewer steps and a shorter training of the classifiers that measure it."""
+    assert "degan local digits --out" in (ROOT / "Makefile").read_text(encoding="utf-8")
+    monkeypatch.setattr("degan.metrics.utility.STEPS", 100)
+    monkeypatch.setattr("degan.runtime.baseline.NUM_SEEDS", 1)
+    settings = degan.settings.parse((ROOT / "config/experiments/digits.yaml").read_text(encoding="utf-8"))
+    settings["run"]["steps"] = 150
+    degan.train(settings, out=tmp_path / "demo", processes=False)
+
+    page = Page((tmp_path / "demo/report.html").read_text(encoding="utf-8")).text
+    for worker, own_classes in enumerate(settings["data"]["split"]["groups"]):
+        found = verdict.read(tmp_path / f"demo/w{worker}").overall
+        assert found.alone < len(own_classes) / 10 + 0.1
+        assert found.outcome == "gain" and found.together > 0.75, found
+        assert f"{100 * found.together:.1f}" in page
+
+
+@pytest.mark.slow
+def test_a_folder_of_images_gives_a_classifier_on_the_real_resnet(tmp_path, monkeypatch, processes):
+    need(pretrained.RESNET)
+    monkeypatch.chdir(tmp_path)
+    images, labels = load_digits(return_X_y=True)
+    for folder, rows in (("images", slice(300)), ("new", slice(300, 400))):
+        for number, (pixels, label) in enumerate(zip(images[rows], labels[rows], strict=True)):
+            Path(folder, f"digit{label}").mkdir(parents=True, exist_ok=True)
+            Image.fromarray(np.uint8(15 * pixels.reshape(8, 8))).save(f"{folder}/digit{label}/{number}.png")
+
+    assert main(["new", "cells", "--classify", "--root", "images"]) == 0
+    assert main(["local"]) == 0
+    assert main(["predict", "runs/cells", "new", "--out", "predictions.csv"]) == 0
+
+    with open("predictions.csv", newline="") as file:
+        rows = list(csv.DictReader(file))
+    assert len(rows) == 100 and np.mean([row["prediction"] == Path(row["file"]).parent.name for row in rows]) > 0.85
+    assert all(verdict.read(Path(f"runs/cells/w{worker}")).overall.together > 0.8 for worker in (0, 1))
+
+    resnet, samples = torchvision.models.resnet18().eval(), torch.rand(2, 3, 32, 32) * 2 - 1
+    resnet.load_state_dict(load_file(pretrained.fetch(pretrained.RESNET)))
+    (backbone,) = (module for module in degan.load("runs/cells").modules() if isinstance(module, Backbone))
+    np.testing.assert_allclose(backbone(samples).detach(), features_of(resnet, samples), rtol=1e-3, atol=1e-3)
