@@ -1,0 +1,27 @@
+"""The script of `test_script` without its validation, so that nothing speaks for the lone model."""
+
+from __future__ import annotations
+
+import pytest
+
+import degan
+from degan.storage.runs import verdict
+from tests.wiring import plain, test_script
+from tests.wiring.test_script import JOINT, SITES, saved
+
+
+def test_the_personal_model_is_the_joint_one_and_undecided(tmp_path_factory, monkeypatch):
+    score = degan.score
+
+    def only_tests(outputs, labels, *metrics, **options):
+        if any(labels is site.test.labels for site in SITES):
+            score(outputs, labels, *metrics, **options)
+
+    monkeypatch.setattr(degan, "score", only_tests)
+    run = test_script.run.__wrapped__(tmp_path_factory)
+
+    plain.assert_close(saved(run, 1, "personal"), JOINT)
+    found = verdict.read(run.folder / "w1")
+    assert (found.personal.chosen, found.personal.decision) == ("joint", "undecided")
+    assert found.personal.gain.together == pytest.approx(found.overall.together)
+    assert "undecided" in (run.folder / "w1/log.txt").read_text()
