@@ -27,7 +27,7 @@ IMAGES = (
     {"train": (1, 3, 2), "val": (3, 1, 2, 5, 1, 1, 2, 2), "test": (2, 1, 1, 3, 1, 1, 2, 1, 1)},
     {"train": (4, 1, 1, 2), "val": (1, 1, 3, 1, 2, 1), "test": (1, 2, 4, 1, 1, 2)},
 )
-# By site, the classes that its patients have in turn.
+# By site, the classes that its patients have in turn. The third tests on one more, which it never trains on.
 LABELS = ((1, 0, 1, 2), (0, 2, 1, 1, 1), (2, 1), (1, 1, 0))
 # With this seed validation and test data prefer different models, and not the last ones.
 _SEED = 27
@@ -74,9 +74,9 @@ def _clinic(site: int) -> Clinic:
     random = np.random.default_rng([_SEED, site])
     names = iter(random.permutation(25))
     parts = []
-    for counts in IMAGES[site].values():
+    for part, counts in IMAGES[site].items():
         patients = random.permutation(np.repeat(np.arange(len(counts)), counts))
-        labels = np.resize(LABELS[site], len(counts))[patients]
+        labels = np.resize(LABELS[site] + (0,) * ((site, part) == (2, "test")), len(counts))[patients]
         labels[np.flatnonzero(patients == np.argmax(counts))[0]] = LABELS[site][-1]
         own_looks = random.normal(size=(len(counts), SIDE, SIDE))[patients]
         values = 110 + 10 * site + 9 * patterns[labels] + 25 * own_looks + 20 * random.normal(size=own_looks.shape)

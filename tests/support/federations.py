@@ -14,7 +14,8 @@ from tests.support.memory_bus import MemoryBus
 from tests.support.runners import new_runner
 
 BATCH, SHAPE = 8, (1, 32, 32)
-SAMPLES = 64
+# By worker, in turn: far apart, and in no order.
+SAMPLES = (64, 23, 150, 41, 97)
 
 
 def experiment(workers, model="mlp", optimiser=None, batch=BATCH, more=None, **mode):
@@ -47,9 +48,9 @@ def stream(worker, batch=BATCH):
 
 def peer_info(worker):
     """The peer info of a worker."""
-    histogram = [0] * 10
-    histogram[worker % 10] = SAMPLES + worker
-    return {"samples": SAMPLES + worker, "histogram": histogram}
+    samples, histogram = SAMPLES[worker % len(SAMPLES)] + worker, [0] * 10
+    histogram[worker % 10] = samples
+    return {"samples": samples, "histogram": histogram}
 
 
 class Fleet:

@@ -40,7 +40,7 @@ from tests.support.memory_bus import MemoryBus, MemoryHub
 from tests.support.servers import free_port
 from tests.support.workers import read_text, wait_for
 
-SITES = ("berlin", "hamburg", "lyon", "oslo", "paris")
+SITES = ("oslo", "berlin", "paris", "hamburg", "lyon")
 STEPS = 4
 PLAIN = {
     "name": "lungs",

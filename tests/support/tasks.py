@@ -13,7 +13,8 @@ from degan.worker.setup import Setup
 _RANDOM = torch.Generator().manual_seed(5)
 INPUTS = 3 * torch.randn(120, 4, generator=_RANDOM)
 TARGETS = INPUTS @ torch.tensor([1.0, -2.0, 0.5, 0.0]) + 1
-DATA = TensorDataset(INPUTS[:96], TARGETS[:96]), TensorDataset(INPUTS[96:], TARGETS[96:])
+# Eleven batches, which no accumulation divides, and three samples that fill none.
+DATA = TensorDataset(INPUTS[:91], TARGETS[:91]), TensorDataset(INPUTS[96:], TARGETS[96:])
 
 
 def model() -> nn.Module:

@@ -208,7 +208,9 @@ class FeatureNetwork(nn.Module):
 def make_source(part: str = "train") -> ImageSource:
     random = np.random.default_rng(len(part))
     pixels = random.integers(0, 256, (SAMPLES, 1, SIDE, SIDE))
-    return ImageSource(pixels, np.arange(SAMPLES) % CLASSES, [str(name) for name in range(CLASSES)])
+    # Every class has samples, and the last has five times as many as the first.
+    labels = random.permutation(np.repeat(np.arange(CLASSES), (7, 30, 12, 19, 26, 9, 33, 15, 24, 35)))
+    return ImageSource(pixels, labels, [str(name) for name in range(CLASSES)])
 
 
 class World:

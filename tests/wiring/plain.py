@@ -50,13 +50,13 @@ def descend(weights: torch.Tensor, part: Part, steps: int = 1) -> torch.Tensor:
 
 
 def federated(
-    parts: Sequence[Part], rounds: int, local_steps: int = 1, start: torch.Tensor = START
+    parts: Sequence[Part], rounds: int, local_steps: int = 1, start: torch.Tensor = START, sizes: Sequence[int] = ()
 ) -> list[torch.Tensor]:
     """The weights of FedAvg after each round, from round 0."""
-    sizes = torch.tensor([float(len(part.labels)) for part in parts])
+    shares = torch.tensor(sizes or [len(part.labels) for part in parts]).float()
     history = [start]
     for _ in range(rounds):
-        history.append(sizes / sizes.sum() @ torch.stack([descend(history[-1], part, local_steps) for part in parts]))
+        history.append(shares / shares.sum() @ torch.stack([descend(history[-1], part, local_steps) for part in parts]))
     return history
 
 

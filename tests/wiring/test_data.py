@@ -8,8 +8,10 @@ import pytest
 import degan
 import degan.settings
 from degan.data.sources import dataset
+from degan.utils.service_terms import MIN_PATIENTS
 from tests.support import clinics
 from tests.support.clinics import Clinic, Part
+from tests.support.pictures import save
 
 FOLDS = 3
 # One site with all the clinics' patients.
@@ -18,6 +20,12 @@ WHOLE = Part(
     np.array([f"{site}-{patient}" for site, one in enumerate(clinics.CLINICS[:2]) for patient in one.whole.patients]),
 )
 NUMBERS = {pixels.tobytes(): number for number, pixels in enumerate(WHOLE.pixels)}
+PRIVATE = {
+    "classifier": {"name": "private", "image_size": clinics.SIDE},
+    "privacy": {"epsilon": 3},
+    "mode": {"name": "federated"},
+    "run": {},
+}
 
 
 def values_of(root, numbers=slice(None), more=(), **data):
@@ -36,13 +44,17 @@ def values_of(root, numbers=slice(None), more=(), **data):
     }
 
 
+def numbers_in(source):
+    images = source.resized(clinics.SIDE).take(np.arange(len(source))).numpy()
+    return [NUMBERS[((image[0] + 1) * 127.5).round().astype(np.uint8).tobytes()] for image in images]
+
+
 def parts_of(values, run):
     """The numbers of the training, validation and test images."""
     whole = dataset(degan.settings.build(values).of_run(run / "w0").at_site(0).data)
     parts = []
     for source in (whole.read("train"), whole.valid, whole.read("test")):
-        images = [] if source is None else source.resized(clinics.SIDE).take(np.arange(len(source))).numpy()
-        parts.append([NUMBERS[((image[0] + 1) * 127.5).round().astype(np.uint8).tobytes()] for image in images])
+        parts.append([] if source is None else numbers_in(source))
         if source is not None:
             # The source's groups are the patients, for the intervals and for epsilon.
             pairs = set(zip(source.groups.tolist(), WHOLE.patients[parts[-1]], strict=True))
@@ -62,10 +74,8 @@ def assert_divides_patients(parts):
 @pytest.mark.parametrize("is_private", [False, True])
 @pytest.mark.parametrize("fold", [{}, {"folds": FOLDS, "fold": 1}], ids=["holdout", "fold"])
 def test_each_patient_is_in_one_part(tmp_path, fold, is_private):
-    private = {"classifier": {"name": "private", "image_size": clinics.SIDE}, "privacy": {"epsilon": 3}}
-    private |= {"mode": {"name": "federated"}, "run": {}}
     values = values_of(
-        tmp_path / "data", more=private if is_private else {}, validation=0.25 * (not is_private), **fold
+        tmp_path / "data", more=PRIVATE if is_private else {}, validation=0.25 * (not is_private), **fold
     )
     train, valid, test = parts = parts_of(values, tmp_path / "run")
     assert_divides_patients(parts)
@@ -98,3 +108,25 @@ def test_no_patient_on_whom_the_initial_weights_were_trained_is_held_out(earlier
     _, valid, test = parts = parts_of(values, tmp_path / "run")
     assert_divides_patients(parts)
     assert valid and test and not patients_of(valid + test) & patients_of(trained)
+
+
+def test_min_patients_counts_patients_and_not_their_images(tmp_path, monkeypatch):
+    values = values_of(tmp_path / "data", slice(30))
+    patients = len(patients_of(parts_of(values, tmp_path / "run")[0]))
+    (tmp_path / "run").mkdir()
+    monkeypatch.setenv(MIN_PATIENTS, str(patients + 1))
+    with pytest.raises(degan.RunError, match=rf"min_patients: .* {patients}\b"):
+        degan.train(values, out=tmp_path / "run", processes=False)
+
+
+def test_with_an_epsilon_a_patient_with_copies_of_others_images_moves_nobody_to_another_fold(tmp_path):
+    values = values_of(tmp_path / "data", more=PRIVATE, folds=FOLDS, fold=1)
+    before = patients_of(parts_of(values, tmp_path / "run")[2])
+    with open(tmp_path / "data/labels.csv", "a") as file:
+        for number in range(0, len(NUMBERS), 9):
+            save(tmp_path / f"data/copy{number}.png", WHOLE.pixels[number])
+            file.write(f"copy{number}.png,{clinics.CLASSES[WHOLE.labels[number]]},new\n")
+
+    test = dataset(degan.settings.build(values).at_site(0).data).read("test")
+    copied = set(range(0, len(NUMBERS), 9))
+    assert set(numbers_in(test)) - copied == set(np.flatnonzero(np.isin(WHOLE.patients, list(before)))) - copied

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
-import io
 import re
-from collections import Counter, defaultdict
+import threading
+from collections import Counter
 from typing import NamedTuple
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -16,18 +16,21 @@ from scipy.optimize import brentq
 from scipy.stats import norm
 
 import degan
+import degan.settings
 from degan.models.private_classifier import BIAS_FEATURE, FEATURES
 from degan.research.privacy import noisy_sum
 from degan.research.privacy.classifier_recipe import CLIP, LR
+from degan.runtime.gate import Gate
 from degan.runtime.private_rounds import SUMS, PrivateRounds
 from degan.settings.private_defaults import ROUNDS
 from degan.storage.runs.lines import read_lines
+from peers.types import Lease
 from tests.support import clinics
 from tests.support.pretrained import RANDOM, random_resnet
 
 EPSILON, DELTA = 7, 1e-3
-# The settings, the number of sites, and how many honest ones the smallest sum has.
-CASES = {"own noise": ({}, 2, 1), "shared noise": ({"secure_sum": 3, "colluders": 1}, 4, 2)}
+BUDGET = 12
+SHARED_NOISE = {"secure_sum": 3, "colluders": 1}
 
 
 def noise(size):
@@ -45,11 +48,19 @@ def gaussian_mu(epsilon, delta):
 
 
 class Trained(NamedTuple):
-    """A run of two stages; `answers` has each site's releases, before any mask."""
+    """A run of two stages, in which the second is void once.
+
+    Attributes:
+        answers, draws: by worker and round, what it has released before any mask, and how often it has drawn noise.
+        datasets: the training data of each group of workers.
+        honest: the number of sites whose noise protects a patient.
+    """
 
     run: degan.Run
     settings: dict
-    answers: dict[int, list[np.ndarray]]
+    answers: np.ndarray
+    draws: np.ndarray
+    datasets: dict[tuple[int, ...], clinics.Part]
     honest: int
 
 
@@ -64,30 +75,43 @@ def cache(tmp_path_factory):
     return folder
 
 
-@pytest.fixture(scope="module", params=CASES)
+@pytest.fixture(scope="module", params=["two workers divide one dataset", "four sites share the noise"])
 def trained(request, cache, tmp_path_factory):
-    (privacy, sites, honest), folder = CASES[request.param], tmp_path_factory.mktemp("private")
+    is_shared, folder = "share" in request.param, tmp_path_factory.mktemp("private")
+    sites, workers = (clinics.CLINICS, 4) if is_shared else (clinics.CLINICS[1:2], 2)
+    data = clinics.data_of(folder, sites, ("train", "test"))
     settings = {
-        "peers": sites,
-        "data": clinics.data_of(folder, clinics.CLINICS[:sites], ("train", "test")),
+        "peers": workers,
+        "data": data if is_shared else data | {"root": data["root"][0], "split": {"kind": "iid"}},
         "classifier": {"name": "private", "features": RANDOM, "image_size": clinics.SIDE},
-        "privacy": {"epsilon": EPSILON, "delta": DELTA, "budget": 9, "tick_s": 0, **privacy},
-        "run": {"steps": 2, "record": True, "evaluate_every": 0, "checkpoint_every": 0},
+        "privacy": {"epsilon": EPSILON, "delta": DELTA, "budget": BUDGET, "tick_s": 0}
+        | (SHARED_NOISE if is_shared else {}),
+        "run": {"steps": 3, "record": True, "evaluate_every": 0, "checkpoint_every": 0},
     }
-    answers, answer = defaultdict(list), PrivateRounds.answer
+    answers, draws = np.zeros((workers, 3, len(clinics.CLASSES) * (FEATURES + 1))), np.zeros((workers, 3), int)
+    answer, merge, current = PrivateRounds.answer, PrivateRounds.merge, threading.local()
+
+    def counted(size):
+        current.draws += 1
+        return noise(size)
 
     def recorded(self, asked):
+        current.draws = 0
         given = answer(self, asked)
-        answers[self.worker].append(given[SUMS].astype(float))
+        if self.t:
+            answers[self.worker, self.t - 1], draws[self.worker, self.t - 1] = given[SUMS], current.draws
         return given
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DEGAN_CACHE", str(cache))
         patch.setenv("DEGAN_LEDGER", str(folder / "ledger"))
         patch.setitem(ROUNDS, "classifier", 2)
-        patch.setattr(noisy_sum, "secret_normal", noise)
+        patch.setattr(noisy_sum, "secret_normal", counted)
         patch.setattr(PrivateRounds, "answer", recorded)
-        yield Trained(degan.train(settings, out=folder / "run", processes=False), settings, dict(answers), honest)
+        patch.setattr(PrivateRounds, "merge", lambda self, *given: given[0] if self.t == 2 else merge(self, *given))
+        run = degan.train(settings, out=folder / "run", processes=False)
+        datasets = {(site,): one.train for site, one in enumerate(sites)} if is_shared else {(0, 1): sites[0].train}
+        yield Trained(run, settings, answers, draws, datasets, 2 if is_shared else 1)
 
 
 @pytest.fixture(scope="module")
@@ -109,21 +133,28 @@ def exact_sums(network, part):
     return weights @ features, np.array([part.patient_count]), weights @ gradients
 
 
+def mu_squared(trained, network, workers):
+    """What each of the three sums spends on a patient of these workers, after a check of its exact part."""
+    first, _, second = trained.answers[list(workers)].sum(axis=0)
+    released, spent = (first[:FEATURES], first[FEATURES : FEATURES + 1], second), []
+    for found, exact in zip(released, exact_sums(network, trained.datasets[workers]), strict=True):
+        deviations = (found - exact) / noise(found.size) / len(workers)
+        np.testing.assert_allclose(deviations, deviations.mean(), atol=1e-3)
+        spent.append(1 / (trained.honest * deviations.mean() ** 2))
+    return spent
+
+
 def test_each_patient_moves_a_sum_by_at_most_one_and_the_honest_sites_noise_gives_epsilon(trained, network):
-    for site, (first, second) in trained.answers.items():
-        released = first[:FEATURES], first[FEATURES : FEATURES + 1], second
-        assert not first[FEATURES + 1 :].any()
-        deviations = []
-        for found, exact in zip(released, exact_sums(network, clinics.CLINICS[site].train), strict=True):
-            scales = (found - exact) / noise(found.size)
-            np.testing.assert_allclose(scales, scales.mean(), atol=1e-3)
-            deviations.append(scales.mean())
-        mu = np.sqrt(sum(1 / (trained.honest * deviation**2) for deviation in deviations))
-        assert mu == pytest.approx(gaussian_mu(EPSILON, DELTA), rel=1e-3)
+    for workers in trained.datasets:
+        assert sum(mu_squared(trained, network, workers)) == pytest.approx(gaussian_mu(EPSILON, DELTA) ** 2, rel=2e-3)
+
+
+def test_a_repeated_request_gets_new_noise_exactly_if_the_noise_is_shared(trained):
+    assert trained.draws.tolist() == [[2, 1, trained.honest > 1]] * len(trained.draws)
 
 
 def test_the_model_follows_from_the_sum_of_all_releases(trained, network):
-    first, second = np.sum(list(trained.answers.values()), axis=0)
+    first, _, second = trained.answers.sum(axis=0)
     centre, count = first[:FEATURES] / first[FEATURES], first[FEATURES]
     np.testing.assert_allclose(network.centre.detach(), centre / max(1, np.linalg.norm(centre)), atol=1e-5)
     weights = -LR * second.reshape(len(clinics.CLASSES), -1) / count
@@ -131,24 +162,38 @@ def test_the_model_follows_from_the_sum_of_all_releases(trained, network):
 
 
 def test_a_site_states_its_own_patients_and_sends_nothing_without_noise(trained):
-    for site in trained.answers:
-        home = trained.run.folder / f"w{site}"
-        (line,) = re.findall(f"privacy: epsilon {EPSILON}, delta {DELTA} .*", (home / "log.txt").read_text())
-        assert f" {clinics.CLINICS[site].train.patient_count} patients" in line
+    for (*_, worker), part in trained.datasets.items():
+        home = trained.run.folder / f"w{worker}"
+        line = re.search(f"privacy: epsilon {EPSILON}, delta {DELTA} .*", (home / "log.txt").read_text())[0]
+        assert f" {part.patient_count} patients" in line
         kinds = {line["kind"] for line in read_lines(home / "sent.jsonl")}
-        assert not kinds & {"samples", "histogram", "losses", "metrics", "validation", "sums", "report"}
-        assert ("masked" in kinds) == (trained.honest > 1) or site == 0
+        assert not kinds & {"samples", "histogram", "losses", "metrics", "validation", "sums", "digest"}
+        assert ("masked" in kinds) == (trained.honest > 1) or worker == 0
 
 
-def test_the_ledger_has_charged_the_whole_epsilon_to_every_patient(trained, tmp_path):
-    """A second run with one earlier image composes with the first, which the site's budget does not cover."""
-    earlier = clinics.CLINICS[1]
-    pixels = np.concatenate([earlier.train.pixels[:1], 255 - earlier.train.pixels[1:]])
-    data = clinics.data_of(tmp_path, [earlier._replace(train=earlier.train._replace(pixels=pixels))], ("train", "test"))
-    privacy = {"epsilon": EPSILON, "delta": DELTA, "budget": 9}
-    with pytest.raises(degan.RunError, match=r"privacy\.budget") as raised, contextlib.redirect_stderr(io.StringIO()):
-        settings = trained.settings | {"peers": 1, "data": data, "privacy": privacy}
+def test_the_ledger_adds_up_every_release_that_had_an_image_of_a_patient(trained, network, tmp_path, monkeypatch):
+    """One patient of a new run has an image from each earlier dataset."""
+    monkeypatch.setenv("DEGAN_LEDGER", str(trained.run.folder.with_name("ledger")))
+    other = clinics.CLINICS[1]
+    pixels, is_hers = (
+        255 - other.train.pixels,
+        other.train.patients == Counter(other.train.patients).most_common()[0][0],
+    )
+    pixels[np.flatnonzero(is_hers)[: len(trained.datasets)]] = [part.pixels[-1] for part in trained.datasets.values()]
+    data = clinics.data_of(tmp_path, [other._replace(train=other.train._replace(pixels=pixels))], ("train", "test"))
+    settings = trained.settings | {"peers": 1, "data": data, "privacy": {"epsilon": EPSILON, "delta": DELTA}}
+    with pytest.raises(degan.RunError, match=r"privacy\.budget") as raised:
         degan.train(settings, out=tmp_path / "run", processes=False)
 
+    centre, count, gradient = mu_squared(trained, network, next(iter(trained.datasets)))
+    spent = len(trained.datasets) * (centre + count + trained.draws[0, 1:].sum() * gradient)
     needed = float(re.search(r"privacy\.budget=([\d.]+\d)", str(raised.value))[1])
-    assert gaussian_mu(needed, DELTA) == pytest.approx(np.sqrt(2) * gaussian_mu(EPSILON, DELTA), rel=2e-3)
+    assert gaussian_mu(needed, DELTA) ** 2 == pytest.approx(spent + gaussian_mu(EPSILON, DELTA) ** 2, rel=5e-3)
+
+
+def test_no_lease_shows_when_its_worker_has_started(trained):
+    """The time from the start to the first lease grows with the number of images."""
+    bus = mock.Mock()
+    lease = Lease(0, "first", "host", 1, "the start time", "training")
+    Gate(bus, degan.settings.build(trained.settings | {"name": "private"})).renew(lease, 1)
+    assert "the start time" not in repr(bus.renew.call_args)

@@ -40,7 +40,9 @@ from tests.wiring import plain
 
 SITES = clinics.CLINICS[1:3]
 EPOCHS = 5
-JOINT = plain.federated([one.train for one in SITES], EPOCHS)[-1]
+# The second site gives its weight itself.
+SAMPLES = 15
+JOINT = plain.federated([one.train for one in SITES], EPOCHS, sizes=[len(SITES[0].train.labels), SAMPLES])[-1]
 each_site = pytest.mark.parametrize("number", range(len(SITES)))
 
 
@@ -50,21 +52,29 @@ def script(clinic):
     class Network(nn.Sequential):
         pass
 
-    model = Network(*plain.network())
+    is_first, model = clinic is SITES[0], Network(*plain.network())
+    if not is_first:
+        # The run begins with the first site's weights, and so does each lone model.
+        nn.init.zeros_(model[1].weight)
     optimiser = torch.optim.SGD(model.parameters(), lr=plain.LR)
     data = TensorDataset(clinic.train.samples, torch.from_numpy(clinic.train.labels))
     parts = {"model": model, "train_dataloader": DataLoader(data, batch_size=5), "optimizer": optimiser}
     parts["lr_scheduler"] = torch.optim.lr_scheduler.ConstantLR(optimiser, 1.0)
     arguments = SimpleNamespace(fsdp=None, deepspeed=None, load_best_model_at_end=False, max_steps=-1)
     state = SimpleNamespace(global_step=0, num_train_epochs=EPOCHS, max_steps=EPOCHS)
-    control, callback = SimpleNamespace(should_training_stop=False), degan.huggingface_callback()
+    control = SimpleNamespace(should_training_stop=False)
+    callback = degan.huggingface_callback(samples=None if is_first else SAMPLES)
 
     def fire(*events):
         for event in events:
             getattr(callback, f"on_{event}")(arguments, state, control, **parts)
 
     def score(part):
-        degan.score(model(part.samples), part.labels, "loss", patients=part.patients)
+        logits, labels = model(part.samples), torch.from_numpy(part.labels)
+        if is_first:
+            degan.score(logits, labels, "loss", patients=part.patients)
+        else:
+            degan.score({"loss": F.cross_entropy(logits, labels, reduction="none")}, patients=part.patients)
 
     fire("train_begin")
     while not control.should_training_stop:
@@ -118,7 +128,12 @@ def rerun(command, ranks, variables, cwd, lock=threading.Lock()):  # noqa: B008
 def run(tmp_path_factory):
     folder, hub = tmp_path_factory.mktemp("script"), MemoryHub()
     (file := folder / "train.py").touch()
-    overrides = ["peers=[redis://localhost:1, redis://localhost:1]", "run.personal=true", f"run.steps={EPOCHS}"]
+    overrides = [
+        "peers=[redis://localhost:1, redis://localhost:1]",
+        "run.personal=true",
+        "bus.begin_with=2",
+        f"run.steps={EPOCHS}",
+    ]
     settings = degan.settings.load(None, overrides, code=code_option.as_script(str(file)))
     # The runs without peers change the environment, which a script reads until its loop begins.
     ended = threading.Barrier(len(SITES), timeout=60)
@@ -182,3 +197,44 @@ def test_the_verdict_compares_the_saved_models_over_the_named_patients(run, numb
     assert (found.personal.gain.together, found.personal.joint) == pytest.approx(
         (personal.mean(), together.mean()), 1e-4
     )
+
+
+@pytest.mark.parametrize("library", ["lightning", "huggingface"])
+def test_a_round_of_steps_counts_optimiser_steps_across_epochs_and_ends_with_its_weights(library, monkeypatch):
+    """Rounds of three steps; a step has two batches, and an epoch seven. The Trainer takes one step too many."""
+    monkeypatch.setitem(sys.modules, "transformers", SimpleNamespace(TrainerCallback=object))
+    monkeypatch.setitem(sys.modules, "lightning.pytorch", SimpleNamespace(Callback=object))
+    model, loader = nn.Linear(1, 1), DataLoader(range(13), batch_size=2)
+    optimiser, callback = torch.optim.SGD(model.parameters()), getattr(degan, f"{library}_callback")(steps=3)
+    trainer = mock.Mock(global_step=0, max_epochs=-1, max_steps=9, estimated_stepping_batches=9, should_stop=False)
+    trainer.configure_mock(optimizers=[optimiser], lr_scheduler_configs=[], train_dataloader=loader)
+    trainer.configure_mock(num_train_epochs=3, should_training_stop=False)
+    if library == "lightning":
+        trainer.precision_plugin = trainer.fit_loop.epoch_loop.automatic_optimization.optim_progress = optimiser
+        trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress = optimiser
+        start, end = (
+            functools.partial(one, trainer, model) for one in (callback.on_train_start, callback.on_train_end)
+        )
+        before = lambda batch: callback.on_train_batch_start(trainer, model, None, batch)  # noqa: E731
+        after = lambda batch: callback.on_train_batch_end(trainer, model, None, None, batch)  # noqa: E731
+    else:
+        given = SimpleNamespace(fsdp=None, deepspeed=None, load_best_model_at_end=False, max_steps=9), trainer, trainer
+        parts = {"model": model, "train_dataloader": loader, "optimizer": optimiser, "lr_scheduler": optimiser}
+        start, end = (
+            functools.partial(one, *given, **parts) for one in (callback.on_train_begin, callback.on_train_end)
+        )
+        before, after = (lambda batch, one=one: one(*given) for one in (callback.on_step_begin, callback.on_step_end))
+
+    start()
+    nn.init.zeros_(model.bias)
+    passes = []
+    for batch in [*range(7), *range(7), *range(4)]:
+        before(batch)
+        if batch % 2 or batch == 6:
+            passes.append(rounds.current().index)
+            model.bias.data += 1
+            trainer.global_step += 1
+        after(batch)
+    end()
+    rounds.forget()
+    assert passes == [0, 0, 0, 1, 1, 1, 2, 2, 2, 3] and model.bias.item() == 9

@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import msgpack
 import numpy as np
 import pytest
+import torch
 
 import degan
 import degan.settings
 from degan import user_code
 from degan.runtime.gate import Gate
 from degan.runtime.secure_sum import masks
+from degan.runtime.secure_sum import sites as live_sites
 from degan.runtime.secure_sum.fixed_point import FixedPoint
 from degan.runtime.secure_sum.masks import Attempt, Masker, RefusedError
 from degan.runtime.secure_sum.sites import create_keyring
 from degan.storage.runs import identities
 from degan.storage.runs.lines import read_lines
 from degan.utils.seeds import seed_libraries
+from degan.worker.setup import Setup
 from peers.wire.header import decode_header
-from tests.support import clinics
+from tests.support import clinics, studies
 from tests.support.runners import silent
 from tests.wiring import plain
 
@@ -85,9 +90,10 @@ def test_no_figure_leaves_a_site_and_all_have_pinned_the_same_identities(secure)
 class Sites:
     """The keys of six sites, without I/O."""
 
-    def __init__(self, secure_sum):
+    def __init__(self, secure_sum=3, **blocks):
         values = {"name": "sum", "peers": 6, "data": {"name": "digits"}, "classifier": {"name": "logistic"}}
-        settings = degan.settings.build(values | {"mode": {"name": "federated"}, "privacy": {"secure_sum": secure_sum}})
+        values |= {"mode": {"name": "federated"}, "privacy": {"secure_sum": secure_sum}}
+        self.settings = settings = degan.settings.build(values | blocks)
         self.keyrings = [create_keyring(settings, site, 10 + site, None, silent) for site in range(6)]
         self.encoding = FixedPoint(settings.privacy, {}, {"sums": 5}, {"classifier": 9})
 
@@ -118,3 +124,34 @@ def test_a_site_answers_no_cohort_below_the_threshold(secure_sum, least):
     sites.answer(5, sites.attempt(range(6 - least, 6)))
     with pytest.raises(RefusedError, match="privacy.secure_sum"):
         sites.answer(5, sites.attempt(range(7 - least, 6)))
+
+
+def test_with_uniform_weights_no_card_shows_a_sites_size():
+    for weighting, weights in (("size", [10, 11, 12]), ("uniform", [1, 1, 1])):
+        cards = Sites(mode={"name": "federated", "weighting": weighting}).attempt(range(3)).cards
+        assert [card.weight for card in cards] == weights
+
+
+def test_a_card_counts_only_in_its_study_and_for_its_seat():
+    ours, theirs = (Sites(security={"study": study}) for study in ("study-1", "study-2"))
+    keyrings = {1: ours.keyrings[1], 2: theirs.keyrings[2], 3: ours.keyrings[4], 5: ours.keyrings[5]}
+    hellos = SimpleNamespace(peer_info=lambda worker, incarnation: live_sites.peer_info_of(keyrings[worker]))
+    seen = live_sites.Sites(ours.settings, ours.keyrings[0], hellos, None, silent)
+    assert seen.cards(dict.fromkeys(keyrings, "first")).keys() == {1, 5}
+
+
+def test_the_order_of_the_batches_does_not_follow_from_the_settings():
+    settings = Sites().settings
+    first, second = (Setup.build(settings, 1).shard for _ in range(2))
+    assert (first.indices == second.indices).all()
+    assert not torch.equal(first.next_batch().samples, second.next_batch().samples)
+
+
+@pytest.mark.parametrize("weighting", ["size", "uniform"])
+def test_the_organiser_gets_no_metric_and_a_size_only_if_it_is_a_weight(tmp_path, weighting):
+    blocks = {"privacy": {"secure_sum": 3}, "mode": {"name": "federated", "weighting": weighting}, "bus": {}}
+    study = studies.Study(tmp_path, ["oslo", "berlin", "paris", "lyon"], **blocks)
+    studies.Site(study, "berlin").finish(training=1)
+    status, report = study.hub.news[1], study.hub.reports[1]
+    assert not status["metrics"] and "images" not in status["stats"] and not report["metrics"]
+    assert (report.get("samples") is None) == (weighting == "uniform")

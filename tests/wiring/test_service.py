@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import functools
+import importlib
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +16,9 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 import degan.settings
+from degan.runtime import connect
 from degan.settings.credentials import access_of
+from degan.storage.runs import statistics
 from degan.utils import service_terms
 from degan.utils.logs import Log
 from launch.__main__ import main
@@ -24,6 +27,8 @@ from launch.study.queue_folder import QueueFolder
 from launch.study.service import loop, serve
 from launch.study.service.folder import ServiceFolder
 from launch.study.submission import sign
+from tests.support.clinics import CLINICS
+from tests.support.memory_bus import MemoryHub
 
 FILE = "study.yaml"
 # The site under test has neither the first seat nor the first name.
@@ -31,8 +36,8 @@ SITE = "oslo"
 STUDY = f"""\
 name: s
 peers: {{relay: "rediss://localhost:1", seats: [paris, berlin, {SITE}, lyon]}}
-data: {{name: digits}}
-classifier: {{name: mlp}}
+data: {{name: folder, split: {{kind: own}}, classes: [normal, cyst, tumour], channels: 1, group_by: patient_id}}
+classifier: {{name: mlp, image_size: 16}}
 mode: {{name: federated}}
 """
 DAY_S = 86400
@@ -58,7 +63,7 @@ class Starter:
 class Study:
     """An organiser and one site's service. The other sites are online, and accept every experiment."""
 
-    def __init__(self, stack):
+    def __init__(self, stack, root):
         Path(FILE).write_text(STUDY)
         settings, folder = degan.settings.load(FILE), Path("study.study")
         study_folder.create_folder(settings, folder, datetime.datetime.now(datetime.timezone.utc))
@@ -68,12 +73,11 @@ class Study:
 
         invited = invitation.read(Path(f"{SITE}.invite"))
         self.folder = ServiceFolder.of(invited, None)
-        site = stack.enter_context(serve.open_site(invited, SITE, self.folder, None, []))
+        site = stack.enter_context(serve.open_site(invited, SITE, self.folder, str(root), []))
         service_id = self.folder.open(invited, SITE)
         serve.init_policy(site, False, Log())
         self.relay = relay_queue.RelayQueue(drafts.relay_of(site.settings), *access_of(site.settings, invited.worker))
-        self.restart = lambda: setattr(self, "service", loop.Service(site, service_id, self.relay, Starter(), Log()))
-        self.restart()
+        self.service = loop.Service(site, service_id, self.relay, Starter(), Log())
 
     def submit(self, *words):
         assert main(["submit", FILE, *words]) == 0
@@ -95,16 +99,21 @@ class Study:
         return " ".join(one.state for _, one in sorted(self.relay.sites([SITE])[1].get(SITE, {}).items()))
 
 
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    return CLINICS[0].write(tmp_path_factory.mktemp("site"))
+
+
 @pytest.fixture
-def study(tmp_path, monkeypatch):
+def study(root, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    connect = functools.partial(fakeredis.FakeRedis, server=fakeredis.FakeServer())
-    monkeypatch.setattr(relay_queue, "make_client", lambda url, access: connect())
+    client = functools.partial(fakeredis.FakeRedis, server=fakeredis.FakeServer())
+    monkeypatch.setattr(relay_queue, "make_client", lambda url, access: client())
     monkeypatch.setattr(relay_queue, "PRESENCE_TTL_S", 3600.0)
     monkeypatch.setattr(study_folder, "update_relay_users", lambda *given: None)
     monkeypatch.setattr(organiser, "SAVE_TIMEOUT_S", 0.0)
     with contextlib.ExitStack() as stack:
-        yield Study(stack)
+        yield Study(stack, root)
 
 
 def test_an_older_or_forged_list_of_experiments_is_ignored(study):
@@ -161,7 +170,7 @@ def test_code_runs_only_after_its_approval_and_only_as_it_was_signed(study):
 def test_the_policy_reaches_the_queue_and_the_running_worker(study):
     study.set_policy(min_patients=17)
     study.submit()
-    study.submit("--set", "data.name=mnist")
+    study.submit("--set", "bus.keep_result_h=100")
     study.submit("--set", "run.share_verdict=true")
     assert study.poll("accepted") == "running declined waiting"
     assert study.service.run.process.job.environment[service_terms.MIN_PATIENTS] == "17"
@@ -177,3 +186,42 @@ def test_the_operator_approves_or_declines_each_experiment(study):
     assert main(["approve", str(study.folder.path), "2"]) == 0
     assert main(["approve", str(study.folder.path), "3", "--decline"]) == 0
     assert study.poll() == "waiting accepted declined"
+
+
+def test_a_site_takes_the_seat_that_the_experiment_gives_it(study):
+    study.submit("--set", f"peers.seats=[lyon, {SITE}, paris]")
+    assert study.poll("accepted") == "running" and study.service.run.process.job.arguments[0] == "1"
+
+
+def test_a_private_worker_gets_the_budget_of_the_policy(study):
+    study.set_policy(epsilon=3, budget=5, send=(*policy.read(study.folder.policy).send, "result"))
+    Path(FILE).write_text(STUDY.replace("name: mlp", "name: private") + "privacy: {epsilon: 2}")
+    study.submit()
+    assert study.poll("accepted") == "running"
+    words = study.service.run.process.job.arguments
+    overrides = [word for flag, word in zip(words, words[1:], strict=False) if flag == "--set"]
+    privacy = degan.settings.load(words[words.index("--config") + 1], overrides).privacy
+    assert (privacy.epsilon, privacy.budget) == (2, 5)
+
+
+@pytest.mark.parametrize("too_many", [0, 1])
+def test_statistics_follow_the_min_count_and_min_patients_of_the_policy(study, monkeypatch, too_many):
+    whole, hub = CLINICS[0].whole, MemoryHub()
+    counts = [len(set(whole.patients[whole.labels == label])) for label in range(3)]
+    min_count = sorted(counts)[1]
+    shown = len(set(whole.patients[[counts[label] >= min_count for label in whole.labels]]))
+    study.set_policy(min_count=min_count, min_patients=shown + too_many)
+    organiser.submit(FILE, Log(), kind="stats")
+    assert study.poll("accepted") == "running"
+
+    job = study.service.run.process.job
+    for name, value in job.environment.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(connect, "RedisBus", lambda worker, incarnation, **more: hub.bus(worker, (), incarnation))
+    assert importlib.import_module(f"{job.module}.__main__").main(job.arguments) == 0
+    summary = statistics.decode(hub.marks[2]).summary
+    if too_many:
+        assert summary is None
+    else:
+        assert [one.is_suppressed for one in summary.classes] == [count < min_count for count in counts]
+        assert summary.patients == shown

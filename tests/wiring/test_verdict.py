@@ -118,6 +118,11 @@ def test_the_verdict_compares_the_saved_models_over_test_patients(run, site):
     assert (found.personal.gain.alone, found.personal.gain.together) == pytest.approx((alone.mean(), personal.mean()))
     assert found.personal.joint == pytest.approx(together.mean())
 
+    is_own = np.isin(test.labels, train.labels)
+    assert (found.own is None) == (found.unseen is None) == (site != 2)
+    for compared, is_in in ((found.own, is_own), (found.unseen, ~is_own)) if site == 2 else ():
+        assert_compares(compared, alone[is_in], together[is_in], test.patients[is_in])
+
     for label, row in enumerate(found.classes):
         is_in = test.labels == label
         assert (row.name, row.train, row.test) == (clinics.CLASSES[label], sum(train.labels == label), sum(is_in))

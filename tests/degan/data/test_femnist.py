@@ -77,11 +77,11 @@ def test_files_are_read_once_until_they_change(tmp_path, monkeypatch):
     again = load(data(tmp_path / "leaf"), 28, "train")
     assert again.digest() == first.digest() and np.array_equal(again.people, first.people) and read == []
     leaf_file(tmp_path / "leaf" / "train" / "b.json", {"f01": [1], "f03": [2]})
-    assert len(load(data(tmp_path / "leaf"), 28, "train")) == 26 and read == ["train/a.json", "train/b.json"]
+    assert len(load(data(tmp_path / "leaf"), 28, "train")) == 25 and read == ["train/a.json", "train/b.json"]
     # A damaged cache is no error.
     for file in (tmp_path / "cache" / "femnist").glob("*.safetensors"):
         file.write_bytes(file.read_bytes()[:100])
-    assert len(load(data(tmp_path / "leaf"), 28, "train")) == 26 and len(read) == 6
+    assert len(load(data(tmp_path / "leaf"), 28, "train")) == 25 and len(read) == 6
 
 
 def changed(**more):

@@ -136,7 +136,9 @@ def zeroing(model, batch):
 @pytest.mark.parametrize("loss", [tasks.loss, zeroing])
 @pytest.mark.parametrize("more", [{}, {"clip": 0.5}])
 def test_accumulated_batches_are_one_large_batch(loss, more):
-    small, large = set_up({"accumulate": 3} | more, loss=loss), set_up(more, 24)
+    # An epoch drops its incomplete batch, so both batch sizes must divide the data.
+    data = (tasks.INPUTS[:96], tasks.TARGETS[:96]), tasks.DATA[1]
+    small, large = set_up({"accumulate": 3} | more, loss=loss, dataset=data), set_up(more, 24, dataset=data)
     torch.testing.assert_close(trained(small, 6), trained(large, 6), rtol=0, atol=1e-6)
     assert small.shard.drawn == large.shard.drawn == 144
 
