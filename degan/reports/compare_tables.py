@@ -232,8 +232,9 @@ def as_json(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
         "groups": [_group_to_dict(group) for group in groups],
         "attacks": [_non_finite_to_none(asdict(row)) for row in attacked(groups)],
         "settings": differences(entries),
-        "data": data_comparison(entries).to_dict(),
     }
+    if (data := data_comparison(entries)).sentences():
+        comparison["data"] = data.to_dict()
     if folds := cross_validations(entries):
         comparison["cross_validations"] = [{"runs": names, **cross_validation.to_dict(one)} for names, one in folds]
     return json.dumps(comparison, indent=1, default=str)

@@ -158,12 +158,12 @@ def train(folder, name, train_seed=0, test_seed=0, steps=2):
 
 def findings(*runs):
     entries = read(runs)
-    return json.loads(as_json(entries, groups(entries)))["data"]
+    return json.loads(as_json(entries, groups(entries))).get("data")
 
 
 def test_runs_on_two_custom_datasets_of_equal_size_are_told_apart(tmp_path, capsys):
     runs = [train(tmp_path, "a"), train(tmp_path, "b"), train(tmp_path, "c", test_seed=1)]
-    assert findings(*runs[:2])["notes"] == []
+    assert findings(*runs[:2]) is None
     assert findings(*runs)["differs"] == [{"site": "0", "in": ["c"], "from": ["a", "b"], "what": ["test samples"]}]
     entries = read(runs)
     assert [len(group.entries) for group in groups(entries)] == [2, 1] and entries[0].data != entries[2].data
@@ -177,7 +177,7 @@ def test_runs_on_two_custom_datasets_of_equal_size_are_told_apart(tmp_path, caps
 def test_a_run_keeps_the_digests_of_the_data_that_it_trained_on(tmp_path):
     first, second = train(tmp_path, "a"), train(tmp_path, "b")
     train(tmp_path, "b", train_seed=1)
-    assert findings(first, second)["notes"] == [], "nothing was left to train"
+    assert findings(first, second) is None, "nothing was left to train"
     train(tmp_path, "b", train_seed=1, steps=3)
     assert findings(first, second)["changed_during"] == {"0": ["b"]}
 
@@ -192,7 +192,7 @@ def test_a_run_without_content_digests_is_unknown_and_resumes_as_unchanged(tmp_p
     assert "unknown" in entries[1].data and stored[:8] in entries[1].data
     assert "different data" not in compare_page(entries, groups(entries))
     train(tmp_path, "b", steps=3)
-    assert findings(first, second)["notes"] == []
+    assert findings(first, second) is None
 
 
 # --- a study ----------------------------------------------------------------------------------------------
