@@ -1,19 +1,22 @@
 """Selects the data for `degan evaluate`: the run's test split, or all of a dataset that the run has never seen.
 
 The choice depends on the run's dataset digests and per-image digests, not on the folder's name.
-The data's classes are matched with the model's by name.
+Other data than the training's is scaled as in the training, and its classes are matched with the model's by name.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
 
 from degan.data import history
+from degan.data.dataset_summary import DatasetSummary
+from degan.data.folder.medical import OTHER_PLANE
+from degan.data.names import few
 from degan.data.sources import dataset
 from degan.errors import UsageError
 from degan.settings.schema.data import NONE, SITE_DATASETS, RunData
@@ -21,6 +24,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.saved import Saved
 from degan.storage.runs.folder import DATA, worker_folders
 from degan.storage.runs.lines import read_object
+from degan.training import class_digest
 
 
 class EvaluationData(NamedTuple):
@@ -45,18 +49,45 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
             )
         return EvaluationData(settings)
 
+    summary = _summary(settings)
+    chosen = _choose_part(run, settings, saved, summary, part, overrides)
+    return chosen._replace(notes=(*chosen.notes, *_differences(run, chosen.settings, saved, summary)))
+
+
+def check_unnamed_classes(settings: Experiment, saved: Saved, names: tuple[str, ...]) -> str:
+    """Check the data's classes if the model lacks their names; returns a warning or "". Raises UsageError."""
+    is_same_built_in = settings.data.name == saved.settings.data.name and settings.data.name not in SITE_DATASETS
+    if saved.class_names or not names or is_same_built_in:
+        return ""
+    digest = saved.description.classes_digest
+    return class_digest.check_unnamed(digest, names, bool(settings.data.classes), "--set 'data.classes=[A,B]'")
+
+
+def _summary(settings: Experiment) -> DatasetSummary | None:
+    """The data as a training would read it; None if it could not, as for a folder with only a test split."""
+    try:
+        return dataset(settings.data).record(settings.data.name)
+    except UsageError:
+        return None
+
+
+def _choose_part(
+    run: Path,
+    settings: Experiment,
+    saved: Saved,
+    summary: DatasetSummary | None,
+    part: str | None,
+    overrides: Sequence[str],
+) -> EvaluationData:
     folders = worker_folders(run).values()
     records = [record for folder in folders if (record := read_object(folder / DATA))]
-    try:
-        summary = dataset(settings.data).record(settings.data.name)
-    except UsageError:
-        # For example, a folder with only a test split.
-        summary = None
     digests = {saved.data_digest, *(record.get("digest") for record in records)}
+    is_as_trained = summary is not None and _is_as_trained(summary, saved, records)
+    fitted = _for_model(settings, saved, is_as_trained)
     if summary is not None and part != "all" and (part is not None or summary.digest in digests):
-        return EvaluationData(settings if summary.digest == saved.data_digest else _with_classes(settings, saved))
+        return EvaluationData(settings if is_as_trained and summary.digest == saved.data_digest else fitted)
 
-    external = _with_classes(settings, saved, external=True)
+    external = _for_model(settings, saved, is_as_trained, external=True)
     if settings.data.group_by == NONE and not any(one.startswith("data.group_by=") for one in overrides):
         # External files may have patient IDs even if the run's files do not.
         external = msgspec.structs.replace(external, data=msgspec.structs.replace(external.data, group_by=None))
@@ -65,7 +96,7 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     histories = [one for one in map(history.load_for_worker, folders) if one is not None]
     if full_dataset.history is None or not histories:
         if part != "all" and settings.data.folder in (None, saved.settings.data.folder):
-            return EvaluationData(_with_classes(settings, saved))
+            return EvaluationData(fitted)
         unknown = "the run has no record of its training samples; if it has trained on these, add --part test"
         return EvaluationData(external, None, (*notes, unknown))
 
@@ -74,7 +105,7 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     trained_contents = [{entry.content for entry in one.entries} & one.trained for one in histories]
     if part != "all" and any(2 * len(one.intersection(contents)) > len(one) for one in trained_contents):
         # The run's own data, which has grown or changed.
-        return EvaluationData(_with_classes(settings, saved))
+        return EvaluationData(fitted)
     if not any(one.startswith(("data.root=", "data=")) for one in overrides) and part != "all" and external.data.folder:
         notes += (
             f"{external.data.folder} is not the data of the training; if that is elsewhere, add --set data.root=DIR",
@@ -88,29 +119,52 @@ def choose(run: Path, settings: Experiment, saved: Saved, part: str | None, over
     return EvaluationData(external, is_unseen, (*notes, *exclusion_notes))
 
 
-def check_preprocessing(settings: Experiment, saved: Saved) -> None:
-    """Refuse data whose inferred range differs from that of an export's training data. Raises UsageError."""
+def _is_as_trained(summary: DatasetSummary, saved: Saved, records: Sequence[dict[str, Any]]) -> bool:
+    """Whether the model has trained on this data, with the scaling that it has here. `records` are the workers'."""
+    ranges = [record.get("scales", summary.scales) for record in records if record.get("digest") == summary.digest]
+    if summary.digest == saved.data_digest:
+        return not ranges or summary.scales in ranges
+    return summary.scales in ranges and not saved.description.training.is_alone
+
+
+def _differences(run: Path, settings: Experiment, saved: Saved, summary: DatasetSummary | None) -> Iterator[str]:
+    """Yield a warning for each way in which the model may not get the data as in its training. Raises UsageError."""
+    data = settings.data
+    if not isinstance(data, RunData) or not data.preprocessing:
+        return
+    data_set = dataset(data)
+    yield from data_set.remarks().as_remarks()
+    if OTHER_PLANE in data_set.left_out:
+        count, example = data_set.left_out[OTHER_PLANE]
+        yield f"{count:,} files are left out, because the model is for {data.plane} slices ({example})"
+
+    are_numbers = summary is not None and all(map(str.isdecimal, summary.classes))
+    has_names = saved.class_names and not any(map(str.isdecimal, saved.class_names))
+    if are_numbers and has_names and not data.label_map and (saved.settings.classifier or saved.settings.conditional):
+        yield (
+            f"the labels are numbers, and are taken for {few(saved.class_names)}, in this order; data.label_map maps "
+            "them otherwise"
+        )
+
+    # A custom dataset takes its ranges from the run's history, and infers the others.
     known = saved.description.preprocessing.scales
-    for kind, scale in () if settings.data.window else dataset(settings.data).scales.items():
+    for kind, scale in data_set.scales.items() if data.name == "own" and not data.window else ():
         if kind not in known or (known[kind].low, known[kind].high) != (scale.low, scale.high):
             had = f"used {known[kind]}" if kind in known else "recorded no range for them"
+            had += " at one site" * (kind in saved.description.preprocessing.by_site)
             window = f"{known[kind].low!r},{known[kind].high!r}" if kind in known else "LOW,HIGH"
-            trained_contents = ""
-            if kind in saved.description.preprocessing.by_site:
-                had += " at one site"
-                trained_contents = (
-                    f", or [{scale.low!r},{scale.high!r}] if this is the data of another site that has trained"
-                )
-            raise UsageError(
-                f"the {kind} in this data would be scaled by {scale}, but the training {had}; add "
-                f"--set 'data.window=[{window}]'{trained_contents}"
-            )
+            difference = f"by {scale}, but the training {had}; add --set 'data.window=[{window}]'"
+            if not run.is_dir():
+                raise UsageError(f"the {kind} in this data would be scaled {difference}")
+            yield f"the {kind} in this data are scaled {difference}"
 
 
-def _with_classes(settings: Experiment, saved: Saved, external: bool = False) -> Experiment:
-    """Return settings that map the data to the model's classes and channels."""
+def _for_model(settings: Experiment, saved: Saved, is_as_trained: bool, external: bool = False) -> Experiment:
+    """Return settings that map the data to the model's classes, channels and scaling."""
     values = msgspec.structs.asdict(settings.data)
     values["external"] = external
+    if not is_as_trained:
+        values["preprocessing"] = msgspec.json.encode(saved.description.preprocessing).decode()
     is_site_dataset = saved.settings.data.name in SITE_DATASETS
     if is_site_dataset and saved.class_names and saved.sample_shape:
         values["classes"] = saved.class_names

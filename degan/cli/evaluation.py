@@ -73,14 +73,17 @@ def evaluate(arguments: argparse.Namespace) -> int:
     if arguments.part == "valid" and settings.classifier is None:
         raise UsageError("--part valid applies only to classifiers and custom models; leave it out")
 
-    setups: dict[str | None, _EvaluationSetup] = {}
+    setups: dict[tuple[str | None, str], _EvaluationSetup] = {}
     all_saved = []
     for worker in workers:
         saved = first if worker == first.worker else Saved.load(run, worker, arguments.model)
         site_settings = settings.at_site(worker)
-        if is_new := site_settings.data.folder not in setups:
-            setups[site_settings.data.folder] = _EvaluationSetup(run, site_settings, saved, arguments)
-        setup = setups[site_settings.data.folder]
+        # Workers with their own data may have trained with different scalings and classes.
+        is_shared = arguments.mean or settings.splits_one_dataset
+        key = site_settings.data.folder, "" if is_shared else repr((saved.description.preprocessing, saved.class_names))
+        if is_new := key not in setups:
+            setups[key] = _EvaluationSetup(run, site_settings, saved, arguments)
+        setup = setups[key]
         setup.check(saved)
         if is_new:
             setup.announce()
@@ -88,7 +91,7 @@ def evaluate(arguments: argparse.Namespace) -> int:
             all_saved.append(saved)
         else:
             _print_metrics(f"w{worker}", worker, saved.step, setup.measure(saved), arguments.json)
-    for root, setup in setups.items() if arguments.mean else ():
+    for (root, _), setup in setups.items() if arguments.mean else ():
         mean, distance = Saved.mean(all_saved)
         label = f"mean at {root}" if len(setups) > 1 else "mean"
         _print_metrics(
@@ -112,7 +115,6 @@ def _evaluate_export(file: Path, overrides: list[str], arguments: argparse.Names
 
     setup = _EvaluationSetup(file, settings, saved, arguments)
     setup.check(saved)
-    evaluated_data.check_preprocessing(setup.settings, saved)
     setup.announce()
     _print_metrics(file.name, saved.worker, saved.step, setup.measure(saved), arguments.json)
     return 0
@@ -135,12 +137,12 @@ class _EvaluationSetup:
         self._cases = (
             self._select_cases(self._evaluator, is_unseen) if isinstance(self._evaluator, TaskEvaluator) else None
         )
-        self._notes = notes
+        self._notes = list(notes)
 
     def announce(self) -> None:
         """Print which data is evaluated."""
         settings, arguments = self.settings, self._arguments
-        for note in self._notes:
+        for note in dict.fromkeys(self._notes):
             _warn(note)
 
         if settings.data.is_external:
@@ -170,8 +172,10 @@ class _EvaluationSetup:
 
     def check(self, saved: Saved) -> None:
         """Refuse a model that does not fit the data, and warn if it was trained on other data."""
-        saved.check_data(self.settings, self._evaluator.sample_shape, self._evaluator.classes)
         names = () if self._cases is None else self._cases.source.class_names
+        names = self._data.classes if self._has_utility else names
+        self._notes += filter(None, [evaluated_data.check_unnamed_classes(self.settings, saved, names)])
+        saved.check_data(self.settings, self._evaluator.sample_shape, self._evaluator.classes)
         if saved.class_names and names and names != saved.class_names:
             raise UsageError(
                 f"worker {saved.worker}'s classes are {', '.join(saved.class_names)}, and the data's are "
@@ -366,10 +370,14 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
         mixtures = [mixture.Mixture.load(run, arguments.worker)]
     else:
         mixtures = mixture.load_cell_mixtures(run)
-    settings = settings.at_site(arguments.worker or 0)
+    saved = Saved.load(run, arguments.worker, "mixture")
+    settings, _, notes = evaluated_data.choose(run, settings.at_site(arguments.worker or 0), saved, "test", ())
     device = _select_device(settings, arguments)
     evaluator = create_evaluator(settings, arguments.inception, device)
     has_utility = _check_utility(settings, mixtures[0].settings)
+    names = prepare(settings.data).classes if has_utility else ()
+    for note in filter(None, [*notes, evaluated_data.check_unnamed_classes(settings, saved, names)]):
+        _warn(note)
 
     def conditional(mix: mixture.Mixture) -> Conditional:
         return Conditional(range(evaluator.classes), lambda *wanted: torch.cat(list(mix.batches(*wanted))))

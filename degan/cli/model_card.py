@@ -20,8 +20,9 @@ import msgspec
 import numpy as np
 
 from degan.data.custom.sample import format_shape
+from degan.data.formats import EIGHT_BITS
 from degan.data.names import few
-from degan.data.preprocessing import EIGHT_BITS
+from degan.data.pixels import Scale
 from degan.data.sources import prepare
 from degan.errors import UsageError
 from degan.metrics import intervals
@@ -134,6 +135,11 @@ def _usage_section(described: Description) -> Iterator[str]:
         yield f"An image is converted to {steps.mode}{sized}, and scaled by (pixels - {steps.mean}) / {steps.std}."
     if wide := {kind: scale for kind, scale in steps.scales.items() if kind != EIGHT_BITS}:
         yield f"Black and white in data of more than 8 bits: {'; '.join(f'{a}, {b}' for a, b in wide.items())}."
+    if steps.formats and steps.formats.uses_headers and not steps.window:
+        shared = steps.formats.header_range
+        yield f"Black and white in DICOM: {Scale(*shared) if shared else 'the range in the header of each file'}."
+    if steps.formats and steps.formats.planes:
+        yield f"It has trained on {' and '.join(steps.formats.planes)} slices."
     if steps.by_site:
         yield (
             f"**The range of {' and '.join(steps.by_site)} is that of worker {described.training.worker} alone.** Each "

@@ -44,6 +44,7 @@ class DataSet:
         proposed, in_folds: as in the summary.
         files: the number of files or volumes that hold the samples; None for one per sample.
         is_test_given: whether the data provides its test set; False if degan holds one out.
+        remarks: returns, for an evaluated model, the files that it may not get as in its training, by the reason.
     """
 
     read: Callable[[Part], Source]
@@ -63,6 +64,7 @@ class DataSet:
     files: int | None = None
     is_test_given: bool = True
     in_folds: int = 0
+    remarks: Callable[[], LeftOut] = LeftOut
 
     def record(self, name: str, with_contents: bool = False) -> DatasetSummary:
         """Read both splits, and summarise them. Raises DataError if a split cannot be read.

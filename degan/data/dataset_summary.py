@@ -44,6 +44,13 @@ class LeftOut(dict[str, tuple[int, str]]):
             count, example = self.get(reason) or (0, shown(paths[0]))
             self[reason] = count + len(paths), example
 
+    def as_remarks(self) -> list[str]:
+        """Format each entry as `a.png and 2 more: REASON`."""
+        return [
+            example + f" and {count - 1:,} more" * (count > 1) + f": {reason}"
+            for reason, (count, example) in self.items()
+        ]
+
     def most_lost(self, used: int, are_masks_guessed: bool) -> str:
         """Return a warning with a fix if more than `used` images were skipped unintentionally; else ""."""
         lost = {

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from degan.data.dataset_summary import DatasetSummary
+from degan.data.formats import Formats
 from degan.data.pixels import Scale
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own, RunData
@@ -67,6 +68,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         reading: the version of the rules for DICOM and NIfTI (`degan.data.folder.reading`).
         validation: the content digests of the training entries that `data.validation` holds out.
         pixels: maps a content digest to the digest of the pixels alone, which duplicates in other files share.
+        formats: the formats of the images; None for a custom dataset, and in the history of an earlier release.
     """
 
     digests: tuple[str, ...]
@@ -81,6 +83,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     version: Rules = Rules.GUESSED
     inherited: list[str] = []
     pixels: dict[str, str] = {}
+    formats: Formats | None = None
 
     @property
     def rules(self) -> Rules:

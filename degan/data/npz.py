@@ -20,11 +20,15 @@ from degan.data.data_set import DIGEST_DIGITS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_PLANE, UNUSED_WINDOW, ClassMap, class_map
 from degan.data.extras import BY_CODE
+from degan.data.folder.reading import LATEST
+from degan.data.formats import Format, Formats
 from degan.data.guesses import Guesses, warn_of_id_columns
 from degan.data.history import History, Rules, SampleRecord
 from degan.data.holdout import EMPTY_HOLDOUT_HINT, hold_out, hold_out_independently
 from degan.data.names import few, normal, shown
 from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, to_pixels
+from degan.data.preprocessing import Preprocessing
+from degan.data.scaling import Scaling
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data, Own
 
@@ -171,6 +175,13 @@ def dataset(data: Data, file: Path) -> DataSet:
     scales = ranges.scales(data.window, isinstance(data.split, Own)) | (
         before.scales if before and not data.window else {}
     )
+    array_format = Format.of_array(images)
+    remarks = LeftOut()
+    if (model := Preprocessing.of_evaluated_model(data)) is not None:
+        scaling = Scaling.of(model, array_format)
+        for remark in scaling.evaluation_remarks(lambda: ranges[kind], scales.get(kind)):
+            remarks.add(remark, file.name)
+        scales |= {} if scaling.scale is None else {kind: scaling.scale}
     if images.dtype != np.uint8:
         images = np.stack([scales[kind].apply(image) for image in images])
     channels = data.channels or min(images.shape[-1], 3)
@@ -186,6 +197,8 @@ def dataset(data: Data, file: Path) -> DataSet:
         entries=entries,
         version=rules,
         inherited=sorted(inherited),
+        reading=before.reading if before else LATEST,
+        formats=Formats.of([array_format]),
     )
     current, changes = history.update_history(before, current, matches)
 
@@ -246,6 +259,7 @@ def dataset(data: Data, file: Path) -> DataSet:
         proposed=guesses.proposed,
         files=len(kept_indices) + (0 if valid is None else len(valid.labels)),
         is_test_given=is_test_given,
+        remarks=lambda: remarks,
     )
 
 

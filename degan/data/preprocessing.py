@@ -14,21 +14,22 @@ import msgspec
 from degan.data.custom.sample import UNSCALED
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.folder.reading import FIRST, LATEST
+from degan.data.formats import EIGHT_BITS, Format, Formats
 from degan.data.history import History
 from degan.data.pixels import CT, FILE_RANGE, HOUNSFIELD, RULE_OF_8_BITS, WIDE_KINDS, Scale
-from degan.settings.schema.data import Data, Own
+from degan.settings.schema.data import Data, Own, RunData
 
 # Where the samples came from: a folder or .npz file, a built-in dataset, or the user's `dataset`.
 Origin = Literal["files", "built_in", "dataset"]
-EIGHT_BITS = "8 bits"
 
 
 class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     """The steps from an image to a sample, in order; None for a step that is skipped.
 
     Attributes:
-        ranges: the values that map to black and white, for each kind of value. Other kinds have no known range, except
-            that a custom dataset's `free` floats are unchanged, and `DICOM values` use their file's range.
+        ranges: the values that map to black and white, for each kind of value. `degan.data.scaling` has the rules
+            for other kinds. A custom dataset's `free` floats are unchanged.
+        formats: the formats of the training images; None if they are unknown, and for a custom dataset.
         by_site: the kinds whose range is that of one site; other sites have trained, or may have, with their own.
         window: `data.window`, if the ranges are declared instead of inferred.
         kinds: for a custom dataset, which of `8 bits` and `free` floats it returned; None if that is unknown.
@@ -42,6 +43,7 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
 
     origin: Origin
     ranges: dict[str, tuple[float, float]] = {}
+    formats: Formats | None = None
     by_site: tuple[str, ...] = ()
     window: tuple[float, float] | None = None
     kinds: tuple[str, ...] | None = None
@@ -61,6 +63,14 @@ class Preprocessing(msgspec.Struct, frozen=True, kw_only=True):
     def scales(self) -> dict[str, Scale]:
         """The ranges in the form that the decoders take."""
         return {kind: Scale(*bounds) for kind, bounds in self.ranges.items() if kind != EIGHT_BITS}
+
+    @classmethod
+    def of_evaluated_model(cls, data: Data) -> Preprocessing | None:
+        """Return `RunData.preprocessing`, with the data's window; None if the data determines its own scaling."""
+        if not isinstance(data, RunData) or not data.preprocessing:
+            return None
+        steps = msgspec.json.decode(data.preprocessing, type=cls)
+        return steps.with_window(data.window) if data.window else steps
 
     def with_window(self, window: tuple[float, float]) -> Preprocessing:
         """Return a copy with one range for all values of more than 8 bits, as `data.window` declares it."""
@@ -89,6 +99,8 @@ def derive_for_run(
         scales.setdefault(CT, HOUNSFIELD)
 
     steps = Preprocessing(origin=origin, ranges={kind: (one.low, one.high) for kind, one in scales.items()})
+    if origin == "built_in" and len(sample_shape) == 3:
+        steps = msgspec.structs.replace(steps, formats=Formats.of([Format(EIGHT_BITS)]))
     if origin == "dataset" and sample_shape and found is not None:
         rules = found.values.split("; ")
         has_8_bits = RULE_OF_8_BITS in rules
@@ -113,6 +125,20 @@ def derive_for_run(
             std=127.5 if is_known else None,
         )
     return steps.with_window(data.window) if data.window else steps
+
+
+def recorded_formats(history: History | None, found: DatasetSummary | None) -> Formats | None:
+    """Return the formats of one worker's files; None if its records do not show them."""
+    if history is not None and history.formats is not None:
+        return history.formats
+    return None if found is None else parse_formats(found.values)
+
+
+def parse_formats(rules: str) -> Formats | None:
+    """Recover the kinds of values from `DatasetSummary.values`, their only record in earlier runs and exports."""
+    kinds = {EIGHT_BITS if rule.startswith(RULE_OF_8_BITS) else rule.partition(", ")[0] for rule in rules.split("; ")}
+    is_known = kinds <= {EIGHT_BITS, FILE_RANGE, CT, *WIDE_KINDS}
+    return Formats(kinds=tuple(sorted(kinds)), has_details=False) if is_known else None
 
 
 def _parse_scales(texts: Mapping[str, str]) -> dict[str, Scale]:

@@ -236,7 +236,7 @@ def _collect_notes(inputs: Inputs) -> list[str]:
 
     return [
         *inputs.notes,
-        *(f"{counted(*entry)}: {remark}" for remark, entry in inputs.remarks.items()),
+        *inputs.remarks.as_remarks(),
         *(f"left out, {reason}: {counted(*entry)}" for reason, entry in inputs.left_out.items()),
     ]
 

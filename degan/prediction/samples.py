@@ -1,11 +1,12 @@
 """Converts a file, an array row or a dataset item into samples, with the same functions that training uses.
 
-Whatever training infers from the dataset comes from the model's `Preprocessing`. If that lacks something that a file
-needs, the file is refused.
+Whatever training infers from the dataset comes from the model's `Preprocessing` (`degan.data.scaling`). If that lacks
+something that a file needs, the file is refused.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -21,14 +22,15 @@ from degan.data.custom import sample
 from degan.data.custom.sample import UNSCALED, format_shape
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import medical
-from degan.data.folder.check import ImageMetadata, read_metadata
+from degan.data.folder.check import ImageMetadata, read_extremes, read_metadata
 from degan.data.folder.parts import BLANK, NO_IMAGE
-from degan.data.folder.reading import FIRST, LATEST, Reading
+from degan.data.folder.reading import LATEST, Reading
 from degan.data.folder.source import decode_file
 from degan.data.folder.tree import PILLOW, ImageFile
+from degan.data.formats import EIGHT_BITS, Format
 from degan.data.npz_arrays import as_volumes
-from degan.data.pixels import COLOUR, CT, FILE_RANGE, FLOATS, INTEGERS, WIDE_KINDS
-from degan.data.preprocessing import EIGHT_BITS
+from degan.data.pixels import COLOUR, CT, INTEGERS, WIDE_KINDS
+from degan.data.scaling import UNCHANGED, Extremes, Scaling
 from degan.errors import DataError
 from degan.storage.artifacts.description import Description
 
@@ -73,8 +75,9 @@ class Preprocessor:
         if not frames:
             return
         self._check(metadata, name)
+        scaling = self._scaling(metadata.format, functools.partial(read_extremes, path, metadata), name)
         side = self._crop_side(min(metadata.size))
-        pixels = decode_file(path, file.reader, frames, (self._shape[0], side, side), self._steps.scales, reading)
+        pixels = decode_file(path, file.reader, frames, (self._shape[0], side, side), scaling.scales, reading)
         for frame, one in zip(frames, pixels, strict=True):
             yield str(frame) if metadata.frames > 1 else "", self._to_sample(one)
 
@@ -112,10 +115,8 @@ class Preprocessor:
             return
 
         (slices,) = as_volumes(row[None], "")
-        if slices.dtype != np.uint8:
-            kind = FLOATS if slices.dtype.kind == "f" else INTEGERS
-            self._check_range(kind, float(slices.min()), float(slices.max()), name)
-            slices = self._steps.scales[kind].apply(slices)
+        scale = self._scaling(Format.of_array(slices), functools.partial(_extremes, slices), name).scale
+        slices = slices if scale is None else scale.apply(slices)
         self._note_channels(slices.shape[-1] > 1, name)
         if len(slices) > 1:
             self._remarks.add(f"read as volumes of {len(slices):,} slices, with a prediction for each", name)
@@ -144,7 +145,7 @@ class Preprocessor:
         if not np.isfinite(values).all():
             raise DataError("it has values that are not finite (NaN or infinity)")
         if kind in WIDE_KINDS:
-            self._check_range(kind, float(values.min()), float(values.max()), name)
+            self._scaling(Format(kind), functools.partial(_extremes, values), name)
         self.has_scaled |= kind in self._steps.scales
         return parsed.tensor(self._shape, self._steps.scales)
 
@@ -158,35 +159,34 @@ class Preprocessor:
 
     def _check(self, metadata: ImageMetadata, name: str) -> None:
         """Refuse a file whose preprocessing would have to be guessed."""
-        steps = self._steps
-        if steps.reading is None and metadata.is_revised:
+        if self._steps.reading is None and metadata.is_revised:
             raise DataError(
                 "the run does not record whether it has rotated and scaled such files; predict in a site's run folder"
             )
-        if metadata.window and steps.reading != FIRST and steps.ranges.keys().isdisjoint((CT, FILE_RANGE)):
-            raise DataError(f"it is CT, for which the model records no range; {_WINDOW_HINT}")
-        if metadata.other_unit and steps.window is None:
-            self._remarks.add(f"scaled as Hounsfield units, but its RescaleType is not HU; {_WINDOW_HINT}", name)
-        if metadata.kind in WIDE_KINDS and metadata.values is not None:
-            self._check_range(metadata.kind, metadata.values.low, metadata.values.high, name)
-        self.has_scaled |= metadata.kind == FILE_RANGE
         self._note_channels(metadata.kind == COLOUR, name)
         if metadata.is_animation:
             self._remarks.add("with several pages or volumes, of which only the first is used", name)
         if metadata.image_type in medical.REASONS:
             self._remarks.add(f"of the type {medical.REASONS[metadata.image_type]}", name)
 
-    def _check_range(self, kind: str, low: float, high: float, name: str) -> None:
-        scale = self._steps.scales.get(kind)
-        if scale is None:
-            known = "".join(f" (for {other} it has {one})" for other, one in list(self._steps.scales.items())[:1])
-            raise DataError(
-                f"it has {kind} from {low:g} to {high:g}, for which the model records no range{known}; {_WINDOW_HINT}"
-            )
-        self.has_scaled = True
-        self.kinds_by_site |= {kind}.intersection(self._steps.by_site)
-        if self._steps.window is None and (low < scale.low or high > scale.high):
-            self._remarks.add(f"clipped to {scale}, the range of the training; --window gives another", name)
+    def _scaling(self, new: Format, extremes: Extremes, name: str) -> Scaling:
+        """Choose the scaling of one input, and record its remarks. Raises DataError if it has no known range."""
+        scaling = Scaling.of(self._steps, new)
+        if scaling.is_missing and new.kind == CT:
+            raise DataError(f"it is CT, {scaling.why_missing}; {_WINDOW_HINT}")
+        if scaling.is_missing:
+            low, high = extremes()
+            had_8_bits = self._steps.formats is not None and self._steps.formats.kinds == (EIGHT_BITS,)
+            if not (had_8_bits and new.kind == INTEGERS and UNCHANGED.low <= low and high <= UNCHANGED.high):
+                raise DataError(f"it has {new.kind} from {low:g} to {high:g}, {scaling.why_missing}; {_WINDOW_HINT}")
+            self._remarks.add(f"integers within {UNCHANGED}, and taken as the training's 8-bit values", name)
+            scaling = Scaling(self._steps, new, UNCHANGED)
+
+        for remark in scaling.remarks(extremes, "--window"):
+            self._remarks.add(remark, name)
+        self.has_scaled |= scaling.scale is not None and scaling.source != EIGHT_BITS
+        self.kinds_by_site |= {scaling.source}.intersection(self._steps.by_site)
+        return scaling
 
     def _note_channels(self, has_colour: bool, name: str) -> None:
         if has_colour and self._shape[0] == 1:
@@ -200,3 +200,7 @@ class Preprocessor:
 
     def _to_sample(self, pixels: np.ndarray) -> torch.Tensor:
         return to_floats(np.array(resize(np.array(pixels[None]), self._shape[1])[0]))
+
+
+def _extremes(values: np.ndarray) -> tuple[float, float]:
+    return float(values.min()), float(values.max())

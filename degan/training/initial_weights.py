@@ -24,6 +24,7 @@ from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import frozen_files, locate
+from degan.training import class_digest
 from degan.training.class_weights import class_axes, earlier_labels, remap_classes
 from degan.training.keep_local import local_tensors
 from degan.training.learner import GradientLearner
@@ -83,7 +84,7 @@ def _read_matching_classes(
     """Read a file's tensors, matched to these class names; also returns a log clause. Raises UsageError."""
     first = next(iter(learner.trained_modules))
     saved = _read(file, first)
-    old_names = named_classes.from_weights(file)
+    old_names = named_classes.from_weights(file) or class_digest.recover(class_digest.from_weights(file), names)
     if not names or not (settings.classifier or settings.conditional) or tuple(names) == old_names:
         return saved, ""
 

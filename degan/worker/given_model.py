@@ -16,7 +16,9 @@ from degan import user_code
 from degan.data import lineage
 from degan.data.base import Source
 from degan.data.dataset_summary import DatasetSummary
+from degan.data.formats import Formats
 from degan.data.names import few
+from degan.data.sources import dataset
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts import description, learner_state
@@ -24,6 +26,7 @@ from degan.storage.artifacts.checkpoints import MANIFEST, Checkpoint
 from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import locate
 from degan.storage.runs.lines import read_object
+from degan.training import class_digest
 from degan.training.frozen import frozen_parameters
 from degan.training.names import CLASSIFIER
 from degan.training.protocol import Learner
@@ -52,10 +55,12 @@ def load(learner: Learner, settings: Experiment, source: Source, found: DatasetS
         described = description.from_metadata(metadata, file)
         _check_settings(settings, degan.settings.agreed(described.experiment()), described.sample_shape, source)
         _check_scales(settings, found, {kind: str(one) for kind, one in described.preprocessing.scales.items()})
+        _warn_of_formats(settings, described.preprocessing.formats)
         if described.training.untrained:
             raise _incomplete_error(file)
     elif manifest:
         _check_settings(settings, manifest.get("agreed", {}), tuple(values.get("sample_shape", ())), source)
+        _warn_of_formats(settings, description.formats_of_workers([file.parent.parent.parent]))
         if manifest.get("agreed", {}).get("keep_local") and "data" not in values:
             raise _incomplete_error(file)
     elif trained := _training_settings(settings):
@@ -65,7 +70,7 @@ def load(learner: Learner, settings: Experiment, source: Source, found: DatasetS
             f"init_from: {file.name} does not record its image size and preprocessing, so they are not checked; a file "
             "of degan export records them"
         )
-    _check_classes(named_classes.from_weights(file), source)
+    _check_classes(settings, file, source)
 
     network = learner.modules[CLASSIFIER]
     prefix = f"{CLASSIFIER}."
@@ -121,14 +126,35 @@ def _check_scales(settings: Experiment, summary: DatasetSummary, trained: dict[s
             )
 
 
-def _check_classes(names: tuple[str, ...], source: Source) -> None:
+def _warn_of_formats(settings: Experiment, trained: Formats | None) -> None:
+    """Name the kinds of values and the planes that are new to the model. A site reads its data as a training would."""
+    record = dataset(settings.data).history if trained and settings.data.name == "folder" else None
+    if trained is None or record is None or record.formats is None:
+        return
+    kinds, planes = (sorted(new) for new in trained.lacks(record.formats))
+    if kinds and not settings.data.window:
+        user_code.warn(
+            f"init_from: this site scales its {few(kinds)} by its own rules, but the model has trained on "
+            f"{few(trained.kinds)}; degan evaluate scales as the training did"
+        )
+    if planes:
+        user_code.warn(
+            f"init_from: this site has {few(planes)} slices, but the model has trained on {few(trained.planes)}"
+        )
+
+
+def _check_classes(settings: Experiment, file: Path, source: Source) -> None:
+    names = named_classes.from_weights(file)
     if names and source.class_names and names != source.class_names:
         raise UsageError(
             f"data.classes: the model of init_from has the classes {few(names)}, but this site's data has "
             f"{few(source.class_names)}; declare the model's classes in its order, and map others by data.label_map"
         )
     if source.class_names and not names:
-        user_code.warn(f"init_from: the model does not name its classes; assuming {few(source.class_names)}, in order")
+        digest = class_digest.from_weights(file)
+        is_declared = bool(settings.data.classes)
+        if warning := class_digest.check_unnamed(digest, source.class_names, is_declared, "data.classes"):
+            user_code.warn(f"init_from: {warning}")
 
 
 def _incomplete_error(file: Path) -> UsageError:

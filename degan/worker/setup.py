@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import hashlib
 import json
 import logging
 import secrets
@@ -45,7 +44,7 @@ from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, WORKER_COUNT_KEY, Checkpoint, data_identity
 from degan.storage.artifacts.image_grids import is_drawable
 from degan.storage.runs.named_classes import CLASS_NAMES
-from degan.training import build, class_weights, initial_weights, keep_local
+from degan.training import build, class_digest, class_weights, initial_weights, keep_local
 from degan.training.device import pick_device
 from degan.training.flat import count_parameters
 from degan.training.learner import GradientLearner
@@ -353,17 +352,12 @@ def _has_custom_networks(settings: Experiment) -> bool:
 
 def _data_facts(settings: Experiment, found: DatasetSummary, source: Source, classes: Sequence[str]) -> dict[str, Any]:
     """The data properties that must match across workers. Each value names the setting that fixes a mismatch."""
-    names = list(classes)
-    digest = hashlib.sha256("\n".join(names).encode()).hexdigest()
-    if not isinstance(settings.data.split, Own):
-        shown = names if len(names) <= 20 else f"{len(names)} of sha256 {digest}"
-        return {"data (classes)": shown, "data (samples)": len(source), "data (digest)": found.digest}
+    has_own_data = isinstance(settings.data.split, Own)
+    facts = class_digest.as_fact(classes, has_own_data)
+    if not has_own_data:
+        return facts | {"data (samples)": len(source), "data (digest)": found.digest}
 
-    # Folder names stay at the site, because they may be patients' names.
-    facts = {
-        "data (classes)": f"{len(names)} of sha256 {digest[:16]} (declare them in data.classes)",
-        "data (channels)": f"{found.channels} (declare them in data.channels)",
-    }
+    facts["data (channels)"] = f"{found.channels} (declare them in data.channels)"
     if not settings.data.is_declared:
         fix = "declare data.window, or data.channels to scale by bit depth"
         facts |= {f"data (range of {kind})": f"{found.scales.get(kind, 'none')} ({fix})" for kind in WIDE_KINDS}

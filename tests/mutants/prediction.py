@@ -20,6 +20,20 @@ MUTANTS = (
         TESTS + "test_predict.py::test_one_file_alone_is_scaled_and_turned_as_in_training",
     ),
     Mutant(
+        "another folder is evaluated with its own scaling",
+        "degan/data/folder/source.py",
+        "scales = self._common.scales_of(file)",
+        "scales = self._common.scales",
+        TESTS + "test_formats.py::test_the_test_part_of_another_folder_is_scaled_as_in_training",
+    ),
+    Mutant(
+        "a model forgets the digest of its classes",
+        "degan/storage/artifacts/description.py",
+        'classes_digest="" if class_names else',
+        'classes_digest="" if not class_names else',
+        TESTS + "test_class_names.py::test_the_same_classes_are_recognised_and_others_refused",
+    ),
+    Mutant(
         "a formula reaches the spreadsheet",
         "degan/prediction/output.py",
         "[_quote(escape_cell(name)), cells",

@@ -10,7 +10,7 @@ PARTS = "degan/data/folder/parts.py"
 MUTANTS = (
     Mutant(
         "a site sends the names of its folders",
-        "degan/worker/setup.py",
+        "degan/training/class_digest.py",
         "{digest[:16]} (declare",
         "{names} (declare",
         DECLARED + "test_without_a_declaration_an_empty_folder_is_a_class_and_no_name_is_sent",

@@ -30,6 +30,7 @@ from degan.data.extras import BY_CODE
 from degan.data.folder import dicom, nifti
 from degan.data.folder.reading import ACQUIRED, Reading
 from degan.data.folder.tree import DICOM, NIFTI, PILLOW, ImageFile
+from degan.data.formats import EIGHT_BITS, Format
 from degan.data.names import error_line, shown
 from degan.data.pixels import WIDE_KINDS, kind_of
 from degan.errors import CacheError, DataError
@@ -38,7 +39,7 @@ from degan.utils.cache import cache_folder, locked
 
 log = logging.getLogger(__name__)
 
-VERSION = 7  # The format version of the cached metadata; increment it when that changes.
+VERSION = 8  # The format version of the cached metadata; increment it when that changes.
 
 _EDGE_BYTES = 32 * 1024
 _BLOCK_BYTES = 4 * 1024
@@ -74,6 +75,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
         frames: its number of frames or slices; 0 for a DICOM file that is not an image.
         blank: the indices of the constant slices.
         identifiers, window, has_text, other_unit: as in `degan.data.folder.dicom.DicomHeader`.
+        dicom_format: its `format`; None for other files.
         image_type, planes, is_revised: likewise, and also for a NIfTI file.
         pixels: a pixel digest that duplicates share even if their headers differ; "" for a blank or a large ordinary
             image.
@@ -95,6 +97,11 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
     is_revised: bool = False
     pixels: str = ""
     other_unit: str = ""
+    dicom_format: Format | None = None
+
+    @property
+    def format(self) -> Format:
+        return self.dicom_format or Format(self.kind if self.kind in WIDE_KINDS else EIGHT_BITS, planes=self.planes)
 
 
 class _Request(NamedTuple):
@@ -172,6 +179,13 @@ def sampled_digest(stream: BinaryIO) -> tuple[str, bytes]:
 def read_metadata(path: Path, file: ImageFile, reading: Reading) -> ImageMetadata:
     """Return the metadata of one file, bypassing the cache. The decoders may raise any exception."""
     return _scan_file(path, file, _Request(reading, must_decode=False))
+
+
+def read_extremes(path: Path, metadata: ImageMetadata) -> tuple[float, float]:
+    """Return the lowest and the highest value of a DICOM file, or of another file of more than 8 bits."""
+    if metadata.kind in WIDE_KINDS and metadata.values is not None:
+        return metadata.values.low, metadata.values.high
+    return dicom.extremes(path)
 
 
 def unreadable_error(path: Path, error: Exception) -> DataError:
@@ -267,6 +281,7 @@ def _scan_dicom(stream: BinaryIO, file: ImageFile, digest: str, must_decode: boo
         window=header.window,
         has_text=header.has_text,
         other_unit=header.other_unit,
+        dicom_format=header.format,
         image_type=header.image_type,
         planes=header.planes,
         is_revised=header.is_revised,

@@ -27,6 +27,7 @@ from degan.data.extras import import_extra
 from degan.data.folder import dicom_jpeg
 from degan.data.folder.geometry import SliceView, view_of
 from degan.data.folder.reading import ACQUIRED, CAPTURE, DEFAULT, LOCALISER, SCREEN, SECTION, Reading
+from degan.data.formats import EIGHT_BITS, STORED_BITS, WINDOWED_8_BITS, Format
 from degan.data.history import short_hash
 from degan.data.names import normal
 from degan.data.pixels import COLOUR, CT, FILE_RANGE, FLOATS, GREY, HOUNSFIELD, INTEGERS, Scale
@@ -69,6 +70,7 @@ class DicomHeader(NamedTuple):
         pixels_at: the offset of the pixels in the file; 0 if it is not known.
         other_unit: the RescaleType of a CT image that gets the Hounsfield range, for lack of a window, although it
             states another unit; else "".
+        format: how its values are scaled.
     """
 
     kind: str
@@ -83,6 +85,7 @@ class DicomHeader(NamedTuple):
     is_revised: bool = False
     pixels_at: int = 0
     other_unit: str = ""
+    format: Format = Format(EIGHT_BITS)
 
 
 def looks_like_dicom(start: bytes) -> bool:
@@ -127,6 +130,8 @@ def read_header(stream: BinaryIO, reading: Reading) -> DicomHeader:
     is_remapped = bool(dataset.get("VOILUTSequence")) or (
         scale is not None and any(_has_other_window(dataset, frame_index, scale) for frame_index in described)
     )
+    planes = tuple(sorted({view.plane for view in views} - {""}))
+    other_unit = next(filter(None, (_other_unit(dataset, frame_index) for frame_index in described)), "")
     return DicomHeader(
         kind=_kind(dataset),
         size=views[0].size(*size),
@@ -136,10 +141,11 @@ def read_header(stream: BinaryIO, reading: Reading) -> DicomHeader:
         is_complete=is_complete,
         has_text=dataset.get("BurnedInAnnotation") == "YES",
         image_type=_image_type(dataset, sop_class),
-        planes=tuple(sorted({view.plane for view in views} - {""})),
+        planes=planes,
         is_revised=not reading.is_first and (is_remapped or not all(view.is_as_stored for view in views)),
         pixels_at=pixels_at,
-        other_unit=next(filter(None, (_other_unit(dataset, frame_index) for frame_index in described)), ""),
+        other_unit=other_unit,
+        format=_format(dataset, described, reading)._replace(planes=planes, has_other_unit=bool(other_unit)),
     )
 
 
@@ -165,14 +171,22 @@ def read_values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator
         )
 
 
+def extremes(path: Path) -> tuple[float, float]:
+    """Return the lowest and the highest rescaled value of a greyscale file."""
+    dataset = _read_dataset(path)
+    frames = (_apply_modality_lut(dataset, index, frame) for index, frame in enumerate(_iter_frames(dataset)))
+    by_frame = np.array([(frame.min(), frame.max()) for frame in frames])
+    return float(by_frame.min()), float(by_frame.max())
+
+
 def images(
     path: Path, scales: dict[str, Scale], numbers: list[int], reading: Reading
 ) -> Iterator[tuple[np.ndarray, float]]:
     """Yield these frames as uint8 (height, width) or (height, width, 3), each with its pixel aspect ratio.
 
     Args:
-        scales: the scale for each kind of value with more than 8 bits. An entry for `CT` or `FILE_RANGE` overrides the
-            window in each file's header.
+        scales: the scale for each kind of value with more than 8 bits. An entry for `CT`, `FILE_RANGE` or
+            `WINDOWED_8_BITS` overrides the window in each file's header.
     """
     dataset = _read_dataset(path)
     for frame_index, frame in zip(numbers, _iter_frames(dataset, numbers), strict=True):
@@ -292,6 +306,25 @@ def _kind(dataset: Any) -> str:
     return INTEGERS if "PixelData" in dataset and slope.is_integer() and intercept.is_integer() else FLOATS
 
 
+def _format(dataset: Any, frames: range, reading: Reading) -> Format:
+    kind = _kind(dataset)
+    if kind == COLOUR:
+        return Format(EIGHT_BITS)
+    has_table = bool(dataset.get("VOILUTSequence"))
+    has_window = has_table or _window(_frame_attributes(dataset, 0, "FrameVOILUTSequence")) is not None
+    scale = None if has_table else _header_scale(dataset, 0)
+    is_linear = scale is not None and not any(_has_other_window(dataset, index, scale) for index in frames)
+    header_range = (scale.low, scale.high) if scale is not None and is_linear else None
+
+    if kind == GREY:
+        kind = WINDOWED_8_BITS if has_window and header_range != (0, 255) else EIGHT_BITS
+    elif _is_ct(dataset):
+        kind = FILE_RANGE if reading.is_first else CT
+    elif kind == FILE_RANGE and not has_window:
+        kind = STORED_BITS
+    return Format(kind, header_range, has_window, dataset.get("PhotometricInterpretation") == "MONOCHROME1")
+
+
 def _render_frame(
     dataset: Any, frame_index: int, frame: np.ndarray, scales: dict[str, Scale], reading: Reading
 ) -> np.ndarray:
@@ -304,7 +337,7 @@ def _render_frame(
         return Scale(0, 2**dataset.BitsStored - 1).apply(frame)
 
     frame = _apply_modality_lut(dataset, frame_index, frame)
-    scale = scales[CT] if CT in scales and _is_ct(dataset) else scales.get(kind)
+    scale = scales[CT] if CT in scales and _is_ct(dataset) else scales.get(WINDOWED_8_BITS if kind == GREY else kind)
     window = _frame_attributes(dataset, frame_index, "FrameVOILUTSequence")
     if scale is None and dataset.get("VOILUTSequence") and _window(window) is None:
         frame, scale = _apply_voi_lut(dataset, frame.round().astype(np.int64), reading)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import math
 from collections import Counter
@@ -20,15 +21,18 @@ from degan.data.dataset_summary import UNREADABLE, LeftOut
 from degan.data.declared import UNUSED_WINDOW
 from degan.data.extras import BY_CODE
 from degan.data.folder import layout, layout_warnings, medical, patients
-from degan.data.folder.check import ImageMetadata, ImageScanner, unreadable_error
+from degan.data.folder.check import ImageMetadata, ImageScanner, read_extremes, unreadable_error
 from degan.data.folder.parts import AssignedSamples, ImageRecord, LabelledFiles, PartAssigner, content_digest, label
 from degan.data.folder.reading import FIRST, LATEST, Reading
 from degan.data.folder.tree import PILLOW, ImageFile, read_tree
+from degan.data.formats import Formats
 from degan.data.guesses import Guesses
 from degan.data.history import History, Rules, SampleRecord
 from degan.data.holdout import EMPTY_HOLDOUT_HINT
 from degan.data.names import few, shown
 from degan.data.pixels import COLOUR, CT, FILE_RANGE, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, decode
+from degan.data.preprocessing import Preprocessing
+from degan.data.scaling import Scaling
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.utils import memory
@@ -61,7 +65,7 @@ def folder(data: Data) -> DataSet:
 
     before = history.load_for_run(data)
     if data.is_external:
-        # The history provides the scaling. Its rules for folders and lists apply only to the run's own data.
+        # The history's rules for folders and lists apply only to the run's own data.
         return _build(root, data, before, Rules.CURRENT)
     if before is None and (stored := history.first_release_info(data)):
         before = _recover_history(root, data, *stored)
@@ -123,7 +127,8 @@ def _build(
     tree = read_tree(root, left_out, data.exclude)
     if unmatched := sorted(set(data.exclude).difference(*(each.excluded for each in tree.walk()))):
         guesses.warn(f"data.exclude: nothing matches {few(unmatched)}; correct it, or remove it")
-    reading = Reading(before.reading if before else version, data.plane)
+    model = Preprocessing.of_evaluated_model(data)
+    reading = Reading(before.reading if before else model and model.reading or version, data.plane)
     scanner = ImageScanner(root, tree.all_images(), reading)
     for each in tree.walk() if existed else ():
         each.files = list(filter(existed, each.files))
@@ -180,6 +185,8 @@ def _build(
         scales=scales | before.scales if before and not data.window else scales,
         digest=sha256_of(digest_input)[:DIGEST_DIGITS],
         reading=reading,
+        model=model,
+        files=dict(files),
     )
     current, changes = history.update_history(
         before, _build_history(parts, properties, rules, inherited), parts.matches
@@ -211,6 +218,7 @@ def _build(
         # The weights do not depend on the validation set, so a problem with it is only a warning.
         valid_warnings = [f"the validation part is not used: {error}"]
 
+    scale_warnings = [*medical.of_units(files, data), *medical.range_warnings(files, properties.scales, data)]
     windows = Counter(metadata.window for metadata in files.values() if metadata.window)
     return DataSet(
         read,
@@ -225,9 +233,8 @@ def _build(
             *layout_warnings.class_warnings(folder_layout, parts, left_out),
             *valid_warnings,
             *layout_warnings.patient_warnings(folder_layout, parts, data),
-            *layout_warnings.file_warnings(files, properties.scales),
-            *medical.of_units(files, data),
-            *medical.range_warnings(files, properties.scales, data),
+            *layout_warnings.file_warnings(files, {} if model else properties.scales),
+            *([] if model else scale_warnings),
             *([UNUSED_WINDOW] if data.window and not scales else []),
         ],
         content=lambda: digest_input,
@@ -238,6 +245,7 @@ def _build(
         proposed=guesses.proposed,
         files=len(files) + len(labelled.valid),
         is_test_given=labelled.is_test is not None,
+        remarks=properties.remarks,
     )
 
 
@@ -250,6 +258,7 @@ def _valid_source(
         - properties.scales.keys()
     ):
         raise DataError(f"it has {min(kinds)}, but the other parts have none; save all images in the same format")
+    properties = replace(properties, files=files)
     source = FolderSource(valid.records, _digest_input(valid.records, valid.names, files), properties, image_size)
     source.groups = np.array(valid.groups(is_test=False))
     source.patient_keys = valid.group_names
@@ -293,12 +302,18 @@ def _build_history(
         inherited=inherited,
         pixels={one: pixels for one, pixels in zip(parts.contents, parts.pixels, strict=True) if one != pixels},
         reading=properties.reading.version,
+        formats=Formats.of([metadata.format for metadata in properties.files.values()]),
     )
 
 
 @dataclass(frozen=True)
 class _FolderProperties:
-    """What all splits of a folder have in common."""
+    """What all splits of a folder have in common.
+
+    Attributes:
+        scales: the ranges of a training on this folder.
+        model: the preprocessing of a model that has trained on other data; its ranges have priority.
+    """
 
     root: Path
     classes: Sequence[str]
@@ -306,6 +321,27 @@ class _FolderProperties:
     scales: dict[str, Scale]
     digest: str
     reading: Reading
+    model: Preprocessing | None
+    files: dict[ImageFile, ImageMetadata]
+
+    def scales_of(self, file: ImageFile) -> dict[str, Scale]:
+        scaling = None if self.model is None else Scaling.of(self.model, self.files[file].format)
+        return self.scales if scaling is None or scaling.is_missing else scaling.scales
+
+    def remarks(self) -> LeftOut:
+        """Return `DataSet.remarks`. Raises DataError if a file is unreadable."""
+        remarks = LeftOut()
+        if self.model is None:
+            return remarks
+        for file, metadata in self.files.items():
+            extremes = functools.partial(read_extremes, self.root / file.path, metadata)
+            scaling = Scaling.of(self.model, metadata.format)
+            try:
+                for remark in scaling.evaluation_remarks(extremes, self.scales.get(metadata.format.kind)):
+                    remarks.add(remark, file.path)
+            except Exception as error:  # The decoders raise many exception types.
+                raise unreadable_error(self.root / file.path, error) from None
+        return remarks
 
 
 class FolderSource(Source):
@@ -345,7 +381,8 @@ class FolderSource(Source):
         return torch.from_numpy(self._pixels[chosen])
 
     def content(self) -> Content:
-        return [repr(sorted(self._common.scales.items())).encode(), self._content]
+        model = [] if self._common.model is None else [repr(self._common.model).encode()]
+        return [repr(sorted(self._common.scales.items())).encode(), self._content, *model]
 
     def sample_digests(self) -> np.ndarray:
         return as_digests(self.file_digests)
@@ -372,7 +409,7 @@ class FolderSource(Source):
         file = self.records[indices[0]].file
         frames = [self.records[index].frame for index in indices]
         path = self._common.root / file.path
-        scales = self._common.scales
+        scales = self._common.scales_of(file)
         try:
             return decode_file(path, file.reader, frames, self.sample_shape, scales, self._common.reading)
         except Exception as error:  # The decoders raise many exception types.

@@ -288,6 +288,7 @@ class RunData(Data, frozen=True):
         external, private: as `is_external` and `is_private`.
         test_only: as `is_test_only`.
         is_outside: whether `run.test_sites` lists the worker, so that no model has trained on this data.
+        preprocessing: as JSON, the preprocessing of the model that is evaluated on this data; it scales the images.
     """
 
     history: str = ""
@@ -297,6 +298,7 @@ class RunData(Data, frozen=True):
     private: bool = False
     test_only: bool = False
     is_outside: bool = False
+    preprocessing: str = ""
 
     @property
     def site_roots(self) -> tuple[str, ...]:

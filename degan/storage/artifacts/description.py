@@ -2,7 +2,7 @@
 
 A checkpoint's description follows from the records of its run. An export carries it as JSON, so the file needs no run
 folder. The description is shared with the file, so it has no path, address, run name or site name. About the data it
-reveals only the classes and the value ranges.
+reveals only the classes, the value ranges, and the formats and planes of the images.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import degan.settings
 from degan import user_code
 from degan.data import history, preprocessing
 from degan.data.dataset_summary import DatasetSummary
+from degan.data.formats import EIGHT_BITS, Formats
 from degan.data.pixels import WIDE_KINDS
 from degan.data.preprocessing import Preprocessing
 from degan.errors import DataError, SettingsError, UsageError
@@ -35,6 +36,7 @@ from degan.storage.runs import model_names, named_classes, sites
 from degan.storage.runs.folder import DATA, SHARDS
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
+from degan.training import class_digest
 from degan.training.random_generators import seeded
 from degan.training.task import has_classes
 
@@ -97,6 +99,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         classes: the number of classes; 1 for a model without classes.
         class_names: in the order of the outputs; empty if the run does not record them.
+        classes_digest: without `class_names`, the digest of the names, if a study's sites have reported it; else "".
         sample_shape: as in `degan.data.base.Source`.
         inputs: empty for a custom model whose call has not been traced.
         scaling: a description of how values are scaled; "" if the run does not record it.
@@ -107,6 +110,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     kind: Kind
     classes: Annotated[int, msgspec.Meta(ge=0, le=10**7)]
     class_names: tuple[str, ...]
+    classes_digest: str = ""
     sample_shape: tuple[Dimension, ...]
     inputs: tuple[Input, ...] = ()
     outputs: OutputType = "values"
@@ -126,6 +130,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     def as_metadata(self) -> dict[str, str]:
         """A file's metadata: the full description, and separate entries for what most programs need."""
         metadata = named_classes.as_metadata(self.class_names)
+        if self.classes_digest:
+            metadata[class_digest.KEY] = self.classes_digest
         if self.sample_shape:
             metadata["sample_shape"] = json.dumps(self.sample_shape)
             metadata |= {"scaling": self.scaling} if self.scaling else {}
@@ -145,10 +151,7 @@ def from_checkpoint(
     class_names: Sequence[str],
 ) -> Description:
     """Describe a model in the worker's folder `home`. A damaged record is ignored."""
-    try:
-        record = history.load_for_worker(home)
-    except DataError:
-        record = None
+    record = _history(home)
     summary = _summary(home)
     study = settings.security.study
     is_organiser = sites.read(home.parent) is not None
@@ -172,9 +175,13 @@ def from_checkpoint(
         untrained=settings.keep_local if is_organiser else (),
     )
     steps = preprocessing.derive_for_run(settings.data, sample_shape, record, summary, is_current)
+    if steps.origin == "files" and not (settings.has_epsilon or settings.run.evaluate_only):
+        readers = [training.worker] if settings.splits_one_dataset else trainers
+        formats = formats_of_workers([home.parent / f"w{worker}" for worker in readers])
+        steps = msgspec.structs.replace(steps, formats=formats)
     if settings.has_epsilon:
         # The site's pixel formats are not public. Without `data.window` it can only have trained on 8-bit images.
-        steps = msgspec.structs.replace(steps, ranges={preprocessing.EIGHT_BITS: (0.0, 255.0)})
+        steps = msgspec.structs.replace(steps, ranges={EIGHT_BITS: (0.0, 255.0)})
         steps = steps.with_window(settings.data.window) if settings.data.window else steps
     elif summary and not (settings.splits_one_dataset or settings.data.window):
         others = [home.parent / f"w{worker}" for worker in trainers if worker != training.worker]
@@ -183,6 +190,7 @@ def from_checkpoint(
         kind=kind,
         classes=classes,
         class_names=tuple(map(str, class_names)),
+        classes_digest="" if class_names else class_digest.reported(home.parent),
         sample_shape=sample_shape,
         outputs="logits" if kind == "classifier" else "values",
         preprocessing=steps,
@@ -190,6 +198,19 @@ def from_checkpoint(
         training=training,
         settings=_network_settings(settings),
     )
+
+
+def _history(worker_dir: Path) -> history.History | None:
+    try:
+        return history.load_for_worker(worker_dir)
+    except DataError:
+        return None
+
+
+def formats_of_workers(homes: Sequence[Path]) -> Formats | None:
+    """The formats of the files that the workers with these folders have read; None if no folder shows them."""
+    found = [preprocessing.recorded_formats(_history(home), _summary(home)) for home in homes]
+    return Formats.union(found) if any(found) else None
 
 
 def _summary(worker_dir: Path) -> DatasetSummary | None:
@@ -258,9 +279,18 @@ def from_metadata(metadata: Mapping[str, str], file: Path) -> Description:
             raise UsageError(f"{file} has a description of another version of degan; upgrade, or export it again")
         description = msgspec.convert(fields, Description)
         description.experiment()
-        return description
+        return _with_formats(description) if "formats" not in fields["preprocessing"] else description
     except (msgspec.MsgspecError, RecursionError, SettingsError) as error:
         raise UsageError(f"{file} has a damaged description ({error}); export it again") from None
+
+
+def _with_formats(description: Description) -> Description:
+    """Complete the description of an earlier release, which has only one worker's summary of the scaling."""
+    steps, training = description.preprocessing, description.training
+    formats = None if steps.origin == "dataset" else preprocessing.parse_formats(description.scaling)
+    if formats and isinstance(description.experiment().data.split, Own) and training.workers > 1:
+        formats = msgspec.structs.replace(formats, has_all_sites=training.is_alone)
+    return msgspec.structs.replace(description, preprocessing=msgspec.structs.replace(steps, formats=formats))
 
 
 def no_description_error(file: Path) -> UsageError:

@@ -114,8 +114,8 @@ def test_a_file_is_evaluated_with_the_range_of_its_training(tmp_path, capsys):
     assert "data.root" in loss_of(file)
     for name, seed in (("dark", 20), ("light", 22)):
         write_tiff(tmp_path / "dim" / name / "a", seed)
-    assert "data.window=[0.0,4095.0]" in loss_of(file, f"data.root={tmp_path / 'dim'}")
     expected = loss_of(run, f"data.root={tmp_path / 'dim'}")
+    assert loss_of(file, f"data.root={tmp_path / 'dim'}") == pytest.approx(expected)
     assert loss_of(file, f"data.root={tmp_path / 'dim'}", "data.window=[0.0,4095.0]") == pytest.approx(expected)
 
 
