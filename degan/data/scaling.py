@@ -74,7 +74,8 @@ class Scaling:
         if new.kind not in trained.kinds and len({(one.low, one.high) for one in fixed.values()}) == 1:
             source, scale = next(iter(fixed.items()))
             return cls(steps, new, scale, source)
-        is_by_window = new.has_window and FILE_RANGE in trained.kinds and new.kind not in trained.kinds
+        had_windows = trained.has_details and FILE_RANGE in trained.kinds
+        is_by_window = new.has_window and had_windows and new.kind not in trained.kinds
         return cls(steps, new, is_missing=new.kind not in HEADER_KINDS and not is_by_window)
 
     @property
@@ -203,7 +204,8 @@ class Scaling:
 
         def described(kind: str) -> str:
             if kind == EIGHT_BITS:
-                return "8-bit images"
+                may_have_windows = not trained.has_details and self.format.kind == WINDOWED_8_BITS
+                return "8-bit images" + ", perhaps without windows" * may_have_windows
             if kind == WINDOWED_8_BITS:
                 return "8-bit DICOM, scaled by each file's window"
             if kind not in HEADER_KINDS:

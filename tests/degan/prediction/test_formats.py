@@ -244,7 +244,7 @@ def test_another_plane_is_named(run_of, tmp_path, capsys):
     ("training", "same", "noted"),
     [
         ("nifti", "mr_own_windows", "png8"),
-        ("mr_own_windows", "ct_own_windows", "mr_12_bits"),
+        ("mr_own_windows", "mr_own_windows", "mr_12_bits"),
         ("png8", "npz8", "mr_12_bits"),
     ],
 )
