@@ -66,7 +66,8 @@ def text(saved: Saved, described: Description, run: Path) -> str:
     title = "Custom model" if described.kind == "model" else described.kind.capitalize()
     training = _training_section(saved.settings, described.training, run, saved.chosen)
     # The settings in an export have one worker; its description has the number of sites.
-    if (dp_guarantee := guarantee.Guarantee.of(saved.settings, described.training.workers)) is not None:
+    unit = described.training.unit or "unknown"
+    if (dp_guarantee := guarantee.Guarantee.of(saved.settings, unit, described.training.workers)) is not None:
         promised = [*training, f"{dp_guarantee.statement} {dp_guarantee.assumption}", protection.NOT_REVIEWED]
         return _join_sections(
             title, _usage_section(described), promised, ["None, because figures of real data would have no noise."]

@@ -16,7 +16,7 @@ from degan.research.privacy.resumes import with_resumes
 from degan.research.privacy.text import tables
 from degan.settings import Experiment, code_option
 from degan.settings.default_file import chosen_file
-from degan.storage.runs import protection
+from degan.storage.runs import protection, run_units
 from degan.storage.runs.folder import PRIVACY
 from degan.storage.runs.lines import read_object
 from degan.utils import console
@@ -65,7 +65,7 @@ def _print_accounting(arguments: argparse.Namespace) -> int:
     file = chosen_file(arguments.file, os.environ)
     settings = degan.settings.load(file, arguments.set, is_start=not Path(file).is_dir(), code=arguments.code)
     if settings.has_epsilon:
-        return _print_epsilon(settings, arguments)
+        return _print_epsilon(settings, Path(file), arguments)
     releases = _releases(settings, Path(file), arguments)
     accounting = account(settings, arguments.delta, arguments.every, arguments.coalition, releases=releases)
     if accounting is None:
@@ -85,14 +85,14 @@ def _print_accounting(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _print_epsilon(settings: Experiment, arguments: argparse.Namespace) -> int:
+def _print_epsilon(settings: Experiment, file: Path, arguments: argparse.Namespace) -> int:
     """Print the guarantee of `privacy.epsilon`, which needs no accounting."""
     if (arguments.delta, arguments.every, arguments.coalition) != (DELTA, 1, 0):
         raise UsageError(
             "--delta, --every and --coalition apply only to gossip, not to privacy.epsilon; leave them out"
         )
     privacy = settings.privacy
-    lines = protection.statement(settings)
+    lines = protection.statement(settings, run_units.read(file, settings) if file.is_dir() else None)
     assert privacy.epsilon is not None, "the caller has seen it"
     mu = mu_of(privacy.epsilon, privacy.delta)
     record = {"epsilon": privacy.epsilon, "delta": privacy.delta, "mu": mu, "statement": lines}

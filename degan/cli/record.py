@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError
-from degan.storage.runs import identities, protection
+from degan.storage.runs import identities, protection, run_units
 from degan.storage.runs.folder import SENT, SETTINGS, read_run
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.outgoing import BY_NAME, has_noise, of_statistics
@@ -80,7 +80,7 @@ def _describe_guarantee(folder: Path) -> str:
     """A sentence on the noise. It comes from the settings, because only worker 0 writes privacy.json."""
     run = read_run(folder, with_images=False)
     if run.experiment is not None and (run.experiment.has_epsilon or run.experiment.privacy.has_secure_sum):
-        return "\n".join(protection.statement(run.experiment))
+        return "\n".join(protection.statement(run.experiment, run_units.read(folder, run.experiment)))
     if run.privacy or run.experiment is not None and has_noise(run.experiment):
         return rewrite_commands(f"The vectors had noise; python -m degan.privacy {folder} shows what that guarantees.")
     if run.experiment is None:

@@ -52,6 +52,7 @@ class Source(ABC):
         people: int64 `(n,)`, the person that each sample belongs to; None if the data does not identify people.
         groups: integers `(n,)`, equal for dependent samples, such as those of one person or volume; None if all are
             independent.
+        origins: str objects `(n,)`, the file or the row of an archive that holds each sample; None for other data.
         data_digest: the digest of the whole dataset as it was read; "" if it cannot change within a process.
     """
 
@@ -63,6 +64,7 @@ class Source(ABC):
         self.sample_shape = tuple(sample_shape)
         self.people = people
         self.groups = people
+        self.origins: np.ndarray | None = None
         # For `degan stats`, one entry per sample. Unlike a group, a key is the same in all splits; it begins with a
         # zero byte if the data names the patient. A size is (width, height).
         self.patient_keys: Sequence[bytes] | None = None
@@ -158,6 +160,7 @@ class Subset(Source):
         people = None if whole.people is None else whole.people[indices]
         super().__init__(whole.labels[indices], whole.classes, whole.sample_shape, people)
         self.groups = None if whole.groups is None else whole.groups[indices]
+        self.origins = None if whole.origins is None else whole.origins[indices]
         self.data_digest = whole.data_digest
         self._parent = whole
         self._indices = indices
@@ -215,6 +218,7 @@ class ImageSource(Source):
         part._pixels, part.labels = self._pixels[indices], self.labels[indices]
         part.people = None if self.people is None else self.people[indices]
         part.groups = None if self.groups is None else self.groups[indices]
+        part.origins = None if self.origins is None else self.origins[indices]
         return part
 
 

@@ -17,9 +17,11 @@ EMPTY_HOLDOUT_HINT = (
 )
 
 
-def hold_out_independently(groups: Sequence[bytes], share: float = 0.1) -> list[bool]:
-    """Like `hold_out`, but decides from each group's name alone, so that no patient affects another's split."""
-    return [int.from_bytes(hashlib.sha256(name).digest()[:8]) < share * 2**64 for name in groups]
+def hold_out_independently(groups: Sequence[bytes], fixed: Sequence[bool | None], share: float = 0.1) -> list[bool]:
+    """Like `hold_out`, but decides a new group by its name alone, so that no patient affects another's split."""
+    is_test = {name: int.from_bytes(hashlib.sha256(name).digest()[:8], "big") < share * 2**64 for name in groups}
+    is_test |= {name: part for name, part in zip(groups, fixed, strict=True) if part is not None}
+    return [is_test[name] if part is None else part for name, part in zip(groups, fixed, strict=True)]
 
 
 def hold_out(

@@ -100,7 +100,7 @@ def _choose_test_set(
     """Return whether each image is held out, and a description. Raises DataError if `data.group_by` allows none."""
     if data.is_private:
         names = _groups(contents, patients, joins_copies=False)
-        return hold_out_independently(names), "about a tenth of the patients, or images, is held out for testing"
+        return hold_out_independently(names, fixed), "about a tenth of the patients, or images, is held out for testing"
     origin = "a tenth of each class is held out for testing"
     if any(patients):
         if any(is_test := hold_out(labels, _groups(contents, patients), fixed, least=2)):
@@ -120,7 +120,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     unsupported = {"label_file": data.label_file, "file_column": data.file_column, "part_folders": data.part_folders}
     for key in (key for key, value in unsupported.items() if value and value != NONE):
         raise DataError(f"data.{key}: {shown(file)} has no label list and no folders; set it to null")
-    (images, labels, patients), is_test, valid, columns = npz_arrays.read(file, where, left_out, data, guesses)
+    (images, labels, patients, origins), is_test, valid, columns = npz_arrays.read(file, where, left_out, data, guesses)
     labels = labels if any(labels) else ["all"] * len(labels)
 
     before = history.load_for_run(data)
@@ -214,12 +214,10 @@ def dataset(data: Data, file: Path) -> DataSet:
         return source
 
     def read(part: str) -> Source:
-        return source_of(
-            images,
-            class_ids,
-            _groups(contents, patients, not data.is_private),
-            np.flatnonzero(np.array(is_test) == (part == "test")),
-        )
+        chosen = np.flatnonzero(np.array(is_test) == (part == "test"))
+        source = source_of(images, class_ids, _groups(contents, patients, not data.is_private), chosen)
+        source.origins = np.repeat(np.array(origins, object)[kept_indices][chosen], images.shape[1])
+        return source
 
     valid_source = None
     if valid is not None:
@@ -272,7 +270,7 @@ class ArchiveSource(ImageSource):
             return self
         pixels = convert_images(self._pixels.transpose(0, 2, 3, 1), channels, image_size)
         source = ArchiveSource(pixels, self.labels, self.classes)
-        source.data_digest, source.groups = self.data_digest, self.groups
+        source.data_digest, source.groups, source.origins = self.data_digest, self.groups, self.origins
         return source
 
 

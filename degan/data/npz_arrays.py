@@ -32,17 +32,23 @@ _KINDS = dict.fromkeys(("images", "image", "imgs", "x", "data"), "images") | dic
 )
 # The columns that are used as patient IDs without a setting.
 _PATIENTS = ("patientid", "patient")
+# The key of `ArchiveSamples.origins` among a split's arrays; no array of a file has it.
+_ORIGINS = "\0"
 
 # By split name, then "images", "labels", or the name of a column.
 _Parts = dict[str, dict[str, np.ndarray]]
 
 
 class ArchiveSamples(NamedTuple):
-    """Images or volumes, (n, slices, H, W, C), with the label and the patient of each as text; "" for none."""
+    """Images or volumes, (n, slices, H, W, C), with the label and the patient of each as text; "" for none.
+
+    `origins` identifies each in the file; see `origins_of`.
+    """
 
     images: np.ndarray
     labels: list[str]
     patients: list[str]
+    origins: list[str]
 
 
 class Arrays(NamedTuple):
@@ -74,6 +80,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
 
     first = next(iter(parts.values()))
     columns = [name for name in first if name not in _KINDS and all(name in part for part in parts.values())]
+    columns.remove(_ORIGINS)
     label, part_column, patient = (
         _find_column(key, name, columns, where)
         for key, name in (
@@ -101,7 +108,8 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
         images = as_volumes(part["images"], where)
         name_of = dict(zip(map(str, range(len(names))), names, strict=True))
         labels = [name_of.get(one, one) for one in _parse_labels(part.get("labels"), len(images), where, data)]
-        return ArchiveSamples(images, labels, _to_strings(part[patient].ravel()) if patient else [""] * len(images))
+        patients = _to_strings(part[patient].ravel()) if patient else [""] * len(images)
+        return ArchiveSamples(images, labels, patients, part[_ORIGINS].tolist())
 
     valid_arrays = parts.pop("valid") if "test" in parts and "valid" in parts and not data.is_external else None
     part_samples = list(map(samples_of, parts.values()))
@@ -123,6 +131,7 @@ def read(file: Path, where: str, left_out: LeftOut, data: Data, guesses: Guesses
             np.concatenate([one.images for one in part_samples]),
             [label for one in part_samples for label in one.labels],
             [patient for one in part_samples for patient in one.patients],
+            [origin for one in part_samples for origin in one.origins],
         ),
         is_test=[name != "train" for name, part in parts.items() for _ in part["images"]],
         valid=valid,
@@ -139,6 +148,29 @@ def kind_of_key(key: str) -> str | None:
     words = _split_key(key)
     kinds = [_KINDS[one] for one in words if one in _KINDS]
     return kinds[0] if len(kinds) == 1 and len(words) == 1 + sum(bool(role(word)) for word in words) else None
+
+
+def origins_of(key: str, count: int) -> list[str]:
+    """Return a key for each image of an array."""
+    return [f"{key}[{row}]" for row in range(count)]
+
+
+def patients_of(archive: Any, images_key: str, count: int, group_by: str | None) -> list[str]:
+    """Return the patient of each image of an array under this `data.group_by`; "" where the file names none."""
+    wanted = _PATIENTS if group_by is None else () if group_by == NONE else (normalise_header(group_by),)
+    for key in archive:
+        name, part_role = _name_and_role(key)
+        if normalise_header(name) in wanted and part_role == _name_and_role(images_key)[1]:
+            with contextlib.suppress(ValueError):
+                if (array := archive[key]).shape in ((count,), (count, 1)):
+                    return _to_strings(array.ravel())
+    return [""] * count
+
+
+def _name_and_role(key: str) -> tuple[str, str]:
+    """Return a key without its word for a split, and that split."""
+    words = _split_key(key)
+    return "_".join(word for word in words if not role(word)), next(filter(None, map(role, words)), "train")
 
 
 def _split_key(key: str) -> list[str]:
@@ -164,15 +196,16 @@ def _group_arrays(archive: Any, keys: list[str], has_labels: bool) -> tuple[_Par
     names = []
     others = {}
     for key in keys:
-        words = _split_key(key)
-        roles = list(filter(None, map(role, words)))
+        name, part_role = _name_and_role(key)
         if kind := kind_of_key(key):
             if has_labels or kind == "images":
-                parts.setdefault(roles[0] if roles else "train", {})[kind] = archive[key]
+                parts.setdefault(part_role, {})[kind] = array = archive[key]
+            if kind == "images":
+                parts[part_role][_ORIGINS] = np.array(origins_of(key, len(np.atleast_1d(array))), object)
         elif key == "class_names":
             names = _to_strings(archive[key].ravel()) if has_labels else []
         else:
-            others[key] = "_".join(word for word in words if not role(word)), roles[0] if roles else "train"
+            others[key] = name, part_role
 
     for key, (name, part_role) in others.items():
         # An object array cannot be read, and is not needed.

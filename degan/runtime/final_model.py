@@ -25,6 +25,7 @@ from degan.runtime.mode import Arrays
 from degan.runtime.on_graph.outgoing_pipeline import state_to_send
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance, provenance
+from degan.storage.runs.privacy_record import Unit
 from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Vote
 from degan.training import names
 from degan.training.protocol import Learner
@@ -186,19 +187,22 @@ def mark(
     facts: Mapping[str, Any] = EMPTY,
     models: Mapping[str, Model] = EMPTY,
     is_taken: bool = False,
+    unit: Unit | None = None,
 ) -> None:
     """Mark this worker as finished. The arguments are those of `provenance.of`. Raises BusError."""
     ttl_s = STUDY_MARK_TTL_S if settings.security.study else settings.bus.keep_result_h * 3600
     if ttl_s:
-        record = provenance.of(settings, bus.worker, facts, models, is_taken)
+        record = provenance.of(settings, bus.worker, facts, models, is_taken, unit)
         bus.mark_finished(provenance.encode_mark(settings, bus.incarnation, record), ttl_s)
 
 
-def mark_fetched(bus: Bus, settings: Experiment, facts: Mapping[str, Any], models: Mapping[str, Model]) -> None:
+def mark_fetched(
+    bus: Bus, settings: Experiment, facts: Mapping[str, Any], models: Mapping[str, Model], unit: Unit | None = None
+) -> None:
     """Like `mark`, after `take`. Keeps an earlier mark for the same weights, which may point to the model."""
     previous = own_provenance(bus, settings) if bus.worker in marks(bus, settings) else None
     if previous is None or previous.models and models and previous.models.get(BOARD) != models.get(BOARD):
-        mark(bus, settings, facts, models, is_taken=True)
+        mark(bus, settings, facts, models, is_taken=True, unit=unit)
 
 
 # --- publishing -----------------------------------------------------------------------------------------
@@ -266,7 +270,8 @@ def reoffer(
     }
     offers = _fetch_offers(bus, settings, same_model, layout, BOARD)
     holder = next((offer.worker for offer in offers if offer.weights == own_model.weights), None)
-    expected = provenance.of(settings, bus.worker, facts, models, previous is not None and previous.is_taken)
+    is_taken, unit = (previous.is_taken, previous.unit) if previous else (False, None)
+    expected = provenance.of(settings, bus.worker, facts, models, is_taken, unit)
     must_mark = holder is None or bus.worker not in by_slot or by_slot[bus.worker].provenance != expected
     # One copy is enough, unless it is in our slot: a new mark would no longer point to it.
     must_give = must_mark and holder in (None, bus.worker)

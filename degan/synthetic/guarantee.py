@@ -24,6 +24,7 @@ from degan.settings.schema.models import AnyOwn
 from degan.settings.schema.privacy import Epsilon, Privacy
 from degan.storage.artifacts.samples import CARD_FILE
 from degan.storage.runs import protection
+from degan.storage.runs.privacy_record import RunUnit
 from degan.utils.paths import expand
 
 KEY = "differential_privacy"
@@ -47,19 +48,20 @@ class Guarantee(msgspec.Struct, frozen=True):
     delta: Annotated[float, msgspec.Meta(gt=0, lt=1)]
     sites: Positive
     colluders: Positive | None
+    unit: RunUnit = "unknown"
 
     @classmethod
-    def of(cls, settings: Experiment, sites: int | None = None) -> Guarantee | None:
+    def of(cls, settings: Experiment, unit: RunUnit, sites: int | None = None) -> Guarantee | None:
         """The guarantee of a run with `privacy.epsilon`; `sites` overrides its number of workers."""
         privacy = settings.privacy
         if privacy.epsilon is None:
             return None
-        return cls(privacy.epsilon, privacy.delta, sites or settings.workers, privacy.colluders)
+        return cls(privacy.epsilon, privacy.delta, sites or settings.workers, privacy.colluders, unit)
 
     @property
     def statement(self) -> str:
         """A statement of the epsilon and its meaning."""
-        return protection.guarantee(self._settings)
+        return protection.guarantee(self._settings, self.unit)
 
     @property
     def assumption(self) -> str:

@@ -14,6 +14,7 @@ from degan.errors import UsageError
 from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.samples import SampleStream
+from degan.storage.runs import run_units
 from degan.synthetic import guarantee, membership, usefulness
 from degan.synthetic.card import DatasetCard, describe_copies
 from degan.synthetic.copies import CopyCheck, Replacer
@@ -101,7 +102,7 @@ def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> 
     """Return the generator's privacy guarantee, or the guarantee that it inherits from its training data."""
     settings = sampler.settings
     if settings.has_epsilon:
-        return guarantee.Guarantee.of(settings)
+        return guarantee.Guarantee.of(settings, run_units.read(request.run, settings).unit)
     try:
         return guarantee.inherited_guarantee(request.run, settings, request.data or settings.data, sampler.data_digest)
     except guarantee.NotInheritedError as error:

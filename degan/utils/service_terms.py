@@ -12,6 +12,12 @@ import msgspec
 ABSENT = "DEGAN_ABSENT"
 # The policy's `min_patients`.
 MIN_PATIENTS = "DEGAN_MIN_PATIENTS"
+# The path of the policy, whose `budget` a private worker reads before each charge.
+POLICY = "DEGAN_POLICY"
+# Set if `data.group_by` is the site's own choice, not the invitation's; also by `degan join`.
+OWN_GROUP_BY = "DEGAN_OWN_GROUP_BY"
+# The folder into which a private dry run writes the units that it finds; set by `degan join --check`.
+UNITS_FOLDER = "DEGAN_UNITS_FOLDER"
 # A worker with fewer patients creates this file in its run folder.
 TOO_FEW_PATIENTS = "too-few-patients"
 # A worker whose ledger refuses a charge creates this file beside the file of `ABSENT`.

@@ -27,7 +27,7 @@ from degan.runtime.mode import Arrays, HasRounds, Mode
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.rebuilding import load_student
-from degan.storage.runs import attendance, outgoing
+from degan.storage.runs import attendance, outgoing, privacy_record
 from degan.storage.runs.provenance import BEST, RESULT, Model
 from degan.training import build
 from degan.training.names import CLASSIFIER
@@ -116,7 +116,7 @@ class HandOver:
         with self._logging_bus_errors("a worker that was away will not get the final model from this one"):
             if settings.bus.keep_result_h and (is_needed or len(bus.servers) > 1):
                 self._publish(bus, self._setup.learner, saved, RESULT, self._alone_steps())
-            final_model.mark(bus, settings, self._setup.facts, self._model_digests(step, saved), is_taken)
+            final_model.mark(bus, settings, self._setup.facts, self._model_digests(step, saved), is_taken, self._unit())
 
     def _publish_site_model(self, bus: Bus) -> None:
         """Publish this site's model, in a mode in which each site ends with a different model."""
@@ -234,7 +234,14 @@ class HandOver:
     def mark_fetched(self, bus: Bus, step: int) -> None:
         """Write the finish mark, after the fetched models have been saved."""
         with contextlib.suppress(BusError):
-            final_model.mark_fetched(bus, self._settings, self._setup.facts, self._model_digests(step, {}))
+            final_model.mark_fetched(
+                bus, self._settings, self._setup.facts, self._model_digests(step, {}), self._unit()
+            )
+
+    def _unit(self) -> privacy_record.Unit | None:
+        """The unit of epsilon, which only a study's organiser cannot read in the run folder."""
+        record = privacy_record.read(self._home) if self._settings.security.study else None
+        return record.kind if record else None
 
     # --- the models ---------------------------------------------------------------------------
 

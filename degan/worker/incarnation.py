@@ -6,8 +6,9 @@ import contextlib
 import dataclasses
 import functools
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import degan.settings
 from degan.errors import UsageError
@@ -39,6 +40,9 @@ from degan.worker.rehearse import rehearse
 from degan.worker.setup import Setup
 from peers.chaos.faults import FaultPlan
 from peers.errors import BusError, DisagreementError, DuplicateError, LeaseExpiredError, PeersError, SetupError
+
+if TYPE_CHECKING:
+    from degan.research.privacy.site import PrivateSite
 
 FEATURES = "model (sha256 of the features)"
 
@@ -86,7 +90,11 @@ class Incarnation:
         log_guarantee(settings, log, releases=count_releases(settings, setup.learner))
         site_check.conclude(setup.found, log)
         sum_guard.warn_if_held(setup, self.console.warn)
-        self._private_site(setup, is_dry=True)
+        if (site := self._private_site(setup)) is not None:
+            for line in site.lines():
+                log(line)
+            site_check.report_units(site.counts)
+            site.check_budget()
         who = settings.name_of(self.worker) + ("" if settings.seats else f" of {settings.places}")
         log(
             f"{who}: {len(setup.shard):,} samples, "
@@ -137,7 +145,21 @@ class Incarnation:
         steps = self._resumable_steps(checkpoints, setup)
         before_mask = sum_guard.guard_training(setup, self.out, any(steps), self.console.warn)
         site = self._private_site(setup)
+        with self._reserving_budget(site):
+            return self._train(setup, site, before_mask, injector, checkpoints, steps)
 
+    def _train(
+        self,
+        setup: Setup,
+        site: PrivateSite | None,
+        before_mask: Callable[[Collection[str]], None],
+        injector: FaultInjector,
+        checkpoints: Checkpoints,
+        steps: list[int],
+    ) -> int | None:
+        """The part of `live` that locks the folder and meets the other workers."""
+        settings = self.settings
+        log = self.console.log
         self.signals.check_cancelled()
         # Install the handlers before writing the pid, whose reader may send a signal.
         self.signals.install(is_site=settings.security.study is not None)
@@ -246,7 +268,7 @@ class Incarnation:
         else:
             setup = self.build() if self.build else Setup.build(self.settings, self.worker, origin=self.origin)
             warnings = held_out.check(self.settings, setup.found)
-        site_check.check_patients(setup, self.out)
+        site_check.check_patients(setup.patients, self.out)
         for line in [*setup.found.lines(), *warnings]:
             self.console.log(line)
         # For a fork, the launcher's preparation has checked the memory for all workers.
@@ -255,8 +277,8 @@ class Incarnation:
             capacity.check(self.settings, 1, setup.learner.size, held_bytes)
         return setup, faults
 
-    def _private_site(self, setup: Setup, is_dry: bool = False) -> object:
-        """Build `Context.site`. Raises UsageError: the privacy budget is too small, or as `PrivateSite` does."""
+    def _private_site(self, setup: Setup) -> PrivateSite | None:
+        """Build `Context.site`. Raises UsageError: the site has too few patients, or as `PrivateSite` does."""
         if not self.settings.has_epsilon or self.settings.data.is_test_only:
             return None
         # These load scipy, which other runs do not need.
@@ -264,15 +286,23 @@ class Incarnation:
         from degan.runtime.private_rounds import recipe_of
 
         recipe = recipe_of(self.settings, setup.learner)
-        site = PrivateSite(self.settings, self.worker, recipe, setup.shard, setup.found, setup.history)
+        site = PrivateSite(self.settings, self.worker, recipe, setup.shard, setup.found, setup.history, self.folder)
         setup.facts[FEATURES] = recipe.digest
+        setup.write_privacy_record = site.write_record
+        site_check.check_patients(site.patients, self.out)
+        return site
+
+    @contextlib.contextmanager
+    def _reserving_budget(self, site: PrivateSite | None) -> Iterator[None]:
+        """A context that holds a private run's budget. Raises UsageError: too little is left."""
+        if site is None:
+            yield
+            return
         for line in site.lines():
             self.console.log(line)
-        if not any(self.folder.glob("checkpoints/[0-9]*")):
-            site.check_budget()
-        if not is_dry:
+        with site.reserving_budget(self.signals.check_cancelled):
             self.console.log(f"computed the features of {len(site.inputs):,} images")
-        return site
+            yield
 
     def _context(self, setup: Setup, progress: WorkerProgress) -> Context:
         return Context(

@@ -145,6 +145,7 @@ class Setup:
         privacy: the privacy guarantee, if this worker is the one that records it.
         generators: the random generators of `LoadedData` that this worker seeds; None if it seeds none.
         history, changes: see `degan.data.data_set.DataSet`.
+        write_privacy_record: with `privacy.epsilon`, writes `degan.storage.runs.privacy_record`.
     """
 
     settings: Experiment
@@ -162,6 +163,7 @@ class Setup:
     generators: Sequence[Any] | None = None
     history: History | None = None
     changes: str = ""
+    write_privacy_record: Callable[[], None] | None = None
 
     @classmethod
     def build(

@@ -10,9 +10,10 @@ from pathlib import Path
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.guesses import as_yaml
 from degan.errors import DataError
+from degan.storage.runs import privacy_record
+from degan.storage.runs.privacy_record import PrivacyRecord, UnitCounts
 from degan.utils import service_terms
 from degan.utils.command_names import INVITED
-from degan.worker.setup import Setup
 
 
 def conclude(found: DatasetSummary, log: Callable[[str], None]) -> None:
@@ -30,15 +31,19 @@ def conclude(found: DatasetSummary, log: Callable[[str], None]) -> None:
         raise DataError(found.most_lost)
 
 
-def check_patients(setup: Setup, out: Path) -> None:
+def report_units(counts: UnitCounts) -> None:
+    """Pass the units of a private dry run to `degan join --check`, for the approver's page."""
+    if folder := os.environ.get(service_terms.UNITS_FOLDER):
+        privacy_record.write(Path(folder), PrivacyRecord("0", units=(counts,)))
+
+
+def check_patients(patients: int, out: Path) -> None:
     """Enforce `min_patients` of a site's policy before anything is sent. Without patient IDs, each sample counts.
 
     Raises:
         DataError: the site has too few patients.
     """
-    if not (minimum := service_terms.min_patients()):
-        return
-    if (patients := setup.patients) < minimum:
+    if patients < (minimum := service_terms.min_patients()):
         (out / service_terms.TOO_FEW_PATIENTS).touch()
         raise DataError(
             f"min_patients: this site's policy needs {minimum:,}, and it has {patients:,}; lower min_patients"

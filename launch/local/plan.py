@@ -283,7 +283,7 @@ def _check_none_running(folder: Path) -> None:
 
 
 def check_same_settings(before: Experiment, now: Experiment, folder: Path) -> None:
-    """Refuse to resume with different settings. Only `run.steps` may be raised.
+    """Refuse to resume with different settings. Only `run.steps` may be raised, and a private run renamed.
 
     Raises:
         UsageError: names the first key that differs, with both values.
@@ -291,7 +291,7 @@ def check_same_settings(before: Experiment, now: Experiment, folder: Path) -> No
     old, new = degan.settings.agreed(before), degan.settings.agreed(now)
     for key in {**old, **new}:
         was, value = old.get(key, MISSING), new.get(key, MISSING)
-        if was == value or (key == "run.steps" and value > was):
+        if was == value or (key == "run.steps" and value > was) or (key == "name" and now.has_epsilon):
             continue
         fix = "it may be raised, not lowered" if key == "run.steps" else "resume with the run's own settings"
         raise UsageError(f"{key}: {_format_value(value)}, but the run in {folder} has {_format_value(was)}; {fix}")

@@ -7,7 +7,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -17,15 +17,17 @@ from degan.errors import UsageError
 from degan.settings import Experiment, code_option, script
 from degan.settings.loading import FILE
 from degan.settings.schema.bus import Bus
-from degan.storage.runs import events, next_command, protection
+from degan.storage.runs import events, next_command, privacy_record, protection
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.identities import Identities
 from degan.storage.runs.outgoing import disclosure
+from degan.storage.runs.run_units import RunUnits
 from degan.utils.atomic import write_atomically
 from degan.utils.command_names import INVITED
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
+from degan.utils.service_terms import UNITS_FOLDER
 from degan.utils.sweeper import removed_if_killed
 from launch import processes
 from launch.hosts import nodes
@@ -109,10 +111,20 @@ def run(
 
         verb = "is invited to" if is_check or review_hint else "takes part in"
         log.log(f"{invited.site} {verb} the study {invited.study}.")
-        for line in [*disclosure(experiment.at_site(invited.worker)), *protection.statement(experiment)]:
+        site = experiment.at_site(invited.worker)
+        is_own = seat.sets_group_by(overrides)
+        for line in [*disclosure(site), *protection.statement(experiment, is_group_by_own=is_own)]:
             log.log(line)
         if page is not None:
-            _write_page(Path(page), experiment.at_site(invited.worker), log)
+            _write_page(Path(page), protection.page(site, is_group_by_own=is_own))
+            log.log(f"{page} has this summary, for whoever approves the study.")
+
+        def complete_page(home: Path) -> None:
+            """State on the page the units that the worker has found."""
+            if page is not None and experiment.has_epsilon and (record := privacy_record.read(home)) and record.units:
+                name = experiment.name_of(invited.worker)
+                _write_page(Path(page), protection.page(site, RunUnits({name: record.kind}, {name: record})))
+
         if is_check and experiment.privacy.has_secure_sum:
             identity = Identities(experiment, invited.worker, folder).own_fingerprint
             log.log(f"This site's identity is {identity}; the others can require it by privacy.identities.")
@@ -122,15 +134,14 @@ def run(
         command = [sys.executable, "-m", "degan.worker", *args]
         script_args = ["--", *script_words] if script_words else []
         if is_check:
-            dry_run_command = [*command, "--dry-run", *script_args]
-            return check.run(
-                experiment,
-                invited.worker,
-                changed,
-                review_hint,
-                lambda: _run_worker(dry_run_command, invited.until, Path(secrets)),
-                log,
-            )
+
+            def dry_run() -> int:
+                variables = seat.unit_environment(overrides) | {UNITS_FOLDER: secrets}
+                exit_code = _run_worker([*command, "--dry-run", *script_args], invited.until, Path(secrets), variables)
+                complete_page(Path(secrets))
+                return exit_code
+
+            return check.run(experiment, invited.worker, changed, review_hint, dry_run, log)
         if review_hint:
             raise UsageError(review_hint)
 
@@ -141,9 +152,10 @@ def run(
             [*command, "--resume", "latest", *script_args],
             invited.until,
             Path(secrets),
-            changed,
+            seat.unit_environment(overrides) | {INVITED: " ".join(changed)},
             tend=lambda: seat.restore_secrets(Path(secrets), files),
         )
+        complete_page(folder / f"w{invited.worker}")
         if exit_code == 0 and (folder / FILE).exists():
             pages.report(folder, log)
             end = events.worker_end_event(folder / f"w{invited.worker}")
@@ -155,13 +167,12 @@ def run(
         return exit_code
 
 
-def _write_page(path: Path, experiment: Experiment, log: Log) -> None:
+def _write_page(path: Path, text: str) -> None:
     """Write the page for the study's approver. Raises UsageError."""
     try:
-        write_atomically(path, protection.page(experiment))
+        write_atomically(path, text)
     except OSError as error:
         raise UsageError(f"--page: cannot write {path}: {error.strerror or error}; name a file in a folder") from None
-    log.log(f"{path} has this summary, for whoever approves the study.")
 
 
 def _resolve_code(invited: invitation.Invitation, code_value: str | None, log: Log) -> tuple[str | None, str]:
@@ -318,7 +329,7 @@ def _run_worker(
     command: list[str],
     until: float,
     secrets: Path,
-    changed: Sequence[str] = (),
+    variables: Mapping[str, str] | None = None,
     tend: Callable[[], None] = lambda: None,
 ) -> int:
     """Run a worker in the foreground; signals to this process are forwarded to it.
@@ -326,10 +337,10 @@ def _run_worker(
     Args:
         until: when the worker has to leave (seconds since 1970). The relay checks the date for new connections only.
         secrets: the folder with the keys. If this process is killed, the folder goes when the worker has ended too.
-        changed: the result of `_changed_keys`.
+        variables: more variables for the worker's environment.
         tend: called repeatedly while the worker runs.
     """
-    environment = {**processes.environment_for_degan(), INVITED: " ".join(changed)}
+    environment = {**processes.environment_for_degan(), INVITED: "", **(variables or {})}
     signalled_s: list[float] = []
 
     def forward(number: int) -> None:

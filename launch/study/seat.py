@@ -11,6 +11,7 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.settings import Experiment, code_option
 from degan.utils.paths import expand
+from degan.utils.service_terms import OWN_GROUP_BY
 from launch.hosts import nodes
 from launch.study.invitation import Invitation
 
@@ -48,6 +49,16 @@ def label_overrides(labels: Sequence[str]) -> list[str]:
                 f"--label {label}: {spelling} is {label_map[spelling]} already; give each spelling one class"
             )
     return [override("data.label_map", label_map)] if label_map else []
+
+
+def sets_group_by(overrides: Sequence[str]) -> bool:
+    """Whether a site's own overrides set `data.group_by`."""
+    return any(one.partition("=")[0].strip() == "data.group_by" for one in overrides)
+
+
+def unit_environment(overrides: Sequence[str]) -> dict[str, str]:
+    """The variable that tells a worker whether the site's own overrides decide the unit of epsilon."""
+    return {OWN_GROUP_BY: "1" * sets_group_by(overrides)}
 
 
 def check_root(experiment: Experiment) -> None:

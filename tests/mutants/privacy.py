@@ -153,8 +153,8 @@ MUTANTS = (
     Mutant(
         "the ledger forgets data that has grown",
         "degan/research/privacy/ledger.py",
-        "np.bincount(self._patients, is_known) > 0",
-        "np.bincount(self._patients, is_known) * is_known.all() > 0",
+        "np.isin(own, patient_of[np.isin(digests, _read_digests(path))])",
+        "np.isin(own, patient_of) & (path.read_bytes() == self._content)",
         "tests/degan/research/privacy/test_ledger.py::"
         "test_data_that_has_grown_shrunk_or_been_saved_again_keeps_its_charges",
     ),

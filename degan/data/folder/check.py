@@ -51,7 +51,7 @@ _LOCK_TIMEOUT_S = 1800.0
 _END_MARKERS = {"PNG": b"IEND\xaeB`\x82", "JPEG": b"\xff\xd9", "MPO": b"\xff\xd9", "GIF": b";"}
 _ANIMATED_FORMATS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
 # As in git, a recently modified file is not cached: it could change again without changing its timestamp.
-_MIN_CACHE_AGE_NS = 2_000_000_000
+MIN_CACHE_AGE_NS = 2_000_000_000
 
 
 class ValueRange(msgspec.Struct, frozen=True, array_like=True):
@@ -136,7 +136,7 @@ class ImageScanner:
         test_keys = {file.key for file in test}
         known = self._metadata
         if new := _uncached(files, test_keys, known):
-            with _cache_lock(self._cache):
+            with cache_lock(self._cache):
                 # Another process may have scanned them in the meantime.
                 cached = _read_cache(self._cache)
                 known |= {file.key: cached[file.key] for file in new if file.key in cached}
@@ -368,7 +368,7 @@ def _cache_file(root: Path, reading: Reading) -> Path | None:
         return None
 
 
-def _cache_lock(cache: Path | None) -> contextlib.ExitStack:
+def cache_lock(cache: Path | None) -> contextlib.ExitStack:
     """Lock a cache file. If locking fails, several processes merely scan the same images."""
     stack = contextlib.ExitStack()
     try:
@@ -391,7 +391,7 @@ def _write_cache(cache: Path | None, files: Sequence[ImageFile], known: _Metadat
     """Cache the metadata of the files that exist and were not modified just now."""
     if cache is None:
         return
-    cutoff_ns = time.time_ns() - _MIN_CACHE_AGE_NS
+    cutoff_ns = time.time_ns() - MIN_CACHE_AGE_NS
     cacheable = {file.key: known[file.key] for file in files if file.key in known and file.mtime_ns < cutoff_ns}
     try:
         write_atomically(cache, msgspec.msgpack.encode(cacheable))

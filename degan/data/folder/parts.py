@@ -302,7 +302,8 @@ class PartAssigner:
     def _hold_out(self, parts: AssignedSamples) -> None:
         """Hold out whole patients. If that gives no test image, fall back to whole files, and then to single slices."""
         if self.data.is_private:
-            parts.is_test = hold_out_independently(parts.group_names)
+            earlier = [None if entry is None else entry.is_test for entry in parts.matches.entries]
+            parts.is_test = hold_out_independently(parts.group_names, earlier)
             parts.origin += "; about a tenth of the patients, or files, is held out for testing"
             return
 

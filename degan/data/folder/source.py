@@ -355,6 +355,7 @@ class FolderSource(Source):
         self.data_digest = common.digest
         self.records = records
         self.file_digests: Sequence[str | None] = [None] * len(records)
+        self.origins = np.array([record.file.path for record in records], object)
         self._content = content
         self._common = common
 

@@ -11,7 +11,7 @@ from degan.reports.matrix import Matrix, by_position
 from degan.reports.sections.tolerant import as_list, as_map
 from degan.reports.text import or_dash, short
 from degan.research.privacy.resumes import RESUMES
-from degan.storage.runs import identities, protection
+from degan.storage.runs import identities, protection, run_units
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import as_count, as_finite
 
@@ -52,7 +52,7 @@ def hidden(run: Run) -> list[Block]:
     sent: list[Row] = [list(row) for row in protection.rows(settings)]
     sites = identities.summaries(run.folder, settings) if settings.privacy.has_secure_sum else []
     table = Table(["what leaves a site", "content", "who can read it"], sent)
-    return [Heading("Privacy"), *protection.statement(settings), *sites, table]
+    return [Heading("Privacy"), *protection.statement(settings, run_units.read(run.folder, settings)), *sites, table]
 
 
 def _guarantee_sentences(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:

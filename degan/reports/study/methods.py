@@ -17,7 +17,7 @@ from degan.reports.study_table import doubts_by_site, left_out, printable, priva
 from degan.reports.text import joined, many
 from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
-from degan.storage.runs import metrics, outgoing, protection
+from degan.storage.runs import metrics, outgoing, protection, run_units
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.outgoing import MessageKind, WithNoise
 from degan.storage.runs.provenance import BEST
@@ -233,7 +233,10 @@ def _disclosure(results: Results) -> Iterator[str]:
         yield "This covers what degan sends, not what the study's own code may do."
 
     if settings.has_epsilon:
-        yield f"{protection.guarantee(settings)} {protection.assumption(settings)}"
+        units = run_units.read(results.run.folder, settings)
+        yield " ".join(
+            [protection.guarantee(settings, units.unit), *units.sentences(), protection.assumption(settings)]
+        )
     if settings.privacy.has_secure_sum:
         yield f"Updates were masked by a secure sum. {protection.NOT_REVIEWED}"
     elif outgoing.has_noise(settings) and not settings.has_epsilon:

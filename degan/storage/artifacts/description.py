@@ -32,10 +32,11 @@ from degan.settings import Experiment
 from degan.settings.schema.data import Own
 from degan.settings.schema.models import AnyOwn, MatrixFactorisation
 from degan.settings.security import LEGACY_STUDY_PREFIX
-from degan.storage.runs import model_names, named_classes, sites
+from degan.storage.runs import model_names, named_classes, run_units, sites
 from degan.storage.runs.folder import DATA, SHARDS
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
+from degan.storage.runs.privacy_record import RunUnit
 from degan.training import class_digest
 from degan.training.random_generators import seeded
 from degan.training.task import has_classes
@@ -77,6 +78,7 @@ class TrainingOrigin(msgspec.Struct, frozen=True):
         is_alone: whether the model was trained on this worker's data only.
         unseen: the classes of which no worker behind the model has training samples, as far as the run folder shows.
         untrained: the `keep_local` patterns in a study organiser's model, in which these tensors are untrained.
+        unit: the unit of `privacy.epsilon`; unset without one, and in an export of an earlier release.
     """
 
     model: Name | None
@@ -87,6 +89,7 @@ class TrainingOrigin(msgspec.Struct, frozen=True):
     is_alone: bool = False
     unseen: tuple[str, ...] = ()
     untrained: tuple[str, ...] = ()
+    unit: RunUnit | msgspec.UnsetType = msgspec.UNSET
 
     def __str__(self) -> str:
         name = "lone" if self.model == "alone" else self.model
@@ -173,6 +176,7 @@ def from_checkpoint(
         is_alone=is_alone,
         unseen=_unseen(settings, home.parent, trainers, class_names) if may_lack_classes else (),
         untrained=settings.keep_local if is_organiser else (),
+        unit=run_units.read(home.parent, settings).unit if settings.has_epsilon else msgspec.UNSET,
     )
     steps = preprocessing.derive_for_run(settings.data, sample_shape, record, summary, is_current)
     if steps.origin == "files" and not (settings.has_epsilon or settings.run.evaluate_only):

@@ -232,7 +232,7 @@ def _describe_update(settings: Experiment) -> list[str]:
     if settings.has_epsilon:
         generator_sums = "class counts, means and covariances of coarse pixels, and means of pretrained features"
         sums = generator_sums if settings.classifier is None else "a count, pretrained features, and gradients"
-        return [f"sums over its images, clipped for each patient and noised ({sums})"]
+        return [f"sums over its images, clipped for each unit of epsilon and noised ({sums})"]
     if _is_custom(settings):
         return [f"the vectors that the algorithm {mode.algorithm} computes from its training ({networks})"]
     if mode.traits.exchanges_gradients:
@@ -654,7 +654,8 @@ KINDS = (
     MessageKind(
         ("goodbye", "stop", "want", "want_network", "admit", "finished"),
         "control messages: requests for a model, to join and to stop, and that it leaves or finishes, with digests "
-        "of its settings, class names and final weights",
+        "of its settings, class names and final weights; in a study with an epsilon, whether that is for patients or "
+        "images",
         "always",
         _has_peers,
         WithNoise.PUBLIC,

@@ -108,7 +108,7 @@ REPORT_KINDS = {
     "data": "metrics",
 }
 DATA_FIELDS = ("method", "classes", "parts", "is_partial", "has_changed")
-PROVENANCE_FIELDS = ("experiment", "terms", "seat", "classes", "models", "is_taken")
+PROVENANCE_FIELDS = ("experiment", "terms", "seat", "classes", "models", "is_taken", "unit")
 VERDICT_FIELDS = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen", "personal")
 PERSONAL_FIELDS = ("chosen", "why_not", "gain", "joint", "decision")
 COMPARISON_FIELDS = ("samples", "alone", "together", "low", "high", "metric", "better", "patients", "left_out", "doubt")

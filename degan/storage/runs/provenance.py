@@ -25,6 +25,7 @@ import msgspec
 
 import degan.settings
 from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.privacy_record import Unit
 from degan.storage.runs.verdict import Count
 
 # The board of the final model.
@@ -62,6 +63,7 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
         classes: the digest of the class names; "" if it is unknown.
         models: by board, the models with which the site has finished.
         is_taken: whether it downloaded these models from another site.
+        unit: the unit of the sums that it has released under `privacy.epsilon`; None in a mark of degan 0.3.0.
     """
 
     experiment: str
@@ -70,6 +72,7 @@ class Provenance(msgspec.Struct, frozen=True, omit_defaults=True):
     classes: str = ""
     models: dict[str, Model] = {}
     is_taken: bool = False
+    unit: Unit | None = None
 
 
 class FinishMark(NamedTuple):
@@ -113,6 +116,7 @@ def of(
     facts: Mapping[str, Any] = EMPTY,
     models: Mapping[str, Model] = EMPTY,
     is_taken: bool = False,
+    unit: Unit | None = None,
 ) -> Provenance:
     """The provenance of a worker's results.
 
@@ -122,9 +126,8 @@ def of(
     seats = seats_of(settings)
     terms = digest_of([degan.settings.between_workers(settings), seats])
     classes = {name: value for name, value in facts.items() if name.startswith(CLASSES_PREFIX)}
-    return Provenance(
-        experiment_digest(settings), terms, seats[worker], digest_of(classes) if classes else "", dict(models), is_taken
-    )
+    classes_digest = digest_of(classes) if classes else ""
+    return Provenance(experiment_digest(settings), terms, seats[worker], classes_digest, dict(models), is_taken, unit)
 
 
 def parse(plain: object) -> Provenance | None:

@@ -66,6 +66,7 @@ class ServiceSite(NamedTuple):
         settings: the settings in its invitation.
         overrides: its per-site settings: first the values inherited from the invitation, then its command-line options.
         secrets: the folder with its credentials.
+        own: the overrides of its command line alone.
     """
 
     invited: Invitation
@@ -74,6 +75,7 @@ class ServiceSite(NamedTuple):
     secrets: Path
     root: str | None
     overrides: Sequence[str]
+    own: Sequence[str] = ()
 
 
 class WorkerCommand(NamedTuple):
@@ -170,6 +172,8 @@ def admit(site: ServiceSite, policy: Policy, submission: Submission, fetch: Fetc
     for key, _, value in (one.partition("=") for one in site.overrides):
         arguments += ["--identities", value] if key.strip() == "privacy.identities" and not is_training else []
     environment = {INVITED: "", service_terms.MIN_PATIENTS: str(policy.min_patients)}
+    if experiment.has_epsilon:
+        environment |= seat.unit_environment(site.own) | {service_terms.POLICY: str(site.folder.policy.absolute())}
     if code or not allowed.pretrained_weights(experiment) <= allowed.pretrained_weights(site.settings):
         environment["HF_HUB_OFFLINE"] = "1"
     arguments += kind.arguments(policy, experiment, site.folder.path)

@@ -151,7 +151,7 @@ def open_site(
             for key, value in allowed.site_settings(settings).items()
             if key.startswith("data.") or key in ("device", "privacy.identities")
         ]
-        yield ServiceSite(invited, settings, folder, home, root, [*inherited, *own])
+        yield ServiceSite(invited, settings, folder, home, root, [*inherited, *own], own)
 
 
 def _secret_files(invited: invitation.Invitation) -> dict[str, str]:
@@ -174,7 +174,10 @@ def init_policy(site: ServiceSite, is_check: bool, log: Log) -> None:
     if not path.exists():
         settings = site.settings.at_site(site.invited.worker)
         policy.write(path, policy.initial_policy(settings))
-        for line in [*disclosure(settings), *protection.statement(settings)]:
+        for line in [
+            *disclosure(settings),
+            *protection.statement(settings, is_group_by_own=seat.sets_group_by(site.own)),
+        ]:
             log.log(line)
     upgrade.restore_all_in_policy(site, log)
     upgrade.record_earlier_sums(site, log)
@@ -202,6 +205,7 @@ def _check(site: ServiceSite, log: Log) -> int:
         )
         command = [sys.executable, "-m", "degan.worker", *args, "--dry-run"]
         terms = {INVITED: "", service_terms.APPROVED: "\n".join(policy.read(site.folder.policy).differences)}
+        terms |= seat.unit_environment(site.own)
         return processes.start(command, None, None, environment=processes.environment_for_degan() | terms).wait()
 
     return check.run(site.settings, invited.worker, [], "", dry_run, log)

@@ -1,0 +1,171 @@
+"""Builds the census of a folder (`degan.data.census`). Fingerprints are cached as the metadata of `check` is."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import logging
+import os
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import PIL
+from PIL import Image
+
+from degan.data.census import Census
+from degan.data.dataset_summary import LeftOut
+from degan.data.fingerprints import Fingerprint
+from degan.data.folder import dicom, layout, nifti
+from degan.data.folder.check import MIN_CACHE_AGE_NS, ImageMetadata, ImageScanner, cache_lock, sampled_digest
+from degan.data.folder.label_lists import LabelLists
+from degan.data.folder.patients import PatientResolver
+from degan.data.folder.reading import DEFAULT
+from degan.data.folder.tree import DICOM, NIFTI, ImageFile, read_tree
+from degan.data.guesses import Guesses
+from degan.data.history import Rules
+from degan.data.names import shown
+from degan.data.pixels import WIDE_KINDS, kind_of
+from degan.errors import CacheError, DataError, UsageError
+from degan.settings.schema.data import FOLDER, NONE, Data
+from degan.utils.atomic import write_atomically
+from degan.utils.cache import cache_folder
+
+log = logging.getLogger(__name__)
+
+VERSION = 1  # The format version of the cached fingerprints.
+# A decoded volume takes much memory.
+_THREADS = 2
+
+# By normalised path: the file's `ImageFile.marks`, and its fingerprint.
+_Cached = dict[bytes, tuple[tuple[int, ...], Fingerprint]]
+
+
+def census(root: Path, data: Data, group_bys: Sequence[str | None]) -> Census:
+    """List all images below `root`, also those of `data.exclude`, with their patients under each `data.group_by`."""
+    tree = read_tree(root, LeftOut(), failed=lambda path, error: None)
+    read = read_tree(root, LeftOut(), data.exclude) if data.exclude else tree
+    # A file with several links is listed once, so `exclude` may change its path.
+    files = list({file.path: file for file in (*tree.all_images(), *read.all_images())}.values())
+    headers = _headers(root, files)
+
+    namings = []
+    for group_by in (one for one in group_bys if one != NONE):
+        if group_by == FOLDER:
+            folders = layout.find(read, LeftOut(), data, Rules.CURRENT, Guesses())
+            namings.append(list(map(folders.folder_of, files)))
+            continue
+        for label_file, file_column in {(None, None), (data.label_file, None), (data.label_file, data.file_column)}:
+            plain = Data("folder", label_column=NONE, label_file=label_file, file_column=file_column, group_by=group_by)
+            with contextlib.suppress(UsageError):
+                lists = LabelLists(tree, LeftOut(), plain, Guesses())
+                one_class = layout.FolderLayout([tree], None, "", lists, Rules.CURRENT)
+                patients = PatientResolver(dict.fromkeys(files, 0), one_class, headers, plain, Guesses())
+                namings.append(patients.of(files, headers))
+    return Census([file.path for file in files], namings, functools.partial(_fingerprints, root, files))
+
+
+def _headers(root: Path, files: Sequence[ImageFile]) -> Mapping[ImageFile, ImageMetadata]:
+    """Return the metadata of the readable DICOM files."""
+    scanner = ImageScanner(root, files, DEFAULT)
+    with_header = [file for file in files if file.reader == DICOM]
+    with contextlib.suppress(DataError):
+        return scanner.check(with_header)
+    return scanner.check(list(filter(scanner.is_scanned, with_header)))
+
+
+def _fingerprints(
+    root: Path, files: Sequence[ImageFile], indices: Sequence[int], with_released: bool
+) -> list[Fingerprint]:
+    """As `Census.fingerprints`."""
+    cache = _cache_file(root, with_released)
+    chosen = [files[index] for index in indices]
+    with cache_lock(cache):
+        cached = _read_cache(cache)
+        known = {
+            file: cached[file.key][1] for file in files if file.key in cached and cached[file.key][0] == file.marks
+        }
+        if new := [file for file in chosen if file not in known]:
+            log.info("identifying the pixels of %s images in %s", f"{len(new):,}", shown(root))
+            with ThreadPoolExecutor(_THREADS, thread_name_prefix="images") as pool:
+                found = pool.map(lambda file: _fingerprint(root / file.path, file.reader, with_released), new)
+                known |= dict(zip(new, found, strict=True))
+            _write_cache(cache, known)
+    return [known[file] for file in chosen]
+
+
+def _fingerprint(path: Path, reader: str, with_released: bool) -> Fingerprint:
+    found = Fingerprint()
+    frames = 1
+    try:
+        for volume in _decode(path, reader):
+            found.add(volume, with_released)
+            frames = max(volume.shape[:3]) if reader == NIFTI else len(volume)
+        with open(path, "rb") as stream:
+            content = sampled_digest(stream)[0]
+    except MemoryError:
+        raise
+    except Exception:  # The decoders raise many exception types.
+        return Fingerprint()
+    found.add_names([content, *(f"{content}.{frame}" for frame in range(1, frames))])
+    return found
+
+
+def _decode(path: Path, reader: str) -> Iterator[np.ndarray]:
+    """Yield each version of a file's values that a converter may write, as (slices, height, width[, channels])."""
+    if reader == DICOM:
+        yield from _dicom_versions(path)
+    elif reader == NIFTI:
+        yield nifti.read(path).slices
+    else:
+        with Image.open(path) as image:
+            is_plain = (
+                kind_of(image.mode) in WIDE_KINDS or image.mode in ("L", "RGB") and "transparency" not in image.info
+            )
+            yield np.asarray(image if is_plain else image.convert("RGBA"))[None]
+
+
+def _dicom_versions(path: Path) -> Iterator[np.ndarray]:
+    """Yield the frames as stored, rescaled, inverted if they are MONOCHROME1, and as the header displays them."""
+    dataset = dicom._read_dataset(path)
+    stored = np.stack(list(dicom._iter_frames(dataset)))
+    interpretation = str(dataset.get("PhotometricInterpretation") or "MONOCHROME2")
+    yield stored
+    if interpretation.startswith("MONOCHROME"):
+        rescaled = np.stack([dicom._apply_modality_lut(dataset, index, frame) for index, frame in enumerate(stored)])
+        if (rescaled != stored).any():
+            yield rescaled
+    if interpretation == "MONOCHROME1":
+        yield 2 ** int(dataset.BitsStored) - 1 - stored.astype(np.int64)
+    # A window may leave only a mask of an image, which is the same for many patients.
+    shown_frames = np.stack(list(dicom.read_values(path)))
+    if shown_frames.dtype == np.uint8 and np.count_nonzero(np.bincount(shown_frames.ravel())) > 2:
+        yield shown_frames
+
+
+def _cache_file(root: Path, with_released: bool) -> Path | None:
+    rules = f"fingerprints:{VERSION}:{PIL.__version__}:{with_released}:"
+    name = hashlib.sha256(rules.encode() + os.fsencode(root.resolve())).hexdigest()[:32]
+    with contextlib.suppress(CacheError):
+        return cache_folder("pictures") / f"{name}.msgpack"
+    return None
+
+
+def _read_cache(cache: Path | None) -> _Cached:
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        return {} if cache is None else msgspec.msgpack.decode(cache.read_bytes(), type=_Cached)
+    return {}
+
+
+def _write_cache(cache: Path | None, known: Mapping[ImageFile, Fingerprint]) -> None:
+    cutoff_ns = time.time_ns() - MIN_CACHE_AGE_NS
+    cacheable = {
+        file.key: (file.marks, found) for file, found in known.items() if found.released and file.mtime_ns < cutoff_ns
+    }
+    with contextlib.suppress(OSError):
+        if cache is not None:
+            write_atomically(cache, msgspec.msgpack.encode(cacheable))

@@ -1,0 +1,91 @@
+"""A worker's record of a run with `privacy.epsilon`: the units that its sums had, and what they were charged.
+
+Every statement of a run's unit is made from this record. Its counts stay at the site, like `data.json`; only
+`UnitCounts.kind` goes to a study's organiser and onto cards.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+
+from degan.errors import UsageError
+from degan.utils.atomic import write_atomically
+
+FILE = "epsilon.json"
+
+Unit = Literal["patient", "image"]
+# The unit of all sites of a run; "mixed" if one is known to have "image", and another has not.
+RunUnit = Literal["patient", "image", "mixed", "unknown"]
+
+
+class UnitCounts(msgspec.Struct, frozen=True, kw_only=True):
+    """The units of a training set.
+
+    Attributes:
+        is_patient: whether patients are named. Otherwise a unit is an image or a volume.
+        unnamed: the number of images without a patient.
+        joined: by how many the units are fewer because they share copies of an image.
+    """
+
+    is_patient: bool
+    units: int
+    images: int
+    unnamed: int = 0
+    joined: int = 0
+
+    @property
+    def kind(self) -> Unit:
+        return "patient" if self.is_patient else "image"
+
+    def __str__(self) -> str:
+        if self.is_patient:
+            text = f"each of {self.units:,} patients with {self.images:,} images"
+            text += f"; each of the {self.unnamed:,} images without a patient counts as one" * bool(self.unnamed)
+            return text + f"; {self.joined:,} more are merged with these, as they share copies" * bool(self.joined)
+        if self.units + self.joined < self.images:
+            text = f"each of {self.units:,} volumes or images, with {self.images:,} slices"
+        else:
+            text = f"each of {self.units:,} images"
+        return text + f"; {self.joined:,} copies share the weight of their original" * bool(self.joined)
+
+
+class PrivacyRecord(msgspec.Struct, frozen=True):
+    """The content of `FILE`.
+
+    Attributes:
+        receipt: the name under which the ledger records this worker's charges.
+        charged: their total, in mu^2.
+        units: those of each version of the data on which a sum was released.
+        has_released_units: whether an earlier release began the run, which therefore keeps that release's units.
+    """
+
+    receipt: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]+$")]
+    charged: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    units: tuple[UnitCounts, ...] = ()
+    has_released_units: bool = False
+
+    @property
+    def kind(self) -> Unit | None:
+        """The unit that holds for all released sums; None if there are none."""
+        return min((one.kind for one in self.units), key="patient".__eq__, default=None)
+
+
+def write(home: Path, record: PrivacyRecord) -> None:
+    """Write the record into a worker's folder. Raises UsageError."""
+    try:
+        write_atomically(home / FILE, msgspec.json.encode(record))
+    except OSError as error:
+        raise UsageError(f"cannot write {home / FILE}: {error.strerror or error}; make room there") from None
+
+
+def read(home: Path) -> PrivacyRecord | None:
+    """Read the record in a worker's folder; None if it has none. Raises UsageError: it is damaged."""
+    try:
+        return msgspec.json.decode((home / FILE).read_bytes(), type=PrivacyRecord)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, msgspec.MsgspecError) as error:
+        raise UsageError(f"{home / FILE} cannot be read ({error}); restore it, or start a new run") from None
