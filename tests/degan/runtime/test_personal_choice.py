@@ -13,6 +13,7 @@ import degan
 from benchmarks import personal as benchmark
 from degan import user_code
 from degan.metrics.rows import BatchMean
+from degan.models import discriminant
 from degan.reports import model_advice
 from degan.runtime import candidates, personal
 from degan.runtime.personal import Fold
@@ -194,7 +195,6 @@ def test_a_lone_model_that_an_earlier_version_kept_is_not_advised(why_not, tmp_p
 
 @pytest.mark.slow
 def test_a_pretrained_classifiers_fold_is_in_no_candidates_sums(tmp_path, monkeypatch):
-    """With random labels and more features than images, a discriminant is right only on images that it has seen."""
     random_resnet(tmp_path / "cache", below="m")
     random = np.random.default_rng(0)
     for site, count in (("a", 36), ("b", 12)):
@@ -202,15 +202,21 @@ def test_a_pretrained_classifiers_fold_is_in_no_candidates_sums(tmp_path, monkey
             save(tmp_path / site / str(number % 2) / f"{number}.png", random.integers(0, 256, (16, 16, 3), np.uint8))
     calls, choose = [], personal.choose
     monkeypatch.setattr(personal, "choose", lambda *given: calls.append(given[1]) or choose(*given))
+    counts, solve = [], discriminant.solve_head
+    monkeypatch.setattr(
+        discriminant, "solve_head", lambda sums, *more: counts.append(sums[:2].sum()) or solve(sums, *more)
+    )
     settings = {
         "peers": 2,
         "data": {"name": "folder", "root": [str(tmp_path / site) for site in "ab"], "split": {"kind": "own"}},
-        "classifier": {"name": "pretrained", "features": RANDOM, "image_size": 16, "shrinkage": 0.001},
+        "classifier": {"name": "pretrained", "features": RANDOM, "image_size": 16},
         "run": {"personal": True},
     }
     degan.train(settings, out=tmp_path / "run", processes=False)
 
     folds = [fold for call in calls for fold in call]
     assert len(folds) == 6 and not any(fold.in_sample for fold in folds)
-    for name in ("alone", "blend 0.1", "joint"):
-        assert np.concatenate([fold.held_out[name].answers.is_right for fold in folds]).mean() < 0.75
+    for fold in folds:
+        held_out = fold.held_out["joint"].cases
+        rest, others = len(held_out.source) - len(held_out), max(counts) - len(held_out.source)
+        assert all(np.isclose(counts, rest + weight * others).any() for weight in (0, 0.1, 1))
