@@ -12,6 +12,8 @@ from torch import nn
 from tests.support.clinics import CLASSES, SIDE, Part
 
 LR = 1.0
+# No site misses a round on a busy machine.
+DEADLINE = {"floor_s": 100, "ceiling_s": 100}
 
 
 def network() -> nn.Module:

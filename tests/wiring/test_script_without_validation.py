@@ -6,16 +6,17 @@ import pytest
 
 import degan
 from degan.storage.runs import verdict
+from degan.worker.script import rounds
 from tests.wiring import plain, test_script
-from tests.wiring.test_script import JOINT, SITES, saved
+from tests.wiring.test_script import JOINT, saved
 
 
 def test_the_personal_model_is_the_joint_one_and_undecided(tmp_path_factory, monkeypatch):
     score = degan.score
 
-    def only_tests(outputs, labels, *metrics, **options):
-        if any(labels is site.test.labels for site in SITES):
-            score(outputs, labels, *metrics, **options)
+    def only_tests(*given, **options):
+        if rounds.current().is_finished:
+            score(*given, **options)
 
     monkeypatch.setattr(degan, "score", only_tests)
     run = test_script.run.__wrapped__(tmp_path_factory)

@@ -42,7 +42,7 @@ def secure(tmp_path_factory):
         "data": clinics.data_of(folder),
         "classifier": {"image_size": clinics.SIDE},
         "optimiser": {"algorithm": "sgd", "lr": plain.LR},
-        "mode": {"name": "federated", "local_steps": 1},
+        "mode": {"name": "federated", "local_steps": 1, "deadline": plain.DEADLINE},
         "privacy": {"secure_sum": 3, "change_range": CHANGE_RANGE},
         "bus": {"begin_with": len(TRAIN)},
         "run": {"steps": ROUNDS, "evaluate_every": 1, "record": True},

@@ -26,7 +26,13 @@ def train(folder, sites):
         "data": clinics.data_of(folder, sites),
         "classifier": {"image_size": clinics.SIDE},
         "optimiser": {"algorithm": "sgd", "lr": plain.LR, "accumulate": ACCUMULATE},
-        "mode": {"name": "federated", "fraction": 1, "local_steps": LOCAL_STEPS, "weighting": "size"},
+        "mode": {
+            "name": "federated",
+            "fraction": 1,
+            "local_steps": LOCAL_STEPS,
+            "weighting": "size",
+            "deadline": plain.DEADLINE,
+        },
         "run": {"steps": ROUNDS, "evaluate_every": 1, "personal": True, "keep_best": True},
     }
     run = degan.train(settings, classifier=plain.network, out=folder / "run", processes=False)
