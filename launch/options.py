@@ -336,6 +336,14 @@ def join(parser: ArgumentParser) -> None:
         "--page", metavar="FILE.md", help="also write what this study sends and hides, for its approver"
     )
     parser.add_argument("--init-from", metavar="FILE", help="the study's initial weights, if any")
+    parser.add_argument(
+        "--approve",
+        dest="approvals",
+        action="append",
+        default=[],
+        metavar="DIFFERENCE",
+        help="allow a sum that differs from this site's earlier ones, as its refusal names it; repeatable",
+    )
     add_site_data_options(parser)
 
 

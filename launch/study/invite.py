@@ -13,7 +13,7 @@ from degan.settings import Experiment, code_option
 from degan.settings.across_sites import check_model_given
 from degan.settings.loading import for_sites
 from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
-from degan.storage.runs import initial_weights
+from degan.storage.runs import absence, initial_weights
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log
@@ -164,7 +164,7 @@ def _write_invitation(
 
 
 def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -> None:
-    """Lock a site out: its connections close at once, and the others continue once its lease has expired.
+    """Lock a site out: its connections close at once, and it counts as absent once its lease has expired.
 
     Raises:
         UsageError: there is no such site, or the relay does not answer.
@@ -184,7 +184,9 @@ def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -
     if has_new_key:
         log.log(f"{site} is locked out, and its key decrypts nothing that is sent from now on")
     else:
-        log.log(f"{site} is locked out; the others continue without it")
+        seats = seats_of(experiment)
+        others = f"; {absence.others_without(experiment, seats.index(site))}" if site in seats else ""
+        log.log(f"{site} is locked out{others}")
         log.log(
             "it keeps the run key, which decrypts any traffic that the relay's owner gives it; --new-key renews that"
         )

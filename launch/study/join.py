@@ -27,7 +27,7 @@ from degan.utils.command_names import INVITED
 from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
-from degan.utils.service_terms import UNITS_FOLDER
+from degan.utils.service_terms import APPROVED, UNITS_FOLDER
 from degan.utils.sweeper import removed_if_killed
 from launch import processes
 from launch.hosts import nodes
@@ -54,6 +54,7 @@ def run(
     labels: Sequence[str] = (),
     script_words: Sequence[str] = (),
     page: str | None = None,
+    approvals: Sequence[str] = (),
 ) -> int:
     """Join the study as the invited site; returns the exit code of the worker.
 
@@ -67,6 +68,7 @@ def run(
         labels: the site's names of classes, as `SPELLING=CLASS`.
         script_words: this site's arguments of the study's script, appended to the study's arguments.
         page: a file in which to describe what the study sends, for the person who approves it at the site.
+        approvals: the differences from this site's earlier sums that its operator allows.
 
     Raises:
         UsageError: the invitation or a setting cannot be used, or the site has not accepted the study's code by passing
@@ -133,10 +135,11 @@ def run(
         args = seat.worker_arguments(invited.worker, settings, folder, all_overrides, code, experiment)
         command = [sys.executable, "-m", "degan.worker", *args]
         script_args = ["--", *script_words] if script_words else []
+        terms = seat.unit_environment(overrides) | {APPROVED: "\n".join(approvals)}
         if is_check:
 
             def dry_run() -> int:
-                variables = seat.unit_environment(overrides) | {UNITS_FOLDER: secrets}
+                variables = terms | {UNITS_FOLDER: secrets}
                 exit_code = _run_worker([*command, "--dry-run", *script_args], invited.until, Path(secrets), variables)
                 complete_page(Path(secrets))
                 return exit_code
@@ -152,7 +155,7 @@ def run(
             [*command, "--resume", "latest", *script_args],
             invited.until,
             Path(secrets),
-            seat.unit_environment(overrides) | {INVITED: " ".join(changed)},
+            terms | {INVITED: " ".join(changed)},
             tend=lambda: seat.restore_secrets(Path(secrets), files),
         )
         complete_page(folder / f"w{invited.worker}")

@@ -39,10 +39,9 @@ from degan.errors import UsageError
 from degan.research.privacy.gaussian import epsilon_of, mu_of
 from degan.utils.atomic import PRIVATE, temporary_path
 from degan.utils.locks import acquire, is_locked
-from degan.utils.paths import expand
+from degan.utils.paths import LEDGER_VARIABLE, ledger_folder
 from degan.utils.service_terms import note_empty_budget
 
-ENV_VARIABLE, DEFAULT_FOLDER = "DEGAN_LEDGER", "~/.local/state/degan/ledger"
 LOCK_TIMEOUT_S = 120.0
 # The shares of a run add up to its budget only within the rounding of their sum.
 BUDGET_TOLERANCE = 1e-9
@@ -58,11 +57,6 @@ class _Reservation(msgspec.Struct):
     account: str
     worker: str
     amount: Amount
-
-
-def ledger_folder() -> Path:
-    """The ledger's folder; not in the cache, which users delete. Raises UsageError: the home folder is not known."""
-    return expand(os.environ.get(ENV_VARIABLE) or DEFAULT_FOLDER, ENV_VARIABLE)
 
 
 def released_digests() -> set[int]:
@@ -308,7 +302,7 @@ def _locked(folder: Path) -> Iterator[Path]:
     except (OSError, ValueError, msgspec.MsgspecError) as error:
         raise UsageError(
             f"the privacy ledger {folder} cannot be used ({error}), and nothing is released without it; "
-            f"repair or restore it, or set {ENV_VARIABLE} to where it is"
+            f"repair or restore it, or set {LEDGER_VARIABLE} to where it is"
         ) from None
 
 

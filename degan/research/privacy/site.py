@@ -21,7 +21,7 @@ from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
 from degan.research.privacy import units
 from degan.research.privacy.gaussian import mu_of
-from degan.research.privacy.ledger import BUDGET_TOLERANCE, ENV_VARIABLE, Ledger, released_digests
+from degan.research.privacy.ledger import BUDGET_TOLERANCE, Ledger, released_digests
 from degan.research.privacy.noisy_sum import NoisySum, noise_std, patient_weights
 from degan.research.privacy.recipe import PrivateRecipe, State, SumSpec
 from degan.settings import parse
@@ -30,6 +30,7 @@ from degan.settings.schema.privacy import Epsilon
 from degan.storage.runs import contributors, privacy_record
 from degan.storage.runs.privacy_record import PrivacyRecord
 from degan.storage.runs.provenance import seats_of
+from degan.utils.paths import LEDGER_VARIABLE
 from degan.utils.service_terms import OWN_GROUP_BY, POLICY
 
 log = logging.getLogger(__name__)
@@ -132,7 +133,7 @@ class PrivateSite:
         if self._unknown_charges():
             lines.append(
                 "warning: this ledger lacks charges of this run, which are entered again; it may lack those of other "
-                f"runs too, so if the run began with another ledger, stop it and set {ENV_VARIABLE} to that"
+                f"runs too, so if the run began with another ledger, stop it and set {LEDGER_VARIABLE} to that"
             )
         if privacy.delta * counts.units > 1:
             lines.append(

@@ -10,7 +10,7 @@ import math
 
 from degan.settings.schema.data import NONE
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs import outgoing, secure_sum_text
+from degan.storage.runs import absence, outgoing, secure_sum_text
 from degan.storage.runs.privacy_record import RunUnit
 from degan.storage.runs.run_units import RunUnits
 
@@ -142,5 +142,7 @@ def page(settings: Experiment, units: RunUnits | None = None, is_group_by_own: b
         "The list is complete: every message passes one gate, which refuses any other kind.",
         "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in table),
         *outgoing.closing_lines(settings),
+        "## If the site stops",
+        f"A site can stop at any time. If it trains, {absence.others_without(settings)}.",
     ]
     return "\n\n".join(blocks) + "\n"
