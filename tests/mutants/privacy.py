@@ -165,4 +165,25 @@ MUTANTS = (
         "if False:",
         "tests/degan/test_private_runs.py::test_no_patient_moves_another_one_between_training_and_test",
     ),
+    Mutant(
+        "an invitation's group_by counts as the site's",
+        "degan/research/privacy/site.py",
+        "settings.security.study is None or bool(",
+        "True or bool(",
+        "tests/degan/research/privacy/test_units.py::test_no_invitation_divides_the_patients_of_an_archive",
+    ),
+    Mutant(
+        "copies keep their own weights",
+        "degan/research/privacy/units.py",
+        "for item in trained for digest in digests[item]]",
+        "for item in trained for digest in ()]",
+        "tests/degan/research/privacy/test_units.py::test_copies_in_any_container_and_class_share_one_weight",
+    ),
+    Mutant(
+        "the ledger ignores reservations",
+        "degan/research/privacy/ledger.py",
+        "            if is_locked(path):",
+        "            if False:",
+        "tests/degan/research/privacy/test_units.py::test_a_run_holds_its_budget_and_returns_what_it_has_not_spent",
+    ),
 )

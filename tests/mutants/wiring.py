@@ -132,9 +132,9 @@ MUTANTS = (
     Mutant(
         "the ledger takes each image for a patient",
         "degan/research/privacy/site.py",
-        "            self._patients,\n            msgspec",
-        "            np.arange(len(source)),\n            msgspec",
-        EPSILON,
+        "            images.units,\n",
+        "            images.images,\n",
+        "tests/degan/research/privacy/test_units.py::test_weights_and_refusals_agree_with_a_model_over_sequences",
     ),
     Mutant(
         "a patient's weights are of other images in a divided dataset",

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import config
+from degan.utils.service_terms import OWN_GROUP_BY
 from launch.__main__ import main
 from launch.study import invitation, join, study_folder
 from tests.launch.study.test_relay import NOW, edit
@@ -211,3 +212,12 @@ def test_a_result_of_other_code_is_not_offered_as_that_of_the_new_code(study, st
 @pytest.mark.parametrize("words", [[], ["--json"]])
 def test_the_status_fails_where_the_relay_does_not_answer(study, words):
     assert main(["status", "study.yaml", *words]) == 2
+
+
+@pytest.mark.parametrize(("words", "is_own"), [([], False), (["--set", "data.group_by=null"], True)])
+def test_only_the_site_itself_decides_the_unit_of_epsilon(study, monkeypatch, words, is_own):
+    passed = []
+    monkeypatch.setattr(join, "_run_worker", lambda *given, **more: passed.append(given[3]) or 0)
+    study.invite("hamburg")
+    assert main(["join", "hamburg", *words]) == 0
+    assert bool(passed[0][OWN_GROUP_BY]) == is_own
