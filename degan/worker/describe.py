@@ -51,7 +51,7 @@ def write_files(setup: Setup, run: Path, is_first: bool, is_start: bool = False)
             write_atomically(run / relative_paths.FILE, paths)
     if settings.mode.is_own:
         user_code.keep(settings.mode, home / CODE)
-    if setup.write_privacy_record is not None:
+    if settings.has_epsilon and setup.write_privacy_record is not None:
         setup.write_privacy_record()
     if setup.history is not None:
         write_atomically(home / history.FILE, msgspec.json.encode(setup.history))
