@@ -81,6 +81,14 @@ def small_heap():
 
 
 @pytest.fixture(scope="module", autouse=True)
+def no_custom_code_left():
+    """Forget the custom code that a file's tests have registered."""
+    yield
+    if "degan.user_code" in sys.modules:
+        sys.modules["degan.user_code"].give({})
+
+
+@pytest.fixture(scope="module", autouse=True)
 def ledgers(tmp_path_factory):
     """Keep the ledger and the record of sums out of the home folder, also in a file's shared fixtures."""
     folder = tmp_path_factory.getbasetemp() / "ledgers"

@@ -44,6 +44,7 @@ def check_patients(patients: int, out: Path) -> None:
         DataError: the site has too few patients.
     """
     if patients < (minimum := service_terms.min_patients()):
+        out.mkdir(parents=True, exist_ok=True)
         (out / service_terms.TOO_FEW_PATIENTS).touch()
         raise DataError(
             f"min_patients: this site's policy needs {minimum:,}, and it has {patients:,}; lower min_patients"

@@ -42,6 +42,7 @@ WATCHED = (
 QUERIES = ("git", "ldconfig", "uname", "file", "lscpu")
 # The oracles, the golden files and the released surface stay in the quick tier, whatever they cost.
 CORE = (
+    "tests/wiring",
     "tests/degan/modes/test_oracles.py",
     "tests/degan/modes/test_cellular.py::test_a_lone_cell_without_chance_is_plain_training",
     "tests/degan/modes/test_classifier_oracles.py::test_one_worker_is_the_local_mode",

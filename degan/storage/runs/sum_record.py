@@ -137,6 +137,7 @@ class SumRecord:
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
         try:
+            self.folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             (self.folder / "samples").mkdir(parents=True, exist_ok=True)
             with contextlib.ExitStack() as stack:
                 # Without locks, only two sums of the same instant can miss each other.

@@ -32,12 +32,15 @@ from degan.utils.atomic import write_atomically
 from degan.utils.command_names import INVITED
 from launch.study import allowed, drafts, seat
 from launch.study.invitation import Invitation
-from launch.study.kinds import KINDS
+from launch.study.kinds import KINDS, TRAIN
 from launch.study.policy import Policy, data_sent, policy_violations
 from launch.study.service import consent
 from launch.study.service.folder import ApprovalRequest, ServiceFolder
 from launch.study.study_code import StudyCode
 from launch.study.submission import Submission
+
+# The values of `data.group_by` that divide the patients whom the data names.
+BELOW_PATIENT = ("none", "StudyInstanceUID", "SeriesInstanceUID")
 
 # Returns the chunks of the attached file with this SHA-256.
 Fetch = Callable[[str], Iterable[bytes]]
@@ -229,6 +232,10 @@ def _overrides(
     overrides += [
         one for one in site.overrides if _override_applies(one.partition("=")[0].strip(), submitted, site.settings)
     ]
+    is_divided = site.settings.data.group_by in BELOW_PATIENT and not seat.sets_group_by(site.own)
+    if submission.kind != TRAIN and is_divided:
+        # The policy's `min_count` counts patients, whatever the invitation groups by.
+        overrides.append(seat.override("data.group_by", None))
     if submitted.has_epsilon and policy.budget is not None:
         overrides.append(seat.override("privacy.budget", policy.budget))
     overrides += _weights_override(site, submission)

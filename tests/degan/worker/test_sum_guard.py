@@ -209,7 +209,7 @@ def test_the_sums_of_a_table_wait_if_a_row_has_changed(tmp_path, monkeypatch, is
         except HeldError as error:
             return error.difference
         finally:
-            user_code.use(None)
+            user_code.give({})
 
     assert held_with(20, 0) is None and held_with(20, 0) is None
     assert held_with(20, 1).key and held_with(30, 0).key and held_with(30, 0, secure_sum=None).key

@@ -134,6 +134,6 @@ def test_a_table_is_only_counted_and_without_classes_its_total_is_rounded(tmp_pa
     try:
         summary = summarise(config.load(file, code=str(code)), 0, 5)
     finally:
-        user_code.use(None)
+        user_code.give({})
     assert [one.samples for one in summary.classes] == samples
     assert (summary.has_images, summary.sizes, summary.is_rounded) == (False, (), not classes)

@@ -133,6 +133,15 @@ def test_statistics_with_a_new_seat_begin_when_all_have_approved(secure):
     assert job.arguments[job.arguments.index("--min-sites") + 1] == "4"
 
 
+def test_an_invitation_cannot_make_statistics_count_images_as_patients(secure):
+    Path(FILE).write_text(Path(FILE).read_text().replace("channels: 1", "channels: 1, group_by: none"))
+    secure.invite("a")
+    secure.serve("a")
+    organiser.submit(FILE, Log(), kind="stats")
+    secure.poll_once()
+    assert [word for word in secure.overrides("a") if word.startswith("data.group_by")][-1] == "data.group_by=null"
+
+
 def test_classes_outside_the_invitation_need_approval(secure, capsys):
     secure.serve("a")
     for classes in ("[well, ill]", "[ill, well, rare]", "[]"):
