@@ -193,7 +193,8 @@ def _compare_cohorts(new: Contribution, released: Sequence[Contribution]) -> tup
     if not exposures:
         return (), ""
 
-    seats, closest = min(exposures, key=lambda pair: len(pair[0]))
+    # Among equals, name a sum of the same kind, whose difference gives away most.
+    seats, closest = min(exposures, key=lambda pair: (len(pair[0]), pair[1].kind != new.kind))
     exposed = tuple(sorted(set().union(*(seats for seats, _ in exposures))))
     others = ", ".join(seat for seat in exposed if seat not in seats)
     return exposed, (

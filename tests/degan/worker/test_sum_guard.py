@@ -251,6 +251,11 @@ def test_training_and_statistics_masked_or_not_share_one_record(earlier, new, ex
     assert (difference.exposed, bool(difference.key)) == (tuple(exposed), has_key)
 
 
+def test_the_reason_names_an_earlier_sum_of_the_same_kind():
+    earlier = [contribution("abc", kind="statistics"), replace(contribution("abc"), experiment="training")]
+    assert "sums of training" in find_difference(contribution("abcd"), earlier).cohort_reason
+
+
 def test_a_record_that_cannot_be_used_stops_only_a_masked_sum(tmp_path, monkeypatch):
     SumRecord().add(contribution("abc"))
     (entry,) = SumRecord().folder.glob("*.json")

@@ -49,7 +49,7 @@ class Incarnations:
         self.setup.append((settings.name, number))
         pair = SimpleNamespace(size=5, sizes={}, device="cpu", wrap=lambda wrapper: wrapper(pair))
         found = SimpleNamespace(lines=list, train=(9,), test=(2,))
-        told = {"facts": "facts", "peer_info": "peer_info", "found": found, "evaluator": None}
+        told = {"facts": "facts", "peer_info": "peer_info", "found": found, "evaluator": None, "patients": 9}
         shard = mock.MagicMock(__len__=lambda _: 9)
         told |= {"watch": lambda record: None, "finish": lambda step, report: None}
         return SimpleNamespace(settings=settings, worker=number, learner=pair, shard=shard, **told)
