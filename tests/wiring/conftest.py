@@ -1,3 +1,5 @@
+"""Each test of the wiring starts without custom code."""
+
 import pytest
 
 from degan import user_code
