@@ -42,7 +42,16 @@ WATCHED = (
 QUERIES = ("git", "ldconfig", "uname", "file", "lscpu")
 # The oracles, the golden files and the released surface stay in the quick tier, whatever they cost.
 CORE = (
-    "tests/wiring",
+    "tests/wiring/test_accumulation.py",
+    "tests/wiring/test_data.py",
+    "tests/wiring/test_epsilon.py",
+    "tests/wiring/test_prediction.py",
+    "tests/wiring/test_script.py",
+    "tests/wiring/test_script_without_validation.py",
+    "tests/wiring/test_secure_sum.py",
+    "tests/wiring/test_service.py",
+    "tests/wiring/test_stats.py",
+    "tests/wiring/test_verdict.py",
     "tests/degan/modes/test_oracles.py",
     "tests/degan/modes/test_cellular.py::test_a_lone_cell_without_chance_is_plain_training",
     "tests/degan/modes/test_classifier_oracles.py::test_one_worker_is_the_local_mode",
