@@ -35,68 +35,57 @@ markdown_extensions:
   - pymdownx.snippets: {check_paths: true}
   - pymdownx.highlight
 nav:
-  - Home: index.md
+  - Overview: index.md
   - Tutorial: tutorial.md
-  - Guides:
-      - Data and models:
-          - Data: data.md
-          - Medical images: medical.md
-          - Training a GAN: gans.md
-          - Unequal data: together.md
-          - Classifiers: classifiers.md
-          - Custom models: own-code.md
-          - Your own loop: own-loop.md
-          - GPUs: gpu.md
-          - Examples: examples.md
-          - Plain averaging: averaging.md
-      - Using a run:
-          - Using a model: predict.md
-          - Report and dashboard: dashboard.md
-          - Evaluation: evaluation.md
-          - Utility and verdict: verdict.md
-          - Evaluation across sites: across.md
-          - Synthetic datasets: synthetic.md
-          - Sweeps: sweeps.md
-      - Several machines:
-          - Running a study: study.md
-          - Many experiments: service.md
-          - The report of a study: study-report.md
-          - At a site: site.md
-          - Statistics before training: stats.md
-          - Data protection: protection.md
-          - Secure sum: secure-sum.md
-          - An epsilon for each patient: epsilon.md
-          - Outgoing messages: outgoing.md
-          - Hosts: hosts.md
-          - Clusters: clusters.md
-          - Security: security.md
-      - Research:
-          - Custom algorithms: own-algorithm.md
-          - Arena: arena.md
-          - Privacy in gossip: privacy.md
-          - Attacks: attacks.md
-          - From Lipizzaner: from-lipizzaner.md
-          - From Fed_distill: from-fed-distill.md
-      - Upgrading: upgrading.md
-      - Developing: developing.md
+  - Train a model:
+      - Preparing data: data.md
+      - GANs: gans.md
+      - Sites with unequal data: together.md
+      - Classifiers: classifiers.md
+      - Custom models: own-code.md
+      - Your own training loop: own-loop.md
+      - Examples: examples.md
+  - Train across machines:
+      - Several hosts: hosts.md
+      - Clusters: clusters.md
+      - GPUs: gpu.md
+      - Fault tolerance: reliability.md
+      - Averaging as a library: averaging.md
+  - Use the results:
+      - Watching and comparing runs: dashboard.md
+      - Evaluation: evaluation.md
+      - Measuring the gain: verdict.md
+      - Prediction and export: predict.md
+  - Studies:
+      - Joining a study: site.md
+      - Organising a study: study.md
+      - Running many experiments: service.md
+      - Reporting a study: study-report.md
+  - Privacy:
+      - Choosing a protection: privacy.md
+      - Secure sum: secure-sum.md
+      - Differential privacy for patients: epsilon.md
+      - Noise and attacks in gossip: gossip-privacy.md
+  - Algorithms:
+      - Choosing a mode: modes/index.md
+      - Partial exchange: modes/partial_exchange.md
+      - Federated: modes/federated.md
+      - Gossip: modes/gossip.md
+      - Multi-discriminator: modes/multi_discriminator.md
+      - Cellular: modes/cellular.md
+      - One-shot: modes/one_shot.md
+      - Custom algorithms: own-algorithm.md
+      - Arena: arena.md
   - Reference:
       - Commands: commands.md
       - Settings: settings.md
-      - Guesses: guesses.md
-      - Modes:
-          - Choosing a mode: modes/index.md
-          - Partial exchange: modes/partial_exchange.md
-          - Federated: modes/federated.md
-          - Gossip: modes/gossip.md
-          - Multi-discriminator: modes/multi_discriminator.md
-          - Cellular: modes/cellular.md
-          - One-shot: modes/one_shot.md
-          - Local: modes/local.md
-      - Algorithm library: library.md
-      - Graphs: graphs.md
+      - Data reference: data-reference.md
       - Run folder: run-folder.md
-      - Reliability: reliability.md
+      - Outgoing messages: outgoing.md
+      - Wire protocol: wire.md
       - Results: results.md
-      - Architecture: architecture.md
-      - Wire format: wire.md
       - Glossary: glossary.md
+  - Project:
+      - Upgrading: upgrading.md
+      - Architecture: architecture.md
+      - Developing: developing.md

@@ -59,7 +59,9 @@ def test_the_readme_names_every_mode():
     modes = [block for block in generate.settings_blocks() if re.fullmatch(r"mode\.\w+", block.path)]
     assert len(modes) >= 4
     for block in modes:
-        assert f"(docs/modes/{block.struct.tag}.md)" in text(ROOT / "README.md")
+        assert re.search(
+            rf"\(docs/modes/({block.struct.tag}\.md|index\.md#{block.struct.tag})\)", text(ROOT / "README.md")
+        )
 
 
 def test_the_readme_points_to_every_page():

@@ -1,4 +1,4 @@
-"""The page of graphs: it has every kind, the figures of today, and an example that is a graph."""
+"""The section on graphs: it has every kind, the figures of today, and an example that is a graph."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from docs import graphs
 from peers.vectors.graph import KINDS
 from tests.support.gossips import settings_of
 
-PAGE = (Path(graphs.__file__).parent / "graphs.md").read_text(encoding="utf-8")
+GOSSIP = (Path(graphs.__file__).parent / "modes" / "gossip.md").read_text(encoding="utf-8")
+PAGE = GOSSIP.partition("\n## Graphs\n")[2].partition("\n## ")[0]
 
 
 def test_the_figures_are_those_of_the_command():

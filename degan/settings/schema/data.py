@@ -150,11 +150,11 @@ class Data(Settings, frozen=True):
     window: Added[tuple[Value, Value] | None] = None
     """The values that become black and white in images of more than 8 bits, such as `[-1000, 400]`."""
     plane: Added[Literal["axial", "coronal", "sagittal"] | None] = None
-    """NIfTI volumes are cut in this [plane](medical.md#orientation); slices of others are left out."""
+    """NIfTI volumes are cut in this [plane](data-reference.md#orientation); slices of others are left out."""
     extra_images: Private[tuple[Literal["localisers", "screens", "secondary_captures", "masks"], ...]] = ()
-    """Other [types of medical images](medical.md#which-images-are-samples) to train on as well."""
+    """Other [types of medical images](data-reference.md#which-images-are-samples) to train on as well."""
     exclude: Private[tuple[Text, ...]] = ()
-    """The [patterns](data.md#patterns) of files and folders not to read: `[scouts, '*_old.png']`."""
+    """The [patterns](data-reference.md#patterns) of files and folders not to read: `[scouts, '*_old.png']`."""
     masks: Private[tuple[Text, ...] | None] = None
     """Patterns of segmentation masks, which are no samples; `[]` for none. Without a value: guessed."""
     part_folders: Private[dict[Text, Text] | None] = None
@@ -178,12 +178,12 @@ class Data(Settings, frozen=True):
     """Share of the training data that is held out by patient for [choosing the best
     round](evaluation.md#the-validation-part). Not used where the data has its own validation part."""
     folds: Added[Annotated[int, msgspec.Meta(ge=2, le=1000)] | None] = None
-    """The number of [folds by patient](across.md#folds) for cross-validation."""
+    """The number of [folds by patient](evaluation.md#folds) for cross-validation."""
     fold: Added[Natural | None] = None
     """The fold that is the test part, from 0. Without a value: 0, if `folds` is set."""
     earlier_runs: Private[tuple[Text, ...]] = ()
-    """This site's earlier run folders, in which it looks up the samples that [a given model](across.md#a-given-model)
-    was trained on. The folders beside the run's own are always searched."""
+    """This site's earlier run folders, in which it looks up the samples that [a given
+    model](evaluation.md#a-given-model) was trained on. The folders beside the run's own are always searched."""
 
     @property
     def folder(self) -> str | None:

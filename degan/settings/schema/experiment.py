@@ -92,7 +92,8 @@ class Experiment(Settings, frozen=True, kw_only=True):
     regularisation: Regularisation = Regularisation()
     optimiser: Optimiser = Optimiser()
     mode: Mode = PartialExchange()
-    """How the workers train together. `name` may also be a [library](library.md) or a custom algorithm."""
+    """How the workers train together. `name` may also be a [library](modes/index.md#algorithm-library) or a custom
+    algorithm."""
     bus: Bus = Bus()
     security: Security = Security()
     privacy: Privacy = Privacy()

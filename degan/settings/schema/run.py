@@ -61,13 +61,13 @@ class Run(Settings, frozen=True):
     share_classes: Private[bool] = False
     """In a study, each site sends its accuracy and its number of test samples by class. A site can turn this off."""
     test_sites: Private[tuple[Natural | str, ...]] = ()
-    """The seats that [never train](across.md#an-outside-test), and test the final model on all their data: names, or
-    the last worker numbers."""
+    """The seats that [never train](evaluation.md#an-outside-test), and test the final model on all their data: names,
+    or the last worker numbers."""
     evaluate_only: Added[bool] = False
-    """Train nothing: each site [tests the model](across.md#a-given-model) of `init_from` on the samples that it has not
-    seen."""
+    """Train nothing: each site [tests the model](evaluation.md#a-given-model) of `init_from` on the samples that it has
+    not seen."""
     cross_test: Added[bool] = False
-    """Each site's lone model is [tested at every other](across.md#the-matrix). Implies `run.baseline`."""
+    """Each site's lone model is [tested at every other](evaluation.md#the-matrix). Implies `run.baseline`."""
     share_lone_model: Private[bool] = True
     """With `run.cross_test`, whether this site sends its lone model. It tests those of the others either way."""
 

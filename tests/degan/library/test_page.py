@@ -14,7 +14,8 @@ from degan.settings.algorithms import library_names
 from tests.degan.library.teams import settings_of
 
 ROOT = Path(__file__).parents[3]
-ROWS = dict(re.findall(r"^\| `(\w+)` \|(.*)$", (ROOT / "docs/library.md").read_text(), re.MULTILINE))
+SECTION = (ROOT / "docs/modes/index.md").read_text().partition("\n## Algorithm library\n")[2].partition("\n## ")[0]
+ROWS = dict(re.findall(r"^\| `(\w+)` \|(.*)$", SECTION, re.MULTILINE))
 
 
 def test_the_page_has_every_algorithm():

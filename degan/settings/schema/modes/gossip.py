@@ -17,7 +17,7 @@ Dynamic = bool
 GraphSeed = Natural | None
 """Seed of the edges. Without a value: that of the experiment."""
 NoiseStd = Rate
-"""Standard deviation of the noise in each weight. See [noise](modes/gossip.md#noise)."""
+"""Standard deviation of the noise in each weight. See [noise](gossip-privacy.md#noise)."""
 NoiseClip = Weight
 """A step's change of the weights is clipped to this norm before the noise is added. 0: no clipping."""
 NoiseSeed = Natural | None
@@ -94,7 +94,7 @@ class File(Settings, frozen=True, tag_field="kind", tag="file"):
     """The edges are in a file, which has the same path on every host."""
 
     path: str
-    """Edge list or adjacency lists; see [graphs](graphs.md#a-graph-in-a-file)."""
+    """Edge list or adjacency lists; see [graphs](modes/gossip.md#a-graph-in-a-file)."""
 
 
 Graph = (
@@ -203,7 +203,7 @@ class Record(Settings, frozen=True):
     """Recordings of what the workers receive, for attacks after the run."""
 
     every: Natural = 0
-    """Steps between two recordings of what the workers receive, for [attacks](attacks.md). 0: none."""
+    """Steps between two recordings of what the workers receive, for [attacks](gossip-privacy.md#attacks). 0: none."""
     workers: Positive | Literal["all"] = "all"
     """Workers that record: all, or a number of them, drawn by the seed."""
 
@@ -212,7 +212,7 @@ class Gossip(ModeSettings, frozen=True, tag="gossip"):
     """Each worker trains `local_steps`, then averages its weights with its neighbours', `averaging_rounds` times."""
 
     graph: Graph = Exponential()
-    """Which workers are neighbours; see [graphs](graphs.md)."""
+    """Which workers are neighbours; see [graphs](modes/gossip.md#graphs)."""
     weights: Literal["metropolis", "uniform"] = "metropolis"
     """The weight of a neighbour in a worker's average. `metropolis` keeps the mean of all workers on every undirected
     graph; `uniform` is the plain mean of a worker and its neighbours."""
@@ -230,7 +230,7 @@ class Gossip(ModeSettings, frozen=True, tag="gossip"):
     codec: Codec = "raw"
     """Encoding of the weights."""
     noise: Noise = NoNoise()
-    """Noise for [differential privacy](privacy.md)."""
+    """Noise for [differential privacy](gossip-privacy.md)."""
     dropout: Dropout = Dropout()
     record: Record = Record()
     updates: Updates = "simultaneous"
