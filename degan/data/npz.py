@@ -164,7 +164,7 @@ def dataset(data: Data, file: Path) -> DataSet:
     images, trained = images[kept_indices], overlap.training_digests(contents, is_test)
     tested = [content for content, in_test in zip(contents, is_test, strict=True) if in_test]
     warnings += [*overlap.warnings(tested, trained, inherited, "test"), *overlap.patient_warnings(patients, is_test)]
-    if all(is_test) or not (any(is_test) or data.is_external or isinstance(data.split, Own)):
+    if all(is_test) or not (any(is_test) or data.is_external or data.folds or isinstance(data.split, Own)):
         fix = EMPTY_HOLDOUT_HINT if data.is_private and not any(is_test) else "add some"
         raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; {fix}")
 

@@ -124,6 +124,15 @@ def test_with_an_epsilon_no_patient_moves_another(tmp_path):
     assert fewer[2] == all_of[2] - set(range(9)) != set()
 
 
+@pytest.mark.parametrize("kind", [as_folder, as_archive])
+def test_with_an_epsilon_folds_need_no_held_out_patient(kind, tmp_path):
+    settings = kind(tmp_path / "data", list(range(12))) | {"private": True}
+    with pytest.raises(DataError, match="privacy.epsilon"):
+        dataset(RunData(**settings))
+    tested = [number for fold in range(3) for number in parts_of(RunData(**settings, folds=3, fold=fold))[2]]
+    assert sorted(tested) == list(range(12))
+
+
 def test_the_classes_are_as_balanced_as_in_scikit_learn():
     random = np.random.default_rng(0)
     patients = np.repeat(np.arange(90), random.geometric(0.3, 90))
