@@ -6,10 +6,16 @@ privacy must not depend on that, so it is derived from this second reading (`deg
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from degan.data.fingerprints import Fingerprint
+from degan.settings.schema.data import FILE_SETTINGS, Data
+
+# The settings that say which files are samples, and which folders or columns name their patients.
+_READING_SETTINGS = {*FILE_SETTINGS, "extra_images", "label_map"}
 
 
 class Census(NamedTuple):
@@ -25,3 +31,14 @@ class Census(NamedTuple):
     origins: Sequence[str]
     namings: Sequence[Sequence[str]]
     fingerprints: Callable[[Sequence[int], bool], list[Fingerprint]]
+
+
+def own_settings(data: Data, own_keys: Collection[str]) -> Data:
+    """Return `data` as the site reads its files without an invitation.
+
+    Args:
+        own_keys: the settings that the site has set itself, such as `data.group_by`.
+    """
+    defaults = msgspec.structs.asdict(Data(data.name))
+    invited = [key for key in _READING_SETTINGS if f"data.{key}" not in own_keys]
+    return msgspec.structs.replace(data, **{key: defaults[key] for key in invited})

@@ -14,8 +14,8 @@ ABSENT = "DEGAN_ABSENT"
 MIN_PATIENTS = "DEGAN_MIN_PATIENTS"
 # The path of the policy, whose `budget` a private worker reads before each charge.
 POLICY = "DEGAN_POLICY"
-# Set if `data.group_by` is the site's own choice, not the invitation's; also by `degan join`.
-OWN_GROUP_BY = "DEGAN_OWN_GROUP_BY"
+# The settings that are the site's own choice, not the invitation's, one key a line; `degan join` sets it too.
+OWN_KEYS = "DEGAN_OWN_KEYS"
 # The folder into which a private dry run writes the units that it finds; set by `degan join --check`.
 UNITS_FOLDER = "DEGAN_UNITS_FOLDER"
 # A worker with fewer patients creates this file in its run folder.
@@ -34,6 +34,10 @@ def is_served() -> bool:
 
 def approved() -> list[str]:
     return os.environ.get(APPROVED, "").splitlines()
+
+
+def own_keys() -> list[str]:
+    return os.environ.get(OWN_KEYS, "").splitlines()
 
 
 def absent_workers() -> list[int]:

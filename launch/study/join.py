@@ -135,7 +135,7 @@ def run(
         args = seat.worker_arguments(invited.worker, settings, folder, all_overrides, code, experiment)
         command = [sys.executable, "-m", "degan.worker", *args]
         script_args = ["--", *script_words] if script_words else []
-        terms = seat.unit_environment(overrides) | {APPROVED: "\n".join(approvals)}
+        terms = seat.unit_environment(site_overrides) | {APPROVED: "\n".join(approvals)}
         if is_check:
 
             def dry_run() -> int:

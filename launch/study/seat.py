@@ -11,7 +11,7 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.settings import Experiment, code_option
 from degan.utils.paths import expand
-from degan.utils.service_terms import OWN_GROUP_BY
+from degan.utils.service_terms import OWN_KEYS
 from launch.hosts import nodes
 from launch.study.invitation import Invitation
 
@@ -53,12 +53,16 @@ def label_overrides(labels: Sequence[str]) -> list[str]:
 
 def sets_group_by(overrides: Sequence[str]) -> bool:
     """Whether a site's own overrides set `data.group_by`."""
-    return any(one.partition("=")[0].strip() == "data.group_by" for one in overrides)
+    return "data.group_by" in _keys_of(overrides)
 
 
 def unit_environment(overrides: Sequence[str]) -> dict[str, str]:
-    """The variable that tells a worker whether the site's own overrides decide the unit of epsilon."""
-    return {OWN_GROUP_BY: "1" * sets_group_by(overrides)}
+    """The variable that tells a worker which settings are the site's own, and so decide the unit of epsilon."""
+    return {OWN_KEYS: "\n".join(_keys_of(overrides))}
+
+
+def _keys_of(overrides: Sequence[str]) -> list[str]:
+    return [one.partition("=")[0].strip() for one in overrides]
 
 
 def check_root(experiment: Experiment) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import hashlib
+import itertools
 import logging
 import os
 import time
@@ -23,9 +25,9 @@ from degan.data.fingerprints import Fingerprint
 from degan.data.folder import dicom, layout, nifti
 from degan.data.folder.check import MIN_CACHE_AGE_NS, ImageMetadata, ImageScanner, cache_lock, sampled_digest
 from degan.data.folder.label_lists import LabelLists
-from degan.data.folder.patients import PatientResolver
+from degan.data.folder.patients import PatientResolver, merge_patient_folders
 from degan.data.folder.reading import DEFAULT
-from degan.data.folder.tree import DICOM, NIFTI, ImageFile, read_tree
+from degan.data.folder.tree import DICOM, NIFTI, Folder, ImageFile, read_tree
 from degan.data.guesses import Guesses
 from degan.data.history import Rules
 from degan.data.names import shown
@@ -40,33 +42,80 @@ log = logging.getLogger(__name__)
 VERSION = 1  # The format version of the cached fingerprints.
 # A decoded volume takes much memory.
 _THREADS = 2
+_REPEAT = "give its layout yourself, with --set data.exclude, data.part_folders, --label-file or --label-column"
 
 # By normalised path: the file's `ImageFile.marks`, and its fingerprint.
 _Cached = dict[bytes, tuple[tuple[int, ...], Fingerprint]]
 
 
-def census(root: Path, data: Data, group_bys: Sequence[str | None]) -> Census:
-    """List all images below `root`, also those of `data.exclude`, with their patients under each `data.group_by`."""
-    tree = read_tree(root, LeftOut(), failed=lambda path, error: None)
-    read = read_tree(root, LeftOut(), data.exclude) if data.exclude else tree
+def census(root: Path, data: Data, own: Data) -> Census:
+    """List all images below `root`, also those of `data.exclude`, with their patients under both settings.
+
+    Args:
+        own: `data` without the settings of an invitation; see `degan.data.census.own_settings`.
+
+    Raises:
+        DataError: the site groups by folder, and its own settings do not say which folders those are.
+    """
+    trees = {
+        exclude: read_tree(root, LeftOut(), exclude, failed=lambda path, error: None)
+        for exclude in dict.fromkeys([(), own.exclude, data.exclude])
+    }
+    tree = trees[()]
     # A file with several links is listed once, so `exclude` may change its path.
-    files = list({file.path: file for file in (*tree.all_images(), *read.all_images())}.values())
+    files = list({file.path: file for one in trees.values() for file in one.all_images()}.values())
     headers = _headers(root, files)
 
     namings = []
-    for group_by in (one for one in group_bys if one != NONE):
-        if group_by == FOLDER:
-            folders = layout.find(read, LeftOut(), data, Rules.CURRENT, Guesses())
-            namings.append(list(map(folders.folder_of, files)))
-            continue
-        for label_file, file_column in {(None, None), (data.label_file, None), (data.label_file, data.file_column)}:
-            plain = Data("folder", label_column=NONE, label_file=label_file, file_column=file_column, group_by=group_by)
-            with contextlib.suppress(UsageError):
-                lists = LabelLists(tree, LeftOut(), plain, Guesses())
-                one_class = layout.FolderLayout([tree], None, "", lists, Rules.CURRENT)
-                patients = PatientResolver(dict.fromkeys(files, 0), one_class, headers, plain, Guesses())
-                namings.append(patients.of(files, headers))
+    if data.group_by == FOLDER:
+        namings.append(_patient_folders(trees[data.exclude], data, files, headers))
+    if own.group_by == FOLDER and own != data:
+        try:
+            namings.append(_patient_folders(trees[own.exclude], own, files, headers))
+        except UsageError as error:
+            raise DataError(
+                f"--group-by folder: an invitation cannot decide the unit of epsilon, so {_REPEAT}; without it: {error}"
+            ) from None
+        if any(invited and mine and invited != mine for invited, mine in zip(*namings, strict=True)):
+            log.warning(
+                "--group-by folder: with the invitation's layout, other folders are the patients; the unit of epsilon "
+                "joins both. If the invitation is right, %s",
+                _REPEAT,
+            )
+
+    for group_by, label_file, file_column in itertools.product(
+        {data.group_by, own.group_by} - {FOLDER, NONE}, {None, data.label_file}, {None, data.file_column}
+    ):
+        plain = Data("folder", label_column=NONE, label_file=label_file, file_column=file_column, group_by=group_by)
+        with contextlib.suppress(UsageError):
+            lists = LabelLists(tree, LeftOut(), plain, Guesses())
+            one_class = layout.FolderLayout([tree], None, "", lists, Rules.CURRENT)
+            patients = PatientResolver(dict.fromkeys(files, 0), one_class, headers, plain, Guesses())
+            namings.append(patients.of(files, headers))
     return Census([file.path for file in files], namings, functools.partial(_fingerprints, root, files))
+
+
+def _patient_folders(
+    tree: Folder, data: Data, files: Sequence[ImageFile], headers: Mapping[ImageFile, ImageMetadata]
+) -> list[str]:
+    """Return each file's patient under `data.group_by: folder`; "" if it has none. Raises UsageError."""
+    # `find` removes masks from its tree.
+    found = layout.find(copy.deepcopy(tree), LeftOut(), data, Rules.CURRENT, Guesses())
+    # Only a readable DICOM file has a header. A declared class does not stop a folder from being one patient.
+    with contextlib.suppress(KeyError):
+        undeclared = msgspec.structs.replace(data, classes=())
+        found = merge_patient_folders(found, undeclared, lambda some: {one: headers[one] for one in some}, Guesses())
+
+    # Other settings may read the files that these leave out of a patient's folder.
+    names = {file: found.folder_of(file) for file in files}
+    folders = {
+        next(one for one in reversed(Path(file.path).parents) if one.name == name): name
+        for file, name in names.items()
+        if name
+    }
+    return [
+        names[file] or next((folders[one] for one in Path(file.path).parents if one in folders), "") for file in files
+    ]
 
 
 def _headers(root: Path, files: Sequence[ImageFile]) -> Mapping[ImageFile, ImageMetadata]:
@@ -118,7 +167,7 @@ def _fingerprint(path: Path, reader: str, with_released: bool) -> Fingerprint:
 def _decode(path: Path, reader: str) -> Iterator[np.ndarray]:
     """Yield each version of a file's values that a converter may write, as (slices, height, width[, channels])."""
     if reader == DICOM:
-        yield from _dicom_versions(path)
+        yield from dicom.value_versions(path)
     elif reader == NIFTI:
         yield nifti.read(path).slices
     else:
@@ -127,24 +176,6 @@ def _decode(path: Path, reader: str) -> Iterator[np.ndarray]:
                 kind_of(image.mode) in WIDE_KINDS or image.mode in ("L", "RGB") and "transparency" not in image.info
             )
             yield np.asarray(image if is_plain else image.convert("RGBA"))[None]
-
-
-def _dicom_versions(path: Path) -> Iterator[np.ndarray]:
-    """Yield the frames as stored, rescaled, inverted if they are MONOCHROME1, and as the header displays them."""
-    dataset = dicom._read_dataset(path)
-    stored = np.stack(list(dicom._iter_frames(dataset)))
-    interpretation = str(dataset.get("PhotometricInterpretation") or "MONOCHROME2")
-    yield stored
-    if interpretation.startswith("MONOCHROME"):
-        rescaled = np.stack([dicom._apply_modality_lut(dataset, index, frame) for index, frame in enumerate(stored)])
-        if (rescaled != stored).any():
-            yield rescaled
-    if interpretation == "MONOCHROME1":
-        yield 2 ** int(dataset.BitsStored) - 1 - stored.astype(np.int64)
-    # A window may leave only a mask of an image, which is the same for many patients.
-    shown_frames = np.stack(list(dicom.read_values(path)))
-    if shown_frames.dtype == np.uint8 and np.count_nonzero(np.bincount(shown_frames.ravel())) > 2:
-        yield shown_frames
 
 
 def _cache_file(root: Path, with_released: bool) -> Path | None:

@@ -171,6 +171,24 @@ def read_values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator
         )
 
 
+def value_versions(path: Path) -> Iterator[np.ndarray]:
+    """Yield the frames as stored, rescaled, inverted if they are MONOCHROME1, and as the header displays them."""
+    dataset = _read_dataset(path)
+    stored = np.stack(list(_iter_frames(dataset)))
+    interpretation = str(dataset.get("PhotometricInterpretation") or "MONOCHROME2")
+    yield stored
+    if interpretation.startswith("MONOCHROME"):
+        rescaled = np.stack([_apply_modality_lut(dataset, index, frame) for index, frame in enumerate(stored)])
+        if (rescaled != stored).any():
+            yield rescaled
+    if interpretation == "MONOCHROME1":
+        yield 2 ** int(dataset.BitsStored) - 1 - stored.astype(np.int64)
+    # A window may leave only a mask of an image, which is the same for many patients.
+    shown_frames = np.stack(list(read_values(path)))
+    if shown_frames.dtype == np.uint8 and np.count_nonzero(np.bincount(shown_frames.ravel())) > 2:
+        yield shown_frames
+
+
 def extremes(path: Path) -> tuple[float, float]:
     """Return the lowest and the highest rescaled value of a greyscale file."""
     dataset = _read_dataset(path)

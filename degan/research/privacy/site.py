@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 
 from degan.data.base import batch_size_for
+from degan.data.census import own_settings
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.data.shard import Shard
@@ -31,7 +32,7 @@ from degan.storage.runs import contributors, privacy_record
 from degan.storage.runs.privacy_record import PrivacyRecord
 from degan.storage.runs.provenance import seats_of
 from degan.utils.paths import LEDGER_VARIABLE
-from degan.utils.service_terms import OWN_GROUP_BY, POLICY
+from degan.utils.service_terms import POLICY, own_keys
 
 log = logging.getLogger(__name__)
 
@@ -93,8 +94,8 @@ class PrivateSite:
         self._record = stored or PrivacyRecord(secrets.token_hex(16), has_released_units=bool(self._step))
 
         released = released_digests()
-        is_group_by_own = settings.security.study is None or bool(os.environ.get(OWN_GROUP_BY))
-        found_units = units.find(settings.data, source, history, is_group_by_own, released)
+        own = settings.data if settings.security.study is None else own_settings(settings.data, own_keys())
+        found_units = units.find(settings.data, own, source, history, released)
         images = found_units.images
         division = [settings.data.split, settings.workers, settings.seed, found.digest]
         self.ledger = Ledger(

@@ -3,7 +3,7 @@
 Two training images are in one unit if a chain of these relations joins them:
 
 * they are slices of one volume, or `data.group_by` gives them one patient;
-* the site's data names one patient for them (`degan.data.census`), unless the site itself has set `data.group_by`;
+* the site's data names one patient for them, read with the site's own settings alone (`degan.data.census`);
 * they are copies: their decoded pixels are the same (`degan.data.fingerprints`).
 
 So no setting of a study's organiser can make a unit smaller. A blank image identifies nobody, so it counts only for a
@@ -54,17 +54,14 @@ class Units(NamedTuple):
     counts: UnitCounts
 
 
-def find(
-    data: Data, source: Source, history: History | None, is_group_by_own: bool, released: Collection[int]
-) -> Units:
-    """Determine the units of a training set. Raises DataError: an image cannot be decoded.
+def find(data: Data, own: Data, source: Source, history: History | None, released: Collection[int]) -> Units:
+    """Determine the units of a training set. Raises DataError: an image is unreadable, or the layout unclear.
 
     Args:
-        is_group_by_own: whether `data.group_by` is the site's choice, not an organiser's.
+        own: `data` without the settings of an invitation.
         released: the digests in the ledger's accounts from earlier releases.
     """
-    group_bys = [data.group_by] if is_group_by_own or data.group_by is None else [data.group_by, None]
-    census, item_of = _census(data, source, group_bys)
+    census, item_of = _census(data, own, source)
     size = len(census.origins)
     groups = range(len(source)) if source.groups is None else source.groups.tolist()
     names = [
@@ -117,13 +114,14 @@ def as_released(found: Units, source: Source) -> Units:
     )
 
 
-def _census(data: Data, source: Source, group_bys: Sequence[str | None]) -> tuple[Census, np.ndarray]:
+def _census(data: Data, own: Data, source: Source) -> tuple[Census, np.ndarray]:
     """Return the census, and the index in it of each training sample."""
     if source.origins is None:
         return _built_in_census(dataset(data).read("train")), np.arange(len(source))
     root = root_of(data, "images")
     archive = npz.find(root)
-    census = folder_census.census(root, data, group_bys) if archive is None else npz_census.census(archive, group_bys)
+    group_bys = list({data.group_by, own.group_by})
+    census = folder_census.census(root, data, own) if archive is None else npz_census.census(archive, group_bys)
     index = {origin: number for number, origin in enumerate(census.origins)}
     if missing := next((origin for origin in source.origins if origin not in index), None):
         raise DataError(f"data.root: {missing} has been removed since the start; start again")

@@ -195,7 +195,7 @@ def _compare_cohorts(new: Contribution, released: Sequence[Contribution]) -> tup
 
     # Among equals, name a sum of the same kind, whose difference gives away most.
     seats, closest = min(exposures, key=lambda pair: (len(pair[0]), pair[1].kind != new.kind))
-    exposed = tuple(sorted(set().union(*(seats for seats, _ in exposures))))
+    exposed = tuple(sorted({seat for seats, _ in exposures for seat in seats}))
     others = ", ".join(seat for seat in exposed if seat not in seats)
     return exposed, (
         f"the {_describe(closest)} of {closest.experiment} were over {', '.join(closest.cohort)}, and these "

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import config
-from degan.utils.service_terms import OWN_GROUP_BY
+from degan.utils.service_terms import OWN_KEYS
 from launch.__main__ import main
 from launch.study import invitation, join, study_folder
 from tests.launch.study.test_relay import NOW, edit
@@ -220,4 +220,4 @@ def test_only_the_site_itself_decides_the_unit_of_epsilon(study, monkeypatch, wo
     monkeypatch.setattr(join, "_run_worker", lambda *given, **more: passed.append(given[3]) or 0)
     study.invite("hamburg")
     assert main(["join", "hamburg", *words]) == 0
-    assert bool(passed[0][OWN_GROUP_BY]) == is_own
+    assert ("data.group_by" in passed[0][OWN_KEYS].splitlines()) == is_own

@@ -17,6 +17,7 @@ import pytest
 import xxhash
 
 from degan.data.sources import dataset
+from degan.errors import DataError
 from degan.research.privacy import noisy_sum
 from degan.research.privacy import site as site_module
 from degan.research.privacy.ledger import BudgetError, Ledger
@@ -110,11 +111,66 @@ def test_no_invitation_divides_the_patients_of_an_archive(tmp_path, invited):
 
 def test_a_site_sets_its_own_unit_and_is_told_which_it_is(tmp_path, monkeypatch):
     root = listed(tmp_path / "data", column="who")
-    monkeypatch.setenv(service_terms.OWN_GROUP_BY, "1")
+    monkeypatch.setenv(service_terms.OWN_KEYS, "data.group_by")
     assert weights(site_of(root, is_invited=True, group_by="who", budget=9)) == BY_PATIENT
     site = site_of(listed(root), is_invited=True, group_by="none", budget=9)
     assert weights(site) == [1] * 6 and "each of 6 images" in site.lines()[0]
     assert privacy_record.read(tmp_path / "home").kind == "image"
+
+
+def in_patient_folders(root, paths):
+    for number, path in enumerate(paths):
+        write(root / path, ".png", noise(number))
+    write(root / "test/a/P9/t", ".png", noise(99))
+    return root
+
+
+VISITS = ["train/a/P1/v1/0", "train/a/P1/v2/1", "train/a/P1/v2/2", "train/a/P2/v3/3", "train/b/P3/v4/4"]
+AS_ONE_CLASS = {"label_column": "none", "label_map": {"all": "a"}}
+
+
+@pytest.mark.parametrize(
+    ("invited", "expected"),
+    [
+        ({}, [1, 1, 3, 3, 3]),
+        ({"exclude": ["P2"]}, [1, 3, 3, 3]),
+        ({"masks": ["3.png"]}, [1, 3, 3, 3]),
+        ({"part_folders": {"train": "train/a/P1", "test": "test"}, **AS_ONE_CLASS}, [3, 3, 3]),
+        ({"part_folders": {"train": "train/a", "test": "test"}, "label_map": {"P1": "a", "P2": "b"}}, [1, 3, 3, 3]),
+        ({"label_file": "some.csv"}, [1, 3, 3, 3]),
+    ],
+    ids=str,
+)
+def test_no_invitation_divides_the_patient_folders_of_a_site(tmp_path, monkeypatch, invited, expected):
+    root = in_patient_folders(tmp_path / "data", VISITS)
+    (root / "some.csv").write_text("file_name,label\n0.png,a\n1.png,a\n2.png,b\n4.png,b\nt.png,a")
+    monkeypatch.setenv(service_terms.OWN_KEYS, "data.group_by")
+    assert weights(site_of(root, is_invited=True, group_by="folder", **invited)) == expected
+
+
+def test_images_that_the_sites_list_omits_belong_to_their_patient_folder(tmp_path, monkeypatch):
+    root = in_patient_folders(tmp_path / "data", VISITS)
+    (root / "labels.csv").write_text("file_name,label\n0.png,b\n3.png,a\nt.png,a")
+    monkeypatch.setenv(service_terms.OWN_KEYS, "data.group_by")
+    assert weights(site_of(root, is_invited=True, group_by="folder", exclude=["P2", "*.csv"])) == [1, 3, 3, 3]
+
+
+def test_a_site_is_warned_of_another_layout_and_may_adopt_it(tmp_path, monkeypatch, caplog):
+    root = in_patient_folders(tmp_path / "data", VISITS)
+    for own, expected in (("", [1, 3, 3, 3]), ("data.exclude", [1, 1, 2, 2])):
+        caplog.clear()
+        monkeypatch.setenv(service_terms.OWN_KEYS, f"data.group_by\n{own}")
+        assert weights(site_of(root, is_invited=True, group_by="folder", exclude=["P2"], budget=9)) == expected
+        assert ("--group-by folder" in caplog.text) == (not own)
+
+
+def test_patient_folders_that_only_the_invitation_finds_are_refused(tmp_path, monkeypatch):
+    root = in_patient_folders(tmp_path / "data", [*VISITS, "old/5"])
+    monkeypatch.setenv(service_terms.OWN_KEYS, "data.group_by")
+    with pytest.raises(DataError, match="--set data.exclude"):
+        site_of(root, is_invited=True, group_by="folder", exclude=["old"])
+    monkeypatch.setenv(service_terms.OWN_KEYS, "data.group_by\ndata.exclude")
+    assert weights(site_of(root, is_invited=True, group_by="folder", exclude=["old"])) == [1, 1, 3, 3, 3]
 
 
 def test_copies_in_any_container_and_class_share_one_weight(tmp_path):
