@@ -168,8 +168,8 @@ MUTANTS = (
     Mutant(
         "an invitation's group_by counts as the site's",
         "degan/research/privacy/site.py",
-        "settings.security.study is None or bool(",
-        "True or bool(",
+        "settings.data if settings.security.study is None else own_settings(",
+        "settings.data if True else own_settings(",
         "tests/degan/research/privacy/test_units.py::test_no_invitation_divides_the_patients_of_an_archive",
     ),
     Mutant(

@@ -78,7 +78,7 @@ def census(root: Path, data: Data, own: Data) -> Census:
             ) from None
         if any(invited and mine and invited != mine for invited, mine in zip(*namings, strict=True)):
             log.warning(
-                "--group-by folder: with the invitation's layout, other folders are the patients; the unit of epsilon "
+                "warning: --group-by folder finds other patients with the invitation's layout; the unit of epsilon "
                 "joins both. If the invitation is right, %s",
                 _REPEAT,
             )
