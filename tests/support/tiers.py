@@ -62,6 +62,7 @@ CORE = (
     "tests/degan/modes/test_multi_discriminator.py::test_one_worker_is_plain_alternating_gan_steps",
     "tests/degan/modes/test_on_end.py::test_one_worker_ends_as_in_the_local_mode",
     "tests/degan/test_golden.py",
+    "tests/pins/test_splits.py",
     "tests/degan/test_released.py",
     "tests/test_surface.py",
 )

@@ -1,0 +1,1 @@
+"""Behaviour that a refactoring must keep, pinned in golden files."""
