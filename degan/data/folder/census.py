@@ -99,12 +99,15 @@ def _patient_folders(
     tree: Folder, data: Data, files: Sequence[ImageFile], headers: Mapping[ImageFile, ImageMetadata]
 ) -> list[str]:
     """Return each file's patient under `data.group_by: folder`; "" if it has none. Raises UsageError."""
-    # `find` removes masks from its tree.
-    found = layout.find(copy.deepcopy(tree), LeftOut(), data, Rules.CURRENT, Guesses())
-    # Only a readable DICOM file has a header. A declared class does not stop a folder from being one patient.
-    with contextlib.suppress(KeyError):
-        undeclared = msgspec.structs.replace(data, classes=())
-        found = merge_patient_folders(found, undeclared, lambda some: {one: headers[one] for one in some}, Guesses())
+    readable = copy.deepcopy(tree)
+    readable.remove({file for file in files if file.reader == DICOM and file not in headers})
+    found = merge_patient_folders(
+        layout.find(readable, LeftOut(), data, Rules.CURRENT, Guesses()),
+        # An invitation's class does not stop a folder from being one patient.
+        msgspec.structs.replace(data, classes=()),
+        lambda some: {file: headers[file] for file in some if file in headers},
+        Guesses(),
+    )
 
     # Other settings may read the files that these leave out of a patient's folder.
     names = {file: found.folder_of(file) for file in files}

@@ -148,6 +148,14 @@ def test_no_invitation_divides_the_patient_folders_of_a_site(tmp_path, monkeypat
     assert weights(site_of(root, is_invited=True, group_by="folder", **invited)) == expected
 
 
+def test_no_invitation_turns_patient_folders_into_classes(tmp_path, monkeypatch):
+    for number, patient in enumerate("abb"):
+        write(tmp_path / f"data/sub-{patient}/ses-{number}/sub-{patient}_{number}", ".nii.gz", noise(number))
+    monkeypatch.setenv(service_terms.OWN_KEYS, "data.group_by")
+    invited = {"label_column": "folder", "label_map": {"sub-a": "a", "sub-b": "b"}, **WINDOW}
+    assert weights(site_of(tmp_path / "data", is_invited=True, group_by="folder", **invited)) == [1, 2, 2]
+
+
 def test_images_that_the_sites_list_omits_belong_to_their_patient_folder(tmp_path, monkeypatch):
     root = in_patient_folders(tmp_path / "data", VISITS)
     (root / "labels.csv").write_text("file_name,label\n0.png,b\n3.png,a\nt.png,a")
