@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 import config
-from degan.utils.service_terms import OWN_KEYS
+from degan.utils.service_terms import APPROVED, OWN_KEYS
 from launch.__main__ import main
 from launch.study import invitation, join, study_folder
+from tests.degan.worker import test_sum_guard
 from tests.launch.study.test_relay import NOW, edit
 from tests.launch.study.test_study import make  # noqa: F401
 
@@ -221,3 +222,38 @@ def test_only_the_site_itself_decides_the_unit_of_epsilon(study, monkeypatch, wo
     study.invite("hamburg")
     assert main(["join", "hamburg", *words]) == 0
     assert ("data.group_by" in passed[0][OWN_KEYS].splitlines()) == is_own
+
+
+def test_a_held_sum_leaves_only_with_the_approval_that_its_refusal_names(study, monkeypatch, capsys):
+    def up_to_the_first_sum(command, until, secrets, variables, tend):
+        with monkeypatch.context() as patch:
+            for name, value in variables.items():
+                patch.setenv(name, value)
+            test_sum_guard.run(config.load(command[command.index("--config") + 1], settings_of(command)).at_site(0))
+        return 0
+
+    def asked(*approvals):
+        """The approvals that the refusal names; none if the sum has left."""
+        capsys.readouterr()
+        code = main(["join", "hamburg", "--root", "images", *(f"--approve={one}" for one in approvals)])
+        named = re.findall(r"--approve (\S+)", capsys.readouterr().err)
+        assert code == (2 if named else 0)
+        return named
+
+    monkeypatch.setattr(join, "_run_worker", up_to_the_first_sum)
+    data = "data: {name: folder, root: images, classes: [ill, well], channels: 1, split: {kind: own}}"
+    text = re.sub("data: .*\nmodel: .*", data + "\nclassifier: {name: logistic, image_size: 8}", study.file.read_text())
+    study.file.write_text(text.replace("begin_with: 2, ", "") + "privacy: {secure_sum: all}\n")
+    study.invite("hamburg")
+    images = test_sum_guard.Site(Path("images"))
+    assert asked() == []
+
+    images.add("ill")
+    (first,) = asked()
+    images.add("well")
+    (second,) = asked(first)
+    # An approval in the operator's environment is not one of this command.
+    monkeypatch.setenv(APPROVED, second)
+    assert asked() == [second] != [first]
+    assert asked(second, first) == []
+    assert asked() == []
