@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy.special import ndtri, stdtrit
 
-from degan.metrics.paired import MIN_PATIENTS, RESAMPLES, undefined_caveat
+from degan.metrics.paired import MIN_PATIENTS, RESAMPLES, resamples, undefined_caveat, undefined_fraction
 from degan.metrics.rows import PerCase, Statistic, WholeSet
 from degan.storage.runs.verdict import CONFIDENCE
 
@@ -82,14 +82,12 @@ def mean_interval(values: np.ndarray, patients: np.ndarray) -> Bounds | None:
 def _bootstrap_interval(statistic: WholeSet, patients: np.ndarray) -> Uncertainty:
     _, patient = np.unique(patients, return_inverse=True)
     count = int(patient.max()) + 1
-    all_indices = np.arange(len(patient))
-    random = np.random.default_rng(_SEED)
     if count < MIN_PATIENTS or not math.isfinite(statistic.value):
         return Uncertainty(None)
-    weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))
-    resampled = np.array([statistic.on(np.repeat(all_indices, repeats[patient])) for repeats in weights])
+    resampled = np.array([statistic.on(indices) for indices in resamples(patient, np.random.default_rng(_SEED))])
     finite = resampled[np.isfinite(resampled)]
-    doubt = undefined_caveat((RESAMPLES - len(finite)) / RESAMPLES)
+    # A comparison on the same cases has other resamples, and both must state one fraction.
+    doubt = undefined_caveat(undefined_fraction(statistic, patient)) if len(finite) < RESAMPLES else ""
     if len(finite) < (1 - _MAX_UNDEFINED_FRACTION) * RESAMPLES or finite.min() == finite.max():
         return Uncertainty(None, doubt)
     low, high = np.quantile(finite, [1 - _UPPER_QUANTILE, _UPPER_QUANTILE]).tolist()

@@ -13,7 +13,7 @@ variance between the seeds is added. `benchmarks/intervals.py` measures how ofte
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -91,8 +91,7 @@ def bootstrap_difference_interval(
         delta = together.on(indices) - alone.on(indices) if len(indices) else math.nan
         return delta if math.isfinite(delta) else math.nan
 
-    weights = (np.bincount(random.integers(count, size=count), minlength=count) for _ in range(RESAMPLES))
-    resampled = np.array([difference_on(np.repeat(all_indices, repeats[patient])) for repeats in weights])
+    resampled = np.array([difference_on(indices) for indices in resamples(patient, random)])
     undefined, resampled = np.isnan(resampled).mean(), resampled[~np.isnan(resampled)]
     variance = (resampled.var() if len(resampled) else 0.0) * count / max(1, count - 1)
     dof = max(1.0, count - 1)
@@ -115,6 +114,20 @@ def bootstrap_difference_interval(
 
     doubt = "; ".join(filter(None, [_few_patients_caveat(count), undefined_caveat(undefined)]))
     return _make_interval(min(centre - margin, tails[0]), max(centre + margin, tails[1]), doubt)
+
+
+def resamples(patient: np.ndarray, random: np.random.Generator) -> Iterator[np.ndarray]:
+    """Yield the indices of the cases in each resample of the patients, who are numbered from 0 in `patient`."""
+    count = int(patient.max()) + 1
+    for _ in range(RESAMPLES):
+        repeats = np.bincount(random.integers(count, size=count), minlength=count)
+        yield np.repeat(np.arange(len(patient)), repeats[patient])
+
+
+def undefined_fraction(statistic: WholeSet, patient: np.ndarray) -> float:
+    """The fraction of the resamples of `bootstrap_difference_interval` in which a metric is undefined."""
+    values = map(statistic.on, resamples(patient, np.random.default_rng(_SEED)))
+    return sum(not math.isfinite(value) for value in values) / RESAMPLES
 
 
 def undefined_caveat(fraction: float) -> str:

@@ -43,10 +43,11 @@ def test_the_stated_share_is_the_chance_of_a_resample_with_one_class(events, pat
     expected = (1 - events / patients) ** patients + (events / patients) ** patients
     close = pytest.approx(expected, abs=3 * math.sqrt(expected * (1 - expected) / paired.RESAMPLES) + 1e-5)
     first, second, ids = auroc(events, patients), auroc(events, patients, 1), np.arange(patients)
-    assert share_in(paired.bootstrap_difference_interval(first, second, ids).doubt) == close
+    share = share_in(paired.bootstrap_difference_interval(first, second, ids).doubt)
+    assert share == close
     if patients >= paired.MIN_PATIENTS:
         bounds, doubt = intervals.with_doubt(first, ids)
-        assert share_in(doubt) == close and bool(doubt) == (events < 5)
+        assert share_in(doubt) == share and bool(doubt) == (events < 5)
         assert bounds is None if events == 1 else bounds is not None or share_in(doubt) >= 0.05
 
 
