@@ -33,7 +33,9 @@ def of_sources(name: str, sources: Mapping[PartName, Source]) -> ContentDigests:
     return ContentDigests(
         method=f"{name}, {coverage} {'items' if is_raw else 'samples'}",
         classes=short_digest(repr(list(sources["train"].class_names)).encode()),
-        parts={part: PartDigests(_unordered(one[:, :1]), _unordered(one)) for part, one in rows.items()},
+        parts={
+            part: PartDigests(_unordered(one[:, :1]), "" if is_raw else _unordered(one)) for part, one in rows.items()
+        },
         is_partial=bool(is_unread.any()),
     )
 

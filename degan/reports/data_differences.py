@@ -169,7 +169,11 @@ def compare(first: SiteData, second: SiteData) -> tuple[str, ...] | None:
 def _content_differences(first: ContentDigests, second: ContentDigests, is_same_fold: bool) -> Iterator[str]:
     def of_part(part: PartName) -> str:
         one, other = first.parts.get(part), second.parts.get(part)
-        return "" if one == other else "labels" if one and other and one.samples == other.samples else SAMPLES
+        if one == other:
+            return ""
+        if not (one and other):
+            return SAMPLES
+        return "labels" if one.samples == other.samples else SAMPLES if one.labels else "samples or labels"
 
     if first.classes != second.classes:
         yield CLASSES

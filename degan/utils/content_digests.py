@@ -24,7 +24,7 @@ PartName = Literal["train", "valid", "test", "all"]
 
 
 class PartDigests(msgspec.Struct, frozen=True):
-    """The digest of a part's samples, and that of its samples with their labels."""
+    """The digest of a part's samples, and that of its samples with their labels; "" if the samples contain them."""
 
     samples: Digest
     labels: Digest = ""
@@ -60,7 +60,9 @@ class ContentDigests(msgspec.Struct, frozen=True, omit_defaults=True):
     def mapped(self, function: Callable[[str, str], str]) -> ContentDigests:
         """Replace the method and each digest by `function(name of the field, value)`."""
         parts = {
-            name: PartDigests(function(f"{name} samples", one.samples), function(f"{name} labels", one.labels))
+            name: PartDigests(
+                function(f"{name} samples", one.samples), one.labels and function(f"{name} labels", one.labels)
+            )
             for name, one in self.parts.items()
         }
         return msgspec.structs.replace(

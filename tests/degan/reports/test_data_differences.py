@@ -15,6 +15,7 @@ from degan import user_code
 from degan.data import contents
 from degan.data.custom import raw_contents
 from degan.data.sources import dataset
+from degan.reports import data_differences
 from degan.reports.compare_data import groups, read
 from degan.reports.compare_page import compare_page
 from degan.reports.compare_tables import as_json, as_markdown
@@ -94,6 +95,17 @@ def test_the_shown_digest_depends_on_the_content_and_the_stored_one_does_not(kin
     first, again, other = (custom(make(seed), is_raw) for seed in (1, 1, 2))
     assert first.lines() == again.lines() and first.lines()[0] != other.lines()[0]
     assert first.digest == other.digest and not first.contents.is_partial
+
+
+@pytest.mark.parametrize(
+    ("labels", "is_raw", "what"),
+    [(lambda seed: (rows(seed)[:, 0] > 0).long(), False, "labels"), (rows, True, "samples or labels")],
+)
+def test_changed_labels_are_not_called_samples_at_a_site_or_in_a_study(labels, is_raw, what):
+    given = ({"train": (rows(0), labels(1)), "test": (rows(5), labels(seed))} for seed in (2, 3))
+    digests = [custom(one, is_raw).contents for one in given]
+    for pair in (digests, [one.mapped(lambda field, value: field + value) for one in digests]):
+        assert data_differences.compare(*(data_differences.SiteData(one, {}) for one in pair)) == (f"test {what}",)
 
 
 def test_large_and_irreproducible_data_is_marked_as_partly_read(monkeypatch):
