@@ -42,6 +42,7 @@ WATCHED = (
 QUERIES = ("git", "ldconfig", "uname", "file", "lscpu")
 # The oracles, the golden files and the released surface stay in the quick tier, whatever they cost.
 CORE = (
+    "tests/pins/test_outgoing.py",
     "tests/wiring/test_accumulation.py",
     "tests/wiring/test_data.py",
     "tests/wiring/test_epsilon.py",

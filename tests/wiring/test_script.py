@@ -124,21 +124,23 @@ def rerun(command, ranks, variables, cwd, lock=threading.Lock()):  # noqa: B008
     return [SimpleNamespace(pid=None, poll=lambda: 0, wait=lambda: 0)]
 
 
-@pytest.fixture(scope="module")
-def run(tmp_path_factory):
-    folder, hub = tmp_path_factory.mktemp("script"), MemoryHub()
+def run_sites(folder, more_overrides=(), begin=lambda number: None):
+    """Run the script at both sites; each site's thread calls `begin` first."""
+    hub = MemoryHub()
     (file := folder / "train.py").touch()
     overrides = [
         "peers=[redis://localhost:1, redis://localhost:1]",
         "run.personal=true",
         "bus.begin_with=2",
         f"run.steps={EPOCHS}",
+        *more_overrides,
     ]
     settings = degan.settings.load(None, overrides, code=code_option.as_script(str(file)))
     # The runs without peers change the environment, which a script reads until its loop begins.
     ended = threading.Barrier(len(SITES), timeout=60)
 
     def worker(number):
+        begin(number)
         PerProcess.begin(SITES[number])
         home, console = folder / f"run/w{number}", Console(stream=io.StringIO())
         console.adopt(home)
@@ -163,6 +165,11 @@ def run(tmp_path_factory):
         patch.setattr("degan.worker.script.verdict.removed_if_killed", contextlib.nullcontext)
         assert in_threads([functools.partial(worker, number) for number in range(len(SITES))]) == [0] * len(SITES)
     return degan.Run(folder / "run")
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    return run_sites(tmp_path_factory.mktemp("script"))
 
 
 def saved(run, number, model=None):
