@@ -1,18 +1,17 @@
 """Chooses a worker's personal model, for the least regret against the better of the lone and the joint model.
 
 The evidence is the validation set and, if that cannot decide, folds of the training patients
-(`degan.runtime.candidates`). A small set picks the best of several candidates badly, so the rule reads one paired
-difference, the joint model's lead over the lone one:
+(`degan.runtime.candidates`). It flatters the candidates that the worker makes: the lone and the fine-tuned model are
+taken at their best validation, and the best of several scores is too high. So the joint model, which has seen the most
+data, is the default. The choice is the best of the candidates that lead it by a margin:
 
-| the joint model is | choice |
+| candidate | margin, in half-widths of the 95% interval of its lead |
 | --- | --- |
-| ahead | the better of `joint` and `fine-tuned` |
-| behind by less than about one standard error | the best blend, unless it is worse than both |
-| further behind | `alone` |
-| not measured | `joint`, which has seen the most data |
+| `alone` | 1: it loses the most if the lead is chance |
+| `fine-tuned`, a blend | 1/3; but 1 if there are too few patients or events for an interval |
 
-The best candidate overrules this if it is clearly ahead, that is, if the 95% interval excludes zero. The choice is
-decided if the lone and the joint model differ clearly, or if the chosen one is clearly ahead of both.
+The choice is decided if the lone and the joint model differ clearly, that is, if the interval excludes zero, or if the
+chosen one is clearly ahead of both.
 
 The joint model cannot be trained again without a fold, so its score there is optimistic. The optimism is taken to lie
 between zero and that of the lone model, which is measured. The choice subtracts an estimate of it; a difference is
@@ -39,10 +38,11 @@ from degan.storage.runs.records import as_finite
 from degan.storage.runs.verdict import ALONE, MAX_MAGNITUDE, Comparison, Personal
 
 JOINT, FINE_TUNED, BLEND = "joint", "fine-tuned", "blend"
-# The lead that the lone model needs, as a fraction of the half-width of the 95% interval.
-MIN_LONE_LEAD = 0.6
+# The margin of a candidate that is made from the joint model. One more right answer stays below it.
+DERIVED_MARGIN = 1 / 3
 NO_VALIDATION = "there is no validation data to choose on; set data.validation: 0.2"
 NO_CLEAR_DIFFERENCE = "neither the lone nor the joint model is clearly better on the data to choose on"
+TOO_LITTLE_DATA = "the data to choose on has too few patients or events"
 
 # Each candidate's results on the same cases.
 Results = Mapping[str, Rows]
@@ -92,6 +92,11 @@ def choose(validation: Results, folds: Sequence[Fold] = (), tick: Callable[[], N
         why_not=why_not,
         decision="undecided" if why_not else "decided",
         cross_validated=sum(fold.held_out[ALONE].cases.counts["patients"] for fold in folds),
+        cross_validation={
+            name: as_finite(_mean_value([fold.held_out[name] for fold in folds]))
+            for name in (folds[0].held_out if folds else ())
+            if all(name in fold.held_out for fold in folds)
+        },
     )
 
 
@@ -122,22 +127,8 @@ class _Evidence:
         }
 
     def choice(self) -> str:
-        scores = self._scores
-        best = max(scores, key=lambda name: (scores[name], _joint_share(name), name == JOINT))
-        difference = self._compare(ALONE, self._rival)
-        if isinstance(difference, str):
-            return best
-
-        lead = scores[self._rival] - scores[ALONE]
-        blends = [name for name in scores if name.startswith(BLEND) and scores[name] >= scores[self._rival]]
-        if lead < -MIN_LONE_LEAD * (difference.high - difference.low) / 2:
-            likely = [ALONE]
-        elif lead <= 0 and blends:
-            likely = blends
-        else:
-            likely = [name for name in (JOINT, FINE_TUNED) if name in scores]
-        chosen = max(likely, key=scores.__getitem__)
-        return best if self._is_clearly_ahead(best, chosen) else chosen
+        ranked = sorted(self._scores, key=lambda name: (self._scores[name], _joint_share(name)), reverse=True)
+        return next(name for name in ranked if name == self._rival or self._leads_by_margin(name))
 
     def decides(self, chosen: str) -> bool:
         pair = ALONE, self._rival
@@ -150,7 +141,19 @@ class _Evidence:
     def why_undecided(self) -> str:
         if not self._validation:
             return f"{NO_CLEAR_DIFFERENCE}, which has no usable validation part; raise data.validation"
-        return comparison.why_incomparable(self._validation[ALONE], "alone", "validation") or NO_CLEAR_DIFFERENCE
+        difference = self._compare(ALONE, self._rival)
+        why = TOO_LITTLE_DATA if isinstance(difference, Comparison) and difference.doubt else NO_CLEAR_DIFFERENCE
+        return comparison.why_incomparable(self._validation[ALONE], "alone", "validation") or why
+
+    def _leads_by_margin(self, name: str) -> bool:
+        lead = self._scores[name] - self._scores[self._rival]
+        if lead <= 0:
+            return False
+        difference = self._compare(*sorted((name, self._rival)))
+        if isinstance(difference, str):
+            return True
+        margin = 1.0 if name == ALONE or difference.doubt else DERIVED_MARGIN
+        return lead > margin * (difference.high - difference.low) / 2
 
     def _is_clearly_ahead(self, name: str, other: str) -> bool:
         if self._scores[name] <= self._scores[other]:
@@ -182,8 +185,7 @@ class _Evidence:
         return share * estimate, share * bound
 
     def _mean(self, results: Sequence[Rows]) -> float:
-        weights = [len(rows.cases) for rows in results]
-        return self._sign * float(np.average([_value(rows) for rows in results], weights=weights))
+        return self._sign * _mean_value(results)
 
 
 def _joint_share(name: str) -> float:
@@ -193,6 +195,10 @@ def _joint_share(name: str) -> float:
 
 def _value(rows: Rows) -> float:
     return comparison.primary_statistic(rows)[1].value
+
+
+def _mean_value(results: Sequence[Rows]) -> float:
+    return float(np.average([_value(rows) for rows in results], weights=[len(rows.cases) for rows in results]))
 
 
 def _is_defined(rows: Rows) -> bool:

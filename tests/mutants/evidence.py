@@ -30,9 +30,9 @@ MUTANTS = (
     Mutant(
         "any lead keeps the lone model",
         PERSONAL,
-        "MIN_LONE_LEAD = 0.6",
-        "MIN_LONE_LEAD = 0.0",
-        "tests/degan/runtime/test_personal_choice.py::test_the_choice_follows_the_lead_of_the_joint_model",
+        "1.0 if name == ALONE or difference.doubt else",
+        "0.0 if name == ALONE else 1.0 if difference.doubt else",
+        "tests/degan/runtime/test_personal_choice.py::test_a_candidate_needs_a_margin_to_replace_the_joint_model",
     ),
     Mutant(
         "a personal model outlives further training",

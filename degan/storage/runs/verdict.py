@@ -101,6 +101,8 @@ class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
         decision: whether the data has shown which model is better; None in a verdict of an earlier version, which
             kept the lone model unless another was ahead.
         cross_validated: the number of training patients that the choice has read as well.
+        cross_validation: each candidate's score on these patients, like `validation`. The joint model and those made
+            from it have trained on them, unless they are pretrained classifiers; the choice discounts their scores.
     """
 
     chosen: Annotated[str, msgspec.Meta(max_length=64)]
@@ -112,6 +114,7 @@ class Personal(msgspec.Struct, frozen=True, omit_defaults=True):
     of_joint: Comparison | None = None
     decision: Literal["decided", "undecided"] | None = None
     cross_validated: Count = 0
+    cross_validation: dict[str, Value | None] = {}
 
     @property
     def is_lone_by_default(self) -> bool:
@@ -156,7 +159,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     def as_shared(self) -> Verdict:
         """The verdict as sent to a study's organiser: without per-class and per-site rows or validation scores."""
         personal = self.personal and msgspec.structs.replace(
-            self.personal, validation={}, cases=0, of_joint=None, cross_validated=0
+            self.personal, validation={}, cases=0, of_joint=None, cross_validated=0, cross_validation={}
         )
         return msgspec.structs.replace(self, classes=[], sites=[], personal=personal, elsewhere=None)
 

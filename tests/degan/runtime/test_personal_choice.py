@@ -48,17 +48,17 @@ def results(count, name="accuracy", **right):
 @pytest.mark.parametrize(
     ("right", "chosen", "decision"),
     [
-        ({"joint": 32, "fine_tuned": 31, "blend": 33}, "joint", "decided"),
-        ({"joint": 21, "fine_tuned": 22, "blend": 23}, "fine-tuned", "undecided"),
-        ({"joint": 19, "fine_tuned": 19, "blend": 19}, "blend", "undecided"),
-        ({"joint": 19, "fine_tuned": 19, "blend": 5}, "joint", "undecided"),
-        ({"joint": 16, "fine_tuned": 17, "blend": 19}, "alone", "undecided"),
-        ({"joint": 8, "fine_tuned": 22, "blend": 19}, "alone", "decided"),
+        ({"joint": 32, "fine_tuned": 31, "blend": 30}, "joint", "decided"),
+        ({"joint": 21, "fine_tuned": 24, "blend": 23}, "fine-tuned", "undecided"),
+        ({"joint": 19, "fine_tuned": 19, "blend": 19}, "joint", "undecided"),
+        ({"joint": 16, "fine_tuned": 15, "blend": 5}, "joint", "undecided"),
+        ({"joint": 16, "fine_tuned": 17, "blend": 19}, "blend", "undecided"),
+        ({"joint": 8, "fine_tuned": 18, "blend": 19}, "alone", "decided"),
         ({"joint": 21, "fine_tuned": 21, "blend": 35}, "blend", "decided"),
         ({"fine_tuned": 32}, "fine-tuned", "decided"),
     ],
 )
-def test_the_choice_follows_the_lead_of_the_joint_model(name, right, chosen, decision):
+def test_a_candidate_needs_a_margin_to_replace_the_joint_model(name, right, chosen, decision):
     found = personal.choose(results(40, name, alone=20, **right))
     assert (found.chosen, found.decision, bool(found.why_not)) == (chosen, decision, decision == "undecided")
 
@@ -70,6 +70,20 @@ def test_an_undefined_metric_is_no_evidence_for_the_lone_model(alone, joint, cho
     name = custom_name("auroc", "higher", True)
     found = personal.choose({"alone": rows_of([alone] * 20, name), "joint": rows_of([joint] * 20, name)})
     assert (found.chosen, found.decision) == (chosen, "undecided") and "auroc" in found.why_not.lower()
+
+
+@pytest.mark.parametrize(("count", "joint", "blend"), [(4, 2, 4), (6, 4, 5)])
+def test_a_lead_on_a_few_cases_is_no_evidence(count, joint, blend):
+    found = personal.choose(results(count, alone=joint, joint=joint, blend=blend))
+    assert (found.chosen, found.decision) == ("joint", "undecided")
+    assert ("too few" in found.why_not) == (count < 6)
+
+
+def test_the_scores_on_the_folds_are_stored_and_not_shared():
+    folds = [Fold(results(10, alone=9, joint=4)), Fold(results(30, alone=11, joint=20))]
+    found = personal.choose(results(8, alone=2, joint=6), folds)
+    assert found.cross_validation == pytest.approx({"alone": 0.5, "joint": 0.6})
+    assert not verdict.Verdict(step=1, personal=found).as_shared().personal.cross_validation
 
 
 def test_a_metric_without_an_interval_takes_the_best_value():
@@ -145,6 +159,7 @@ def test_a_fold_holds_out_whole_patients(enough, counts, tmp_path, monkeypatch):
         unseen, seen = (next(iter(rows.statistics.values())).value for rows in (fold.held_out["alone"], fold.in_sample))
         assert unseen == 1 and seen < 0.8
     assert (found.decision, found.cross_validated) == ("undecided", sum(counts))
+    assert found.cross_validation["alone"] == 1
 
 
 @pytest.mark.parametrize(("patients", "max_batches"), [(2, 10), (12, 9)])
