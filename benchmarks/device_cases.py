@@ -31,9 +31,9 @@ import config
 import degan
 from benchmarks import plain_loop
 from degan import user_code
-from degan.runtime.on_rounds.runner import followed_peers
+from degan.core.runtime.on_rounds.runner import followed_peers
+from degan.core.worker.setup import Setup
 from degan.settings.schema.data import Data
-from degan.worker.setup import Setup
 from peers.exchange.auto import queued_s
 from tests.support.fleets import close, in_threads, meet_at_sync_points, memory_buses
 from tests.support.memory_bus import MemoryHub

@@ -27,11 +27,11 @@ import zstandard
 
 import config
 from benchmarks.table import show
-from degan.runtime import dispatch
-from degan.runtime.context import Context
+from degan import assemble
+from degan.core.runtime.context import Context
+from degan.core.worker.setup import Setup
 from degan.training import names
 from degan.training.codecs import build_codec
-from degan.worker.setup import Setup
 from peers.codecs.feedback import ErrorFeedback
 from peers.vectors.partition import Schedule
 
@@ -51,7 +51,7 @@ def payloads(data: str | None, steps: int) -> list[bytes]:
     settings = config.load("mnist-degan" if data else "demo", [*words, *([f"data.root={data}"] if data else [])])
     setup = Setup.build(settings, 0)
     learner = setup.learner
-    mode = dispatch.build(Context(settings, 0, learner, setup.facts, setup.peer_info, lambda line: None))
+    mode = assemble.build(Context(settings, 0, learner, setup.facts, setup.peer_info, lambda line: None))
     mode.begin([], {}, None)
     sent = names.concatenate(learner.state()[0])
     schedule, codec, found = Schedule(sent.size, PARTS), build_codec("int8"), list[bytes]()

@@ -38,7 +38,7 @@ from benchmarks.processes import end_tidily, new_folder
 from benchmarks.quality import Results, markdown
 from benchmarks.table import show
 from degan.cli import evaluate
-from degan.cli.attack import main as attack_run
+from degan.features.attack.command import main as attack_run
 from degan.reports import svg
 from degan.reports.text import short
 from degan.storage.runs.folder import PRIVACY

@@ -28,10 +28,10 @@ from torch.func import functional_call, stack_module_state, vmap
 
 import config
 from benchmarks.table import finish, show
+from degan.features.one_shot.bundle import Bundle
+from degan.features.one_shot.makers import ImageNormalisation, Inverter
+from degan.features.one_shot.teachers import Teacher
 from degan.models import classifiers
-from degan.research.one_shot.bundle import Bundle
-from degan.research.one_shot.makers import ImageNormalisation, Inverter
-from degan.research.one_shot.teachers import Teacher
 from degan.training.build import build
 from degan.training.device import pick_device
 

@@ -20,8 +20,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks import by_seed
 from benchmarks.gossip_quality import Row, launch, of_seeds
 from benchmarks.processes import new_folder
-from degan.research.one_shot.stages import RESULTS
-from degan.research.one_shot.student import FOLDER
+from degan.features.one_shot.stages import RESULTS
+from degan.features.one_shot.student import FOLDER
 from degan.storage.runs.lines import read_lines, read_object
 
 # As in one-shot-classes-small: GANs learn longer and more slowly than teachers, and their pictures cost nothing.

@@ -41,7 +41,7 @@ from benchmarks import heart, heart_task
 from benchmarks.quality import Results
 from benchmarks.table import finish, show
 from degan.data.sources import load
-from degan.runtime.baseline import VerdictEvaluator
+from degan.features.verdict.baseline import VerdictEvaluator
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.runs import verdict
 

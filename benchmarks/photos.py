@@ -24,12 +24,12 @@ import torch.nn.functional as F
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import config
+from degan.core.runtime.alone import AloneRunner
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.metrics.dinov2 import Dinov2
 from degan.metrics.dinov2_metrics import Dinov2Metrics
 from degan.models import dcgan, projected
-from degan.runtime.alone import AloneRunner
 from degan.settings.schema.models import Dcgan
 from degan.storage.artifacts.image_grids import grid, save_png
 from degan.training import build

@@ -98,8 +98,8 @@ def worker(options: argparse.Namespace) -> None:
     import config
 
     try:
-        from degan.runtime.context import Context
-        from degan.runtime.dispatch import build
+        from degan.assemble import build
+        from degan.core.runtime.context import Context
     except ImportError:  # The other checkout may be the release.
         from degan.runners import Context, build
 

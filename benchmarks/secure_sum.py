@@ -44,8 +44,8 @@ def worker(options: argparse.Namespace) -> None:
     """For each line `plain` or `secure` take a turn of such rounds, and answer with a line."""
     import config
     from benchmarks.rounds import Still
-    from degan.runtime.context import Context
-    from degan.runtime.dispatch import build
+    from degan.assemble import build
+    from degan.core.runtime.context import Context
 
     runners, steps = {}, {"plain": 0, "secure": 0}
     for kind in steps:

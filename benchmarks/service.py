@@ -36,9 +36,10 @@ from sklearn.datasets import load_digits
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from degan.features.study.organiser import commands as organiser
+from degan.features.study.organiser import study_folder
+from degan.features.study.relay.relay_queue import RelayQueue
 from launch import processes
-from launch.study import organiser, study_folder
-from launch.study.relay_queue import RelayQueue
 
 SITES = ("hamburg", "berlin", "paris", "porto")
 CLASSES = {"zero": "null", "one": "eins", "two": "zwei", "three": "drei"}

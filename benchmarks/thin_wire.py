@@ -132,8 +132,8 @@ def all_reduce_worker(rank: int, file: str, run: Path, url: str, dtype: str) -> 
     import torch.distributed as dist
 
     import config
+    from degan.core.worker.setup import Setup
     from degan.storage.runs.journal import Journal
-    from degan.worker.setup import Setup
 
     settings = config.load(file)
     setup = Setup.build(settings, rank)

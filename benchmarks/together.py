@@ -28,10 +28,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import config
 from degan.data.sources import load
 from degan.data.splits import split
+from degan.features.arena import world
+from degan.features.arena.conditions import Conditions
+from degan.features.arena.world.workers import World
 from degan.metrics import utility
-from degan.research.arena import world
-from degan.research.arena.conditions import Conditions
-from degan.research.arena.world.workers import World
 from degan.storage.artifacts.image_grids import grid, save_png
 
 CLASSES, SAMPLES, TEST_IMAGES, GAUSSIAN_DIRECTIONS = 8, 1200, 150, 20

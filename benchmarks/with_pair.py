@@ -23,10 +23,10 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import config
-from degan.runtime import dispatch
-from degan.runtime.context import Context
+from degan import assemble
+from degan.core.runtime.context import Context
+from degan.core.worker.setup import Setup
 from degan.training import losses
-from degan.worker.setup import Setup
 
 
 def by_ddp(setup: Setup, address: str) -> tuple[Callable[[int], None], Callable[[], None]]:
@@ -64,7 +64,7 @@ def by_ddp(setup: Setup, address: str) -> tuple[Callable[[int], None], Callable[
 def by_degan(setup: Setup, address: str) -> tuple[Callable[[int], None], Callable[[], None]]:
     """A step of the mode in the settings, and the end."""
     context = Context(setup.settings, setup.worker, setup.learner, setup.facts, setup.peer_info, lambda line: None)
-    mode = dispatch.build(context)
+    mode = assemble.build(context)
     mode.begin([], {}, None)
 
     def end() -> None:

@@ -30,11 +30,11 @@ __all__ = [
 # The defining module of each public name that is not in `degan.api`.
 _MODULE_OF_NAME = {
     "Standardise": "degan.models.standardise",
-    "rounds": "degan.worker.script.rounds",
-    "data_root": "degan.worker.script.environment",
-    "score": "degan.worker.script.score",
-    "lightning_callback": "degan.worker.script.callbacks",
-    "huggingface_callback": "degan.worker.script.callbacks",
+    "rounds": "degan.features.script.rounds",
+    "data_root": "degan.features.script.environment",
+    "score": "degan.features.script.score",
+    "lightning_callback": "degan.features.script.callbacks",
+    "huggingface_callback": "degan.features.script.callbacks",
 }
 
 

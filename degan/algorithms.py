@@ -46,8 +46,8 @@ from degan.settings.schema.base import Fraction, Natural, Positive, Rate, Second
 from degan.utils.integer_vectors import pack_integers, unpack_integers
 
 if TYPE_CHECKING:
-    from degan.runtime.driver import Driver
-    from degan.runtime.training import Training
+    from degan.core.runtime.driver import Driver
+    from degan.core.runtime.training import Training
 
 __all__ = [
     "Algorithm",
@@ -186,7 +186,7 @@ class Received(Mapping[int, dict[str, np.ndarray]]):
 
 
 class AllExchange(Protocol):
-    """The communication backend of `OnAll`. For Redis, see `degan.runtime.on_all.runner.AllRunner`."""
+    """The communication backend of `OnAll`. For Redis, see `degan.core.runtime.on_all.runner.AllRunner`."""
 
     def combine(self, gradient: np.ndarray) -> np.ndarray: ...
     def agree(self, model: np.ndarray) -> np.ndarray: ...
@@ -201,7 +201,7 @@ class AllExchange(Protocol):
 
 
 class GraphExchange(Protocol):
-    """The communication backend of `OnGraph`. For Redis, see `degan.runtime.on_graph.runner.GraphRunner`."""
+    """The communication backend of `OnGraph`. For Redis, see `degan.core.runtime.on_graph.runner.GraphRunner`."""
 
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received: ...
     def offer(self, vectors: Vectors) -> Received: ...
@@ -227,7 +227,7 @@ class Algorithm:
     search_space: ClassVar[Mapping[str, Sequence[Any]]] = {}
     keep_local: ClassVar[Sequence[str]] = ()
     uses_sgd: bool
-    # Set by `degan.runtime.driver`.
+    # Set by `degan.core.runtime.driver`.
     _training: Training
     _driver: Driver
     _is_zero_copy = False
@@ -328,7 +328,7 @@ class Algorithm:
     def gan(self) -> Any:
         """Access to a GAN's individual networks: generated samples, single-network steps, and discriminator feedback.
 
-        See `degan.runtime.gan.Gan`.
+        See `degan.core.runtime.gan.Gan`.
         """
         return self._driver.gan
 

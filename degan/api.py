@@ -121,7 +121,7 @@ class Run:
 
     def _repr_html_(self) -> str | None:
         """Render the run for a notebook; None if its folder cannot be read."""
-        from degan.reports.notebook import cell_output
+        from degan.reports.pages.notebook import cell_output
 
         try:
             return cell_output(read_run(self.folder))
@@ -252,9 +252,9 @@ def join(
         UsageError: the invitation, the data or a setting cannot be used.
         RunError: the training has failed.
     """
+    from degan.features.study import invitation as invitations
+    from degan.features.study.site import join as joining
     from launch.output import Output
-    from launch.study import invitation as invitations
-    from launch.study import join as joining
 
     invited = invitations.read(Path(invitation))
     folder = run_folder(None if out is None else str(out), f"{invited.study}-{invited.site}")
@@ -293,8 +293,8 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
     Raises:
         UsageError: there is no such run, or no checkpoint in it.
     """
+    from degan.features.script import script_model
     from degan.models import layer_modes
-    from degan.storage.artifacts import script_model
     from degan.storage.artifacts.exporting import load_for_user
 
     folder = Path(run)

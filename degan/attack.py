@@ -2,7 +2,7 @@
 
 import sys
 
-from degan.cli.attack import main
+from degan.features.attack.command import main
 
 if __name__ == "__main__":
     sys.exit(main(sys.argv[1:]))

@@ -2,7 +2,7 @@
 
 import sys
 
-from degan.cli.distill import main
+from degan.features.one_shot.distill_command import main
 
 if __name__ == "__main__":
     sys.exit(main(sys.argv[1:]))

@@ -2,7 +2,7 @@
 
 import sys
 
-from degan.cli.ensemble import main
+from degan.features.cellular.ensemble.command import main
 
 if __name__ == "__main__":
     sys.exit(main(sys.argv[1:]))

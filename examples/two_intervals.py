@@ -22,7 +22,7 @@ import argparse
 import numpy as np
 from scipy.special import ndtr
 
-from degan.research.cellular.coevolution.population import Individual, Origin, Population, fitness, replace, tournament
+from degan.features.cellular.coevolution.population import Individual, Origin, Population, fitness, replace, tournament
 
 TRUE_MEANS = np.array([-2.0, 2.0])
 FARTHEST = 4.0  # The means and the bounds begin between -4 and 4.

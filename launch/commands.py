@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from degan.errors import NEEDS_POSIX, UsageError, without_passwords
+from degan.features.study import options as study
 from degan.settings import code_option, script
 from degan.settings.peers_wording import degan_wording
 from degan.utils import console
@@ -21,7 +22,6 @@ from degan.utils.import_names import import_name
 from degan.utils.spelling import closest_match
 from launch import options, package
 from launch.output import Output
-from launch.study import options as study
 
 
 class Command(NamedTuple):
@@ -52,7 +52,7 @@ SECTIONS = {
         "worker": Command("degan.worker.__main__", "run one worker of an experiment on this host"),
         "hosts": Command("launch.hosts.run:command", "train with one worker per host, over ssh", options.hosts),
         "sweep": Command("launch.sweep.run:command", "train a grid of settings, and compare the runs", options.sweep),
-        "arena": Command("degan.cli.arena", "compare algorithms with the baselines, on simulated workers"),
+        "arena": Command("degan.features.arena.command", "compare algorithms with the baselines, on simulated workers"),
     },
     "on a cluster": {
         "slurm": Command("launch.cluster.slurm:run", "train as a Slurm job", options.slurm),
@@ -66,7 +66,9 @@ SECTIONS = {
     "follow a run": {
         "status": Command("launch.status.commands:show", "show the progress of a run", options.status),
         "dashboard": Command("launch.dashboard.server:serve", "show runs live, in a browser", options.dashboard),
-        "stop": Command("launch.study.organiser:stop_command", "stop and save a run, or one experiment", study.stop),
+        "stop": Command(
+            "degan.features.study.organiser.commands:stop_command", "stop and save a run, or one experiment", study.stop
+        ),
     },
     "use a run": {
         "predict": Command("degan.cli.predict", "apply a trained model to new images or other data"),
@@ -78,20 +80,34 @@ SECTIONS = {
         "collect": Command("launch.hosts.collect:command", "merge the run folders of several hosts", options.collect),
     },
     "a study of several sites": {
-        "relay": Command("launch.study.relay:relay", "start the relay, to which all sites connect", options.relay),
-        "invite": Command("launch.study.invite:invite", "write a site's invitation", options.invite),
-        "join": Command("launch.study.join:run", "take part in a study with an invitation", options.join),
-        "serve": Command("launch.study.service.serve:serve", "stay online for all experiments of a study", study.serve),
-        "stats": Command("launch.study.stats:run", "show statistics of the sites' data, before training", study.stats),
-        "submit": Command("launch.study.organiser:submit_command", "queue experiments for the sites", study.submit),
-        "approve": Command("launch.study.service.approve:approve", "approve or decline an experiment", study.approve),
+        "relay": Command(
+            "degan.features.study.relay.server:relay", "start the relay, to which all sites connect", options.relay
+        ),
+        "invite": Command("degan.features.study.organiser.invite:invite", "write a site's invitation", options.invite),
+        "join": Command("degan.features.study.site.join:run", "take part in a study with an invitation", options.join),
+        "serve": Command(
+            "degan.features.study.service.serve:serve", "stay online for all experiments of a study", study.serve
+        ),
+        "stats": Command(
+            "degan.features.study.stats.command:run", "show statistics of the sites' data, before training", study.stats
+        ),
+        "submit": Command(
+            "degan.features.study.organiser.commands:submit_command", "queue experiments for the sites", study.submit
+        ),
+        "approve": Command(
+            "degan.features.study.service.approve:approve", "approve or decline an experiment", study.approve
+        ),
         "record": Command("degan.cli.record", "list what the workers of a run have sent, by day"),
     },
     "research": {
-        "ensemble": Command("degan.cli.ensemble", "find the best mixture of a cellular run's generators"),
-        "distill": Command("degan.cli.distill", "distil the teachers of a one-shot run into a student"),
-        "privacy": Command("degan.cli.privacy", "state the privacy guarantee of an experiment with noise"),
-        "attack": Command("degan.cli.attack", "run privacy attacks on a recorded gossip run"),
+        "ensemble": Command(
+            "degan.features.cellular.ensemble.command", "find the best mixture of a cellular run's generators"
+        ),
+        "distill": Command(
+            "degan.features.one_shot.distill_command", "distil the teachers of a one-shot run into a student"
+        ),
+        "privacy": Command("degan.features.privacy.command", "state the privacy guarantee of an experiment with noise"),
+        "attack": Command("degan.features.attack.command", "run privacy attacks on a recorded gossip run"),
     },
 }
 COMMANDS = {name: command for section in SECTIONS.values() for name, command in section.items()}

@@ -21,11 +21,11 @@ from msgspec.inspect import Field, LiteralType, Metadata, StructType, Type, Unio
 import degan.settings
 from degan.cli.examples import EXAMPLES_DIR
 from degan.errors import UsageError
+from degan.features.privacy import protection
 from degan.settings import Experiment, algorithms, yaml_text
 from degan.settings.pretrained_defaults import CONNECT_TIMEOUT_S, FINE_TUNING_LR, VALIDATION_FRACTION
 from degan.settings.schema.base import Name
 from degan.settings.schema.data import FILE_SETTINGS, POINT_DATASETS
-from degan.storage.runs import protection
 from degan.storage.runs.folder import SETTINGS
 from degan.utils.atomic import write_atomically
 from degan.utils.command_names import rewrite_commands
@@ -294,7 +294,7 @@ def _parse_data_overrides(overrides: Sequence[str]) -> dict[str, Any]:
 
 def _estimate_run_length(text: str, workers: int, minutes: float | None, log: Log) -> dict[str, Any]:
     """Return the `run` settings for a run of at most `minutes` on this machine, and print the expected duration."""
-    command = [sys.executable, "-m", "degan.worker.duration", text, str(workers), json.dumps(minutes)]
+    command = [sys.executable, "-m", "degan.cli.new_duration", text, str(workers), json.dumps(minutes)]
     result = processes.run(command, environment=processes.environment_for_degan())
     if result.code:
         _report_no_estimate(str(processes.failure("the timing", result.code, result.errors.splitlines())), minutes, log)
@@ -319,7 +319,7 @@ def _choose_recipe(
     Returns the mode, the settings blocks, lines about what to expect, and the guessed data settings.
 
     Args:
-        recipe_args: the further arguments of `degan.worker.recipe.recipe`.
+        recipe_args: the further arguments of `degan.cli.new_recipe.recipe`.
 
     Raises:
         UsageError: the error with which a run on these images would stop.
@@ -327,7 +327,7 @@ def _choose_recipe(
     log.show(f"inspecting the images in {data['root']}, and this machine")
     # A subprocess, because it loads torch to try the networks on this machine.
     args = [yaml_text.dump(data), str(workers), mode, *map(json.dumps, recipe_args)]
-    command = [sys.executable, "-m", "degan.worker.recipe", *args]
+    command = [sys.executable, "-m", "degan.cli.new_recipe", *args]
     result = processes.run(command, environment=processes.environment_for_degan())
     if result.code:
         raise processes.failure("inspecting the images", result.code, result.errors.splitlines())

@@ -41,7 +41,7 @@ def test_each_worker_of_the_demo_gains_over_training_alone(tmp_path, monkeypatch
     """The experiment of `make demo`, with fewer steps and a shorter training of the classifiers that measure it."""
     assert "degan local digits --out" in (ROOT / "Makefile").read_text(encoding="utf-8")
     monkeypatch.setattr("degan.metrics.utility.STEPS", 100)
-    monkeypatch.setattr("degan.runtime.baseline.NUM_SEEDS", 1)
+    monkeypatch.setattr("degan.features.verdict.baseline.NUM_SEEDS", 1)
     settings = degan.settings.parse((ROOT / "config/experiments/digits.yaml").read_text(encoding="utf-8"))
     settings["run"]["steps"] = 150
     degan.train(settings, out=tmp_path / "demo", processes=False)

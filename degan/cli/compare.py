@@ -1,7 +1,7 @@
 """Run folders side by side: `python -m degan.compare RUN RUN ... --out compare.html`.
 
 The output is a self-contained page, the tables as Markdown, or everything as JSON.
-`degan.reports.compare_data` documents the comparison. The command imports no torch, so it starts quickly.
+`degan.reports.pages.compare_data` documents the comparison. The command imports no torch, so it starts quickly.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.reports.compare_data import groups, read
-from degan.reports.compare_page import compare_page
-from degan.reports.compare_tables import as_json, as_markdown
 from degan.reports.page import write_page
+from degan.reports.pages.compare_data import groups, read
+from degan.reports.pages.compare_page import compare_page
+from degan.reports.pages.compare_tables import as_json, as_markdown
 from degan.utils import console
 
 DEFAULT_OUT = Path("compare.html")
@@ -51,7 +51,7 @@ def _compare(argv: Sequence[str] | None) -> int:
 
 def _compare_study(file: Path, numbers: list[int], out: Path | None, markdown: bool, print_json: bool) -> list[str]:
     """Like `compare`, for the submitted experiments of a study."""
-    from launch.study import experiments
+    from degan.features.study.organiser import experiments
 
     comparison = experiments.comparison(str(file), numbers)
     texts = [comparison.markdown()] if markdown else []

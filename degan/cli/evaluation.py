@@ -23,6 +23,7 @@ from degan.data.shard import Shard
 from degan.data.sources import load, prepare
 from degan.data.splits import split
 from degan.errors import UsageError
+from degan.features.verdict import baseline, model_advice, verdict_text
 from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator
@@ -30,11 +31,9 @@ from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
-from degan.reports import model_advice, verdict_text
 from degan.reports.page import write_page
-from degan.reports.run_page import run_page
+from degan.reports.pages.run_page import run_page
 from degan.reports.text import many
-from degan.runtime import baseline
 from degan.settings.loading import FILE
 from degan.storage.artifacts import mixture, model_file
 from degan.storage.artifacts.checkpoints import Checkpoints

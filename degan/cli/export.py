@@ -50,9 +50,9 @@ def _export(arguments: argparse.Namespace) -> int:
         raise UsageError(f"--out {arguments.out}: expected a file that ends with {', '.join(KINDS)}")
     # Torch takes seconds to load; a mistyped suffix is reported before that.
     from degan.cli import model_card
+    from degan.features.script.script_model import ScriptModel, is_from_script
     from degan.storage.artifacts.exporting import export
     from degan.storage.artifacts.saved import Saved
-    from degan.storage.artifacts.script_model import ScriptModel, is_from_script
 
     if is_from_script(arguments.run):
         model = ScriptModel.load(arguments.run, arguments.worker, arguments.model)

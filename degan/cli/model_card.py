@@ -25,22 +25,24 @@ from degan.data.names import few
 from degan.data.pixels import Scale
 from degan.data.sources import prepare
 from degan.errors import UsageError
+from degan.features.privacy import protection
+from degan.features.script.script_model import ScriptOrigin
+from degan.features.study.records import contributors, sites
+from degan.features.study.reports.study_table import contributor_sets
+from degan.features.verdict import verdict_text
 from degan.metrics import intervals
 from degan.metrics.intervals import Bounds, Uncertainty
 from degan.metrics.paired import MIN_PATIENTS
 from degan.metrics.rows import BatchMean, Rows, Statistic, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.standardise import Standardise
-from degan.reports import verdict_text
-from degan.reports.study_table import contributor_sets
 from degan.reports.text import many
 from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.artifacts.saved import Saved
-from degan.storage.artifacts.script_model import ScriptOrigin
-from degan.storage.runs import choice, contributors, metrics, model_names, protection, provenance, sites, verdict
+from degan.storage.runs import choice, metrics, model_names, provenance, verdict
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from degan.errors import UsageError
-from degan.storage.runs import identities, protection, run_units
+from degan.features.privacy import protection, run_units
+from degan.features.secure_sum import identities
 from degan.storage.runs.folder import SENT, SETTINGS, read_run
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.outgoing import BY_NAME, has_noise, of_statistics

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.reports.run_page import write_report
+from degan.reports.pages.run_page import write_report
 from degan.utils import console
 
 
@@ -30,8 +30,8 @@ def _report(argv: Sequence[str] | None) -> int:
     if arguments.run.is_file():
         if arguments.real_images:
             raise UsageError("--real-images needs a run folder, because an organiser has no images; leave it out")
+        from degan.features.study.organiser import report
         from launch.output import Output
-        from launch.study import report
 
         return report.write(str(arguments.run), arguments.out, Output(), arguments.numbers)
     if arguments.numbers:

@@ -1,7 +1,7 @@
 """All images of a site and the patients that its data names, whichever of them an experiment reads.
 
 An experiment's settings may leave out images, hide a label list, or name other patients. The unit of differential
-privacy must not depend on that, so it is derived from this second reading (`degan.research.privacy.units`).
+privacy must not depend on that, so it is derived from this second reading (`degan.features.privacy.units`).
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class Rules(enum.IntEnum):
 
     Attributes:
         WITHOUT_LISTS: folders are the classes; no masks, no patients, no DICOM and no NIfTI.
-        FIRST_LISTS: the same, but a label list gives the classes of a flat folder (`degan.data.folder.first_release`).
+        FIRST_LISTS: the same, but a label list gives the classes of a flat folder (`degan.compat.first_release`).
         GUESSED: every guess of `degan.data.folder.released_rules` applies.
         CURRENT: a guess that the data contradicts is dropped, and duplicates stay in one split.
     """

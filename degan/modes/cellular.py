@@ -25,8 +25,9 @@ from collections.abc import Collection
 import numpy as np
 
 from degan.algorithms import OnGraph
+from degan.core.runtime.gan import OPPONENT
 from degan.data.base import Batch
-from degan.research.cellular.coevolution.population import (
+from degan.features.cellular.coevolution.population import (
     DISCRIMINATOR,
     GENERATOR,
     ROLES,
@@ -40,8 +41,7 @@ from degan.research.cellular.coevolution.population import (
     replace,
     tournament,
 )
-from degan.research.cellular.population_trainer import PopulationGan
-from degan.runtime.gan import OPPONENT
+from degan.features.cellular.population_trainer import PopulationGan
 from degan.training.losses import MUSTANGS
 
 LOSSES = {GENERATOR: "g_loss", DISCRIMINATOR: "d_loss"}
@@ -50,7 +50,7 @@ LOSSES = {GENERATOR: "g_loss", DISCRIMINATOR: "d_loss"}
 class Cellular(OnGraph, zero_copy=True):
     """A cell selects among the GANs of its neighbourhood, trains the clones, and keeps the fitter ones."""
 
-    # It holds the individuals. `degan.research.cellular.runner` saves and shows them, and mixes their generators.
+    # It holds the individuals. `degan.features.cellular.runner` saves and shows them, and mixes their generators.
     gan: PopulationGan
     # The settings that the algorithm reads; `degan.settings.schema.modes.cellular` has their defaults.
     population: int

@@ -9,12 +9,12 @@ teacher's BatchNorm statistics: it minimises
 
     CE(T(x), y) + tv TV(x) + l2 ||x|| + bn R(x) + compete (1 - J(T(x), S(x)))
 
-(`degan.research.one_shot.losses`). So the images are those that the student S still gets wrong. With `by: generators`
+(`degan.features.one_shot.losses`). So the images are those that the student S still gets wrong. With `by: generators`
 each worker trains a small GAN beside its teacher, on the same batches, and sends its generator as well. The GANs need
 no labels: the teachers label their images.
 
 Invariants: students with the same teachers end with the same weights. After the exchange a student needs no connection,
-and resumes from the files in its folder (`degan.research.one_shot.stages`).
+and resumes from the files in its folder (`degan.features.one_shot.stages`).
 
 Sources: "Dataset Distillation for One-Shot Federated Learning" (project report, EPFL, 2022); Yin et al., "Dreaming to
 Distill", CVPR 2020 (arXiv:1912.08795); for `by: generators` also Zhang et al., "DENSE", NeurIPS 2022. Departures: the
@@ -26,7 +26,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from degan.algorithms import OnEnd, Received
-from degan.runtime.on_end.one_shot import Distillation
+from degan.features.one_shot.runner import Distillation
 
 
 class OneShot(OnEnd, zero_copy=True):

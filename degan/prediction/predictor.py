@@ -20,6 +20,7 @@ from degan.data.custom.raw_parts import RawPart
 from degan.data.custom.sample import format_shape
 from degan.data.names import few
 from degan.errors import UsageError
+from degan.features.script.script_model import WEIGHTS_ONLY_HINT, is_from_script
 from degan.prediction.inputs import Arguments, Parameters
 from degan.settings.schema.models import AnyOwn
 from degan.storage.artifacts import description, model_file
@@ -28,7 +29,6 @@ from degan.storage.artifacts.description import Description
 from degan.storage.artifacts.model_file import OnnxNetwork
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.artifacts.saved import Saved, check_no_model_options
-from degan.storage.artifacts.script_model import WEIGHTS_ONLY_HINT, is_from_script
 from degan.storage.runs import model_names
 from degan.storage.runs.model_names import Name
 from degan.training import device_memory, task

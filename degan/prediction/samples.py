@@ -21,7 +21,6 @@ from degan.data.base import resize, to_floats
 from degan.data.custom import sample
 from degan.data.custom.sample import UNSCALED, format_shape
 from degan.data.dataset_summary import LeftOut
-from degan.data.folder import medical
 from degan.data.folder.check import ImageMetadata, read_extremes, read_metadata
 from degan.data.folder.parts import BLANK, NO_IMAGE
 from degan.data.folder.reading import LATEST, Reading
@@ -32,6 +31,7 @@ from degan.data.npz_arrays import as_volumes
 from degan.data.pixels import COLOUR, CT, INTEGERS, WIDE_KINDS
 from degan.data.scaling import UNCHANGED, Extremes, Scaling
 from degan.errors import DataError
+from degan.features.medical import dataset_rules
 from degan.storage.artifacts.description import Description
 
 DATASET_HINT = "give your function dataset a parameter root, and name its file with --code"
@@ -166,8 +166,8 @@ class Preprocessor:
         self._note_channels(metadata.kind == COLOUR, name)
         if metadata.is_animation:
             self._remarks.add("with several pages or volumes, of which only the first is used", name)
-        if metadata.image_type in medical.REASONS:
-            self._remarks.add(f"of the type {medical.REASONS[metadata.image_type]}", name)
+        if metadata.image_type in dataset_rules.REASONS:
+            self._remarks.add(f"of the type {dataset_rules.REASONS[metadata.image_type]}", name)
 
     def _scaling(self, new: Format, extremes: Extremes, name: str) -> Scaling:
         """Choose the scaling of one input, and record its remarks. Raises DataError if it has no known range."""

@@ -13,8 +13,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from degan.compat.renamed_settings import REMOVED_KEYS, RENAMED_KEYS
 from degan.errors import SettingsError
-from degan.settings.renamed import REMOVED_KEYS, RENAMED_KEYS
 from degan.settings.schema import base
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.partial_exchange import PartialExchange

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from degan.compat.renamed_settings import migrate_blocks, migrate_override
 from degan.errors import SettingsError, UsageError
 from degan.settings import (
     across_sites,
@@ -23,7 +24,6 @@ from degan.settings import (
     secure_sum,
     yaml_text,
 )
-from degan.settings.renamed import migrate_blocks, migrate_override
 from degan.settings.schema.base import Added, Private
 from degan.settings.schema.data import SITE_DATASETS, Data, Own
 from degan.settings.schema.experiment import Experiment

@@ -1,6 +1,6 @@
 """The defaults that `privacy.secure_sum` implies for other settings, and the settings that conflict with it.
 
-Conflicts that only a rehearsal of the algorithm reveals are refused by `degan.runtime.secure_sum.contract`.
+Conflicts that only a rehearsal of the algorithm reveals are refused by `degan.features.secure_sum.contract`.
 """
 
 from __future__ import annotations

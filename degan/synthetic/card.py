@@ -15,8 +15,8 @@ from pathlib import Path
 
 import numpy as np
 
+from degan.features.privacy import protection
 from degan.metrics import intervals
-from degan.storage.runs import protection
 from degan.storage.runs.environment import version_of
 from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import StoredGenerator

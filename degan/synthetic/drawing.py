@@ -12,7 +12,7 @@ import torch
 from degan.data.base import Batch
 from degan.data.names import few, normal, shown
 from degan.errors import UsageError
-from degan.models.private_generator import Generator as PrivateGenerator
+from degan.features.privacy.private_generator import Generator as PrivateGenerator
 from degan.settings import Experiment
 from degan.storage.artifacts.class_names import safe_folder_names
 from degan.storage.artifacts.rebuilding import run_generator

@@ -1,6 +1,6 @@
 """A membership inference test of a generator: are training images nearer to its samples than held-out images are?
 
-Each real image is scored by its distance from the nearest sample, as in `degan.research.attack.copying`. Both groups
+Each real image is scored by its distance from the nearest sample, as in `degan.features.attack.copying`. Both groups
 have the same number of images of each class, so a class that the generator draws well is not mistaken for members. The
 samples are drawn for this test, and no copy is dropped from them: the result describes the generator.
 
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from degan.research.attack.measures import Trial, membership
+from degan.features.attack.measures import Trial, membership
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.nearest import NearestIndex, small
 from degan.synthetic.reals import RealImages

@@ -11,10 +11,10 @@ import torch
 from degan.data.base import Batch
 from degan.data.names import few
 from degan.errors import UsageError
+from degan.features.privacy import run_units
 from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.samples import SampleStream
-from degan.storage.runs import run_units
 from degan.synthetic import guarantee, membership, usefulness
 from degan.synthetic.card import DatasetCard, describe_copies
 from degan.synthetic.copies import CopyCheck, Replacer

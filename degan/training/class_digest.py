@@ -16,7 +16,8 @@ from safetensors import safe_open
 from degan.data.dataset_summary import UNLABELLED
 from degan.data.names import few, normal
 from degan.errors import UsageError
-from degan.storage.runs import provenance, sites
+from degan.features.study.records import sites
+from degan.storage.runs import provenance
 
 # The key in the metadata of an export.
 KEY = "classes_digest"

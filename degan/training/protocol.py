@@ -3,7 +3,7 @@
 | learner | trains once by | is in |
 | --- | --- | --- |
 | a GAN, a classifier, a custom model | `gradients` and `apply`, which the runtime calls | `degan.training.learner` |
-| the user's script | `own_pass` | `degan.training.script_learner` |
+| the user's script | `own_pass` | `degan.features.script.learner` |
 
 A feature that only some learners have defaults to None, to empty or to raising an error, so callers never check a
 learner's type. `degan.training.names` has the names of the vectors.

@@ -6,7 +6,7 @@
 | `degan.Standardise` layers | the count, the sum and the sum of squares of each input |
 
 A learner fits them to its own shard, which suffices for a worker that trains alone. With peers,
-`degan.runtime.sums` adds up all workers' sums, and the total replaces the worker's own sums.
+`degan.core.runtime.sums` adds up all workers' sums, and the total replaces the worker's own sums.
 A part that has values already, as with `init_from`, keeps them; a part that `keep_local` names is not summed across
 workers.
 """

@@ -1,1 +1,1 @@
-"""One worker process: its setup, the training loop, its records and checkpoints."""
+"""The entry points of a worker's process. The worker itself is `degan.core.worker`."""

@@ -10,20 +10,20 @@ import sys
 import traceback
 
 import degan.settings
+from degan.core.worker import failures
+from degan.core.worker.console import Console
+from degan.core.worker.isolation import IsolatedError
+from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
+from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.errors import UsageError
+from degan.features.script import environment
+from degan.features.script.starting import StartupLock
 from degan.settings import code_option
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import events, next_command
 from degan.utils.console import ISOLATED, USAGE_ERROR, Parser, open_streams
 from degan.utils.paths import run_folder
 from degan.utils.rank import size_warnings, worker_number
-from degan.worker import failures
-from degan.worker.console import Console
-from degan.worker.isolation import IsolatedError
-from degan.worker.process.origin import OWN_PROCESS, ProcessContext
-from degan.worker.process.signals import Signals, ThreadSignals
-from degan.worker.script import environment
-from degan.worker.script.starting import StartupLock
 
 
 def _parser() -> Parser:
@@ -112,9 +112,9 @@ def _run(
     # Torch takes seconds to load; a mistyped key is reported before that.
     console.write("stage", "starting: importing torch")
     from degan import user_code
+    from degan.core.worker.incarnation import Incarnation
     from degan.training.device import current_for_code
     from degan.utils import backend_flags
-    from degan.worker.incarnation import Incarnation
 
     # A script chooses its device itself.
     with current_for_code("cpu" if is_script else settings.device, settings.local_rank(number)):
@@ -126,7 +126,7 @@ def _run(
     settings = settings.of_run(out / f"w{number}").at_site(number)
     incarnation = Incarnation(settings, number, out, signals, console, origin, arguments.resume, arguments.takeover)
     if is_script:
-        from degan.worker.script import run
+        from degan.features.script import run
 
         command = [code_option.parse_option(arguments.code)[0], *settings.script.arguments, *arguments.script_words]
         if startup_lock is None:
@@ -151,7 +151,7 @@ def _run(
 
 if __name__ == "__main__":
     exit_code = main(sys.argv[1:])
-    if "degan.worker.script.run" in sys.modules:
+    if "degan.features.script.run" in sys.modules:
         # A script needs the interpreter's normal shutdown, which closes its files and runs its `atexit` functions.
         sys.exit(exit_code)
     for stream in (sys.stdout, sys.stderr):

@@ -19,7 +19,7 @@ from degan.errors import UsageError
 from degan.settings import code_option
 from degan.utils import console
 from degan.utils.paths import run_folder
-from degan.worker.sections import as_json, as_text
+from degan.worker.doctor_report import as_json, as_text
 from peers.doctor.findings import FAIL
 
 
@@ -60,7 +60,7 @@ def command(file: str | None, overrides: Sequence[str], code: str | None, is_jso
     if settings.is_script:
         user_code.check_used(settings)
     # Torch takes seconds to load; a mistyped key is reported before that.
-    from degan.worker.checkup import check
+    from degan.worker.doctor_checks import check
 
     sections = check(settings, chosen, run_folder(out, settings.name))
     print(as_json(sections) if is_json else as_text(sections))

@@ -18,9 +18,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TextIO
 
+from degan.core.worker.console import Console
+from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.utils.console import open_streams
-from degan.worker.console import Console
-from degan.worker.process.signals import Signals, ThreadSignals
 from peers.vectors.turns import VECTOR_LOCK
 
 POLL_S = 0.1

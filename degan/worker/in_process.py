@@ -15,6 +15,8 @@ from pathlib import Path
 
 import degan.settings
 from degan import user_code
+from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
+from degan.core.worker.process.signals import CancelledError, Signals, ThreadSignals
 from degan.errors import RunError, UsageError
 from degan.metrics import held_out
 from degan.settings import Experiment
@@ -25,8 +27,6 @@ from degan.storage.runs.lines import Tail
 from degan.utils.console import open_streams
 from degan.utils.logs import LOG, strip_timestamp
 from degan.worker import __main__ as program
-from degan.worker.process.origin import OWN_PROCESS, ProcessContext
-from degan.worker.process.signals import CancelledError, Signals, ThreadSignals
 
 HOST = "127.0.0.1"
 # The number of log lines quoted in a failed worker's error, unless its own error is longer.

@@ -18,6 +18,11 @@ import torch
 
 import degan.settings
 from degan import user_code
+from degan.core.runtime.task_check import check_task
+from degan.core.worker import capacity, trackers
+from degan.core.worker.process import inherited
+from degan.core.worker.rehearse import rehearse
+from degan.core.worker.setup import LoadedData, build_learner, check_fit, read
 from degan.data import sources
 from degan.data.base import Source
 from degan.data.shard import Shard
@@ -25,7 +30,6 @@ from degan.errors import DamagedError, DataError
 from degan.metrics import classifier, held_out
 from degan.metrics.evaluators import create_evaluator
 from degan.models import pretrained
-from degan.runtime.task_check import check_task
 from degan.settings import code_option
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
@@ -33,10 +37,6 @@ from degan.training import build
 from degan.training.device import make_current, pick_device
 from degan.utils import backend_flags, console
 from degan.utils.logs import Log, PipeFormatter, TerminalHandler
-from degan.worker import capacity, trackers
-from degan.worker.process import inherited
-from degan.worker.rehearse import rehearse
-from degan.worker.setup import LoadedData, build_learner, check_fit, read
 
 DOWNLOADABLE_DATASETS = ("mnist", "fashion-mnist", "cifar10")
 

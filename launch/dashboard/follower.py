@@ -14,13 +14,14 @@ from typing import Any
 from markupsafe import Markup
 
 from degan.errors import UsageError
+from degan.features.study.kinds import TRAIN
+from degan.features.study.organiser import commands as organiser
+from degan.features.study.organiser import experiments, study_folder
 from degan.settings import Experiment
 from degan.storage.runs import lock
 from launch.dashboard.queue_table import html_of_queue
 from launch.status import remote
 from launch.status.mirror import Mirror
-from launch.study import experiments, organiser, study_folder
-from launch.study.kinds import TRAIN
 
 LOOK_S = 2.0
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from markupsafe import Markup
 
+from degan.features.study.organiser.commands import Overview
+from degan.features.study.relay.relay_queue import DROPPED_OUT
 from degan.reports.blocks import Cell, Row, Table
 from degan.reports.page import render_blocks
 from launch.status import queue
-from launch.study.organiser import Overview
-from launch.study.relay_queue import DROPPED_OUT
 
 TONES = {"finished": "good", "blocked": "bad", queue.STATE_LABELS["waiting"]: "doubt", "-": "none"} | dict.fromkeys(
     DROPPED_OUT, "bad"

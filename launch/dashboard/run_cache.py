@@ -16,9 +16,9 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from degan.errors import UsageError
-from degan.reports.compare_data import labels
-from degan.reports.overview import render_row
-from degan.reports.run_page import render_sections, subtitle
+from degan.reports.pages.compare_data import labels
+from degan.reports.pages.overview import render_row
+from degan.reports.pages.run_page import render_sections, subtitle
 from degan.reports.text import count, many
 from degan.storage.runs import state
 from degan.storage.runs.folder import METRICS, STATS, Run, RunReader, change_stamp, read_latest

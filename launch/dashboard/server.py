@@ -39,9 +39,9 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from degan.errors import UsageError
-from degan.reports.compare_data import groups, read
-from degan.reports.compare_page import compare_page
 from degan.reports.page import render, render_page
+from degan.reports.pages.compare_data import groups, read
+from degan.reports.pages.compare_page import compare_page
 from degan.storage.runs import images
 from degan.storage.runs.folder import read_run
 from degan.utils.logs import Log

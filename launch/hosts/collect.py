@@ -22,7 +22,7 @@ from typing import Any
 
 from degan.errors import UsageError
 from degan.reports.page import write_page
-from degan.reports.run_page import run_page
+from degan.reports.pages.run_page import run_page
 from degan.reports.text import many
 from degan.storage.runs.folder import (
     DATA,

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
+from degan.features.secure_sum import identities
 from degan.settings import parse, relative_paths
-from degan.storage.runs import identities
 from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import SENT, SETTINGS, WITHOUT_PEERS
 from degan.storage.runs.model_names import PER_WORKER

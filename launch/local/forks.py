@@ -1,4 +1,4 @@
-"""The client of the fork server (`degan.worker.process.fork_server`): requests processes, and tracks their exits."""
+"""The client of the fork server (`degan.worker.fork_server`): requests processes, and tracks their exits."""
 
 from __future__ import annotations
 

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.reports import compare_page, model_advice, run_page, verdict_text
+from degan.features.verdict import model_advice, verdict_text
+from degan.reports.pages import compare_page, run_page
 from degan.reports.sections import attendance
 from degan.storage.runs.folder import METRICS, STATS, read_latest, read_verdicts, worker_folders
 from degan.utils.logs import Log

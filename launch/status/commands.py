@@ -18,11 +18,13 @@ from rich.live import Live
 from rich.text import Text
 
 from degan.errors import UsageError
+from degan.features.study import invitation
+from degan.features.study.records import absence, sites
 from degan.reports.labels import Labels
 from degan.reports.text import duration
 from degan.settings import build, parse
 from degan.settings.loading import FILE
-from degan.storage.runs import absence, facts, sites, state
+from degan.storage.runs import facts, state
 from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run, worker_folders
 from degan.utils.logs import Log
 from degan.utils.pid_files import holder
@@ -30,7 +32,6 @@ from launch import processes
 from launch.hosts import places
 from launch.status import table
 from launch.status.progress import WorkerRow
-from launch.study import invitation
 
 WATCH_S = 2.0
 # The table's width when the output is not a terminal.
@@ -105,7 +106,7 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
 
 
 def _has_queue(file: str) -> bool:
-    from launch.study import organiser
+    from degan.features.study.organiser import commands as organiser
 
     return bool(organiser.submissions(file))
 

@@ -12,9 +12,10 @@ import msgspec
 
 import degan.settings
 from degan.errors import without_passwords
+from degan.features.study.records import sites
 from degan.reports.labels import Labels
 from degan.settings import Experiment
-from degan.storage.runs import provenance, sites
+from degan.storage.runs import provenance
 from degan.storage.runs.folder import METRICS, SETTINGS, STATS
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import LOG, add_timestamps
@@ -25,7 +26,7 @@ class Mirror:
     """Writes the snapshots of `launch.status.remote` into a folder, which may already hold earlier snapshots.
 
     Args:
-        digests: the digests of a study's code and initial weights; see `degan.storage.runs.sites.Study`.
+        digests: the digests of a study's code and initial weights; see `degan.features.study.records.sites.Study`.
     """
 
     def __init__(self, folder: Path, settings: Experiment, digests: Mapping[str, str] | None = None) -> None:

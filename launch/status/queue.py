@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from degan.reports.study.comparison import number_ranges
-from degan.reports.study_table import printable
+from degan.features.study.kinds import TRAIN
+from degan.features.study.organiser import commands as organiser
+from degan.features.study.organiser import experiments
+from degan.features.study.organiser.commands import ExperimentProgress, Overview
+from degan.features.study.reports.comparison import number_ranges
+from degan.features.study.reports.study_table import printable
 from launch.status import remote, remote_table
-from launch.study import experiments, organiser
-from launch.study.kinds import TRAIN
-from launch.study.organiser import ExperimentProgress, Overview
 
 # The states of a site that need more than one word.
 STATE_LABELS = {"waiting": "waiting for approval", "unseen": "not seen"}

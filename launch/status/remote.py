@@ -5,14 +5,14 @@ A snapshot has the run's name and steps, and for each worker
 | key | |
 | --- | --- |
 | state | missing, waiting, ready, joining, training, leaving, finished, gone, or no answer |
-| | in a study also failed, and the two states of `degan.storage.runs.sites.mark_mismatches` |
+| | in a study also failed, and the two states of `degan.features.study.records.sites.mark_mismatches` |
 | step, behind | its newest known step, and how far the furthest worker is ahead |
 | seen_s | seconds since it renewed its lease, by its clock and ours; null without a lease |
 | redis_bytes, redis_limit_bytes | the memory of its Redis, and its limit; 0 for no limit |
 | why | why its node did not answer; otherwise empty |
 | stats, metrics | its newest statistics record, and its newest metrics by name |
-| site, report | in a study: the name of its seat, and the `degan.storage.runs.sites.SiteReport` it published |
-| history, by_class | in a study: the records of `degan.storage.runs.site_details`; null unless the site shares them |
+| site, report | in a study: the name of its seat, and the `degan.features.study.records.sites.SiteReport` it published |
+| history, by_class | in a study: the records of `degan.features.study.records.site_details`; null unless the site shares them |
 | provenance | in a study: the `degan.storage.runs.provenance.Provenance` of its records; null if they have none |
 """
 
@@ -28,15 +28,16 @@ import msgspec
 
 import degan.settings
 from degan.errors import UsageError
+from degan.features.study.organiser import study_folder
+from degan.features.study.records import sites
+from degan.features.study.records.site_details import ByClass, History
+from degan.features.study.records.sites import SiteRecord, SiteReport, parse_report
 from degan.settings.credentials import access_of
 from degan.settings.peers_wording import degan_wording
-from degan.storage.runs import provenance, sites
+from degan.storage.runs import provenance
 from degan.storage.runs.provenance import Provenance
-from degan.storage.runs.site_details import ByClass, History
-from degan.storage.runs.sites import SiteRecord, SiteReport, parse_report
 from degan.utils.command_names import rewrite_commands
 from launch.status import seating
-from launch.study import study_folder
 from peers.bus.redis.observer import NodeStatus, RunObserver
 from peers.errors import BusError, SetupError
 

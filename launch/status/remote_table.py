@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from degan.reports import study_table
+from degan.features.study.records.sites import Study
+from degan.features.study.reports import study_table
 from degan.reports.labels import Labels
 from degan.reports.text import byte_size, count, duration, short
 from degan.settings import Experiment
 from degan.settings.schema.bus import Security
 from degan.storage.runs.records import Records, WorkerRecord
-from degan.storage.runs.sites import Study
 from launch.status import remote
 from launch.status.progress import WorkerRow
 from launch.status.table import STATE, VIOLATIONS, WORKER, Column, format_or_dash, format_table

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 import degan.settings
 from degan.errors import UsageError
-from degan.reports import compare_data, cross_validation
+from degan.reports.pages import compare_data, cross_validation
 from degan.reports.text import byte_size, duration, or_dash, word
 from degan.settings import code_option
 from degan.settings.loading import FILE as SETTINGS

@@ -12,7 +12,7 @@ from collections import Counter
 import msgpack
 import numpy as np
 
-from degan.runtime.connect import fingerprint
+from degan.core.runtime.connect import fingerprint
 from peers.bus.redis.bus import RedisBus
 from peers.chaos.attacks import NAMES
 from peers.exchange.bound import Bound

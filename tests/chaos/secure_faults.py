@@ -1,6 +1,6 @@
 """Faults 21 to 27: the failures of a secure sum, with four sites on one relay.
 
-After each, all that was written to the relay is checked against the invariants of `degan.runtime.secure_sum`.
+After each, all that was written to the relay is checked against the invariants of `degan.features.secure_sum`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PUBLIC = {"hello", "goodbye", "stop", "round_start", "round_end", "attempt", "de
 SHARED = {"model", "smooth", "given", "facts", "generator", "discriminator", "ema"}
 # A site that was told another round than the others.
 LIAR = f"""
-from degan.runtime.secure_sum.member import SecureMember
+from degan.features.secure_sum.member import SecureMember
 
 masked = SecureMember.masked
 SecureMember.masked = lambda self, attempt, step, cohort: masked(

@@ -238,8 +238,10 @@ def test_the_mode_of_an_experiment_gives_way_to_an_algorithm(tmp_path):
 
 def test_join_passes_on_the_values_of_its_settings(tmp_path, monkeypatch):
     overrides, values = [], {"a": None, "b": ("x", "ü"), "c": {"d": [1, None]}, "e": True, "f": 0.5, "g": "cuda:1"}
-    monkeypatch.setattr("launch.study.invitation.read", lambda path: SimpleNamespace(study="ours", site="paris"))
-    monkeypatch.setattr("launch.study.join.run", lambda *arguments: overrides.extend(arguments[3]))
+    monkeypatch.setattr(
+        "degan.features.study.invitation.read", lambda path: SimpleNamespace(study="ours", site="paris")
+    )
+    monkeypatch.setattr("degan.features.study.site.join.run", lambda *arguments: overrides.extend(arguments[3]))
     degan.join("paris.invite", settings=values, out=tmp_path)
     parsed = {name: degan.settings.parse(text) for name, _, text in (one.partition("=") for one in overrides)}
     assert parsed == values | {"b": ["x", "ü"]}

@@ -21,25 +21,27 @@ from torch.utils.data import TensorDataset
 import degan
 import degan.settings
 from degan import user_code
-from degan.cli import arena, evaluate
+from degan.cli import evaluate
+from degan.core.worker.setup import Setup
+from degan.features.arena import command as arena
+from degan.features.arena.cells import AVERAGED
+from degan.features.arena.claims import evaluate_claims
+from degan.features.arena.standings import Standings
+from degan.features.study.records import sites
+from degan.features.study.reports import study_table
+from degan.features.verdict.baseline import VerdictEvaluator
 from degan.metrics import utility
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
-from degan.reports import study_table
-from degan.research.arena.cells import AVERAGED
-from degan.research.arena.claims import evaluate_claims
-from degan.research.arena.standings import Standings
-from degan.runtime.baseline import VerdictEvaluator
-from degan.storage.runs import choice, sites, verdict
+from degan.storage.runs import choice, verdict
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.records import Records
 from degan.storage.runs.verdict import Comparison, Verdict
 from degan.synthetic import membership
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.reals import RealImages
-from degan.worker.setup import Setup
 from tests.degan.data.test_growth import Site, noise
+from tests.degan.features.arena.test_fairness import standing
 from tests.degan.reports.reading import text_of
-from tests.degan.research.arena.test_fairness import standing
 from tests.support.pictures import save
 from tests.support.tasks import set_up
 

@@ -16,12 +16,14 @@ from safetensors.torch import load_file
 import config
 import degan
 from degan import user_code
-from degan.cli import arena, distill, evaluate, export, generate, predict
+from degan.cli import evaluate, export, generate, predict
+from degan.core.runtime.training import Training
+from degan.core.worker.setup import Setup
+from degan.features.arena import command as arena
+from degan.features.one_shot import distill_command
 from degan.metrics import utility
-from degan.runtime.training import Training
 from degan.storage.artifacts.rebuilding import STUDENT
 from degan.worker import doctor
-from degan.worker.setup import Setup
 from tests.golden import cases, runs
 from tests.support import fake_device, people, pretrained, tasks
 from tests.support.devices import REAL, assert_same, counted, on_device
@@ -321,7 +323,7 @@ def test_one_shot_and_distill_give_the_student_of_the_cpu(device, tmp_path):
     found = load_file(run / "w0" / STUDENT)
 
     shutil.rmtree(run / "w0" / STUDENT.parent)
-    output_of(distill.main, run, "--set", "device=cpu")
+    output_of(distill_command.main, run, "--set", "device=cpu")
     if not REAL:  # The inversion amplifies a real kernel's rounding.
         assert_same(found, load_file(run / "w0" / STUDENT))
 

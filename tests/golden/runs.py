@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import config
+from degan.core.worker.loop import Loop
+from degan.core.worker.process.signals import Signals
+from degan.core.worker.setup import Setup
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.worker.loop import Loop
-from degan.worker.process.signals import Signals
-from degan.worker.setup import Setup
 from tests.golden.weights import as_vectors
 from tests.support.fleets import in_threads, memory_buses
 from tests.support.learner_views import tensors_of

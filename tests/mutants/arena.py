@@ -2,21 +2,21 @@
 
 from tests.mutants.mutant import Mutant
 
-ARENA, TESTS = "degan/research/arena", "tests/degan/research/arena"
-WORLD = "tests/degan/research/arena/test_world.py::test_"
-FAIR = "tests/degan/research/arena/test_command.py::test_equal_work_the_best_rate_and_only_changed_runs_again"
+ARENA, TESTS = "degan/features/arena", "tests/degan/features/arena"
+WORLD = "tests/degan/features/arena/test_world.py::test_"
+FAIR = "tests/degan/features/arena/test_command.py::test_equal_work_the_best_rate_and_only_changed_runs_again"
 
 MUTANTS = (
     Mutant(
         "simulated workers share an optimiser",
-        "degan/research/arena/world/workers.py",
+        "degan/features/arena/world/workers.py",
         "            self.learner.reset_optimisers()\n",
         "",
         f"{WORLD}the_weights_are_those_of_real_workers",
     ),
     Mutant(
         "a simulated death is noticed at once",
-        "degan/research/arena/world/workers.py",
+        "degan/features/arena/world/workers.py",
         " + self.settings.bus.lease_s",
         "",
         f"{WORLD}a_death_costs_a_lease_and_a_trace_changes_a_speed",
@@ -69,6 +69,6 @@ MUTANTS = (
         "degan/training/codecs.py",
         "Octets() if holds_integers(vector) else codec",
         "codec",
-        "tests/degan/runtime/test_contract_additions.py::test_real_and_simulated_workers_get_the_same_right_values",
+        "tests/degan/core/runtime/test_contract_additions.py::test_real_and_simulated_workers_get_the_same_right_values",
     ),
 )

@@ -3,12 +3,12 @@
 from tests.mutants.mutant import Mutant
 
 POPULATION, MIXTURE, CELLULAR = (
-    "degan/research/cellular/coevolution/population.py",
-    "degan/research/cellular/coevolution/mixture.py",
+    "degan/features/cellular/coevolution/population.py",
+    "degan/features/cellular/coevolution/mixture.py",
     "degan/modes/cellular.py",
 )
-OF_POPULATION = "tests/degan/research/cellular/test_population.py::"
-OF_MIXTURE = "tests/degan/research/cellular/test_mixture.py::"
+OF_POPULATION = "tests/degan/features/cellular/test_population.py::"
+OF_MIXTURE = "tests/degan/features/cellular/test_mixture.py::"
 OF_CELLS = "tests/degan/modes/test_cellular.py::"
 
 MUTANTS = (

@@ -3,7 +3,7 @@
 from tests.mutants.mutant import Mutant
 
 SETUP, EVALUATE, SAVED, CHECKPOINTS = (
-    "degan/worker/setup.py",
+    "degan/core/worker/setup.py",
     "degan/metrics/evaluate.py",
     "degan/storage/artifacts/saved.py",
     "degan/storage/artifacts/checkpoints.py",

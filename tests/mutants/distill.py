@@ -3,15 +3,15 @@
 from tests.mutants.mutant import Mutant
 
 LOSSES, MAKERS, POOL = (
-    "degan/research/one_shot/losses.py",
-    "degan/research/one_shot/makers.py",
-    "degan/research/one_shot/pool.py",
+    "degan/features/one_shot/losses.py",
+    "degan/features/one_shot/makers.py",
+    "degan/features/one_shot/pool.py",
 )
-STUDENT, BUNDLES = "degan/research/one_shot/student.py", "degan/runtime/on_end/bundles.py"
-OF_LOSSES = "tests/degan/research/one_shot/test_losses.py::"
-OF_STAGES = "tests/degan/research/one_shot/test_stages.py::"
+STUDENT, BUNDLES = "degan/features/one_shot/student.py", "degan/core/runtime/on_end/bundles.py"
+OF_LOSSES = "tests/degan/features/one_shot/test_losses.py::"
+OF_STAGES = "tests/degan/features/one_shot/test_stages.py::"
 OF_MODE = "tests/degan/modes/test_one_shot.py::"
-END, OF_END = "degan/runtime/on_end/runner.py", "tests/degan/modes/test_on_end.py::"
+END, OF_END = "degan/core/runtime/on_end/runner.py", "tests/degan/modes/test_on_end.py::"
 
 MUTANTS = (
     Mutant(

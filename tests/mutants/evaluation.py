@@ -66,7 +66,7 @@ MUTANTS = (
     ),
     Mutant(
         "the best round counts each site alike",
-        "degan/worker/best_round.py",
+        "degan/core/worker/best_round.py",
         "metric.value, sum(self._setup.found.valid))",
         "metric.value, 1)",
         COMMON,

@@ -2,9 +2,9 @@
 
 from tests.mutants.mutant import Mutant
 
-ALONE, JUDGE = "degan/runtime/alone_training.py", "degan/runtime/baseline.py"
-COMPARISON, PERSONAL = "degan/metrics/comparison.py", "degan/runtime/personal.py"
-UTILITY, TABLE = "degan/metrics/utility_evaluator.py", "degan/reports/study_table.py"
+ALONE, JUDGE = "degan/features/verdict/alone_training.py", "degan/features/verdict/baseline.py"
+COMPARISON, PERSONAL = "degan/metrics/comparison.py", "degan/features/verdict/personal.py"
+UTILITY, TABLE = "degan/metrics/utility_evaluator.py", "degan/features/study/reports/study_table.py"
 
 T = "tests/degan/test_evidence.py::test_"
 WARM = f"{T}alone_starts_from_the_runs_initial_weights"
@@ -17,7 +17,7 @@ TUNING = f"{T}the_arena_tunes_on_validation_data_and_reports_the_test_data"
 MOVED = f"{T}a_resume_refuses_images_that_have_changed_sets"
 PATIENTS = f"{T}the_membership_test_counts_each_patient_once"
 LEFT_OUT = f"{T}a_case_without_a_value_with_either_model_is_left_out_of_both_means"
-P = "tests/degan/runtime/test_personal.py::test_"
+P = "tests/degan/features/verdict/test_personal.py::test_"
 
 MUTANTS = (
     Mutant(
@@ -32,7 +32,7 @@ MUTANTS = (
         PERSONAL,
         "1.0 if name == ALONE or difference.doubt else",
         "0.0 if name == ALONE else 1.0 if difference.doubt else",
-        "tests/degan/runtime/test_personal_choice.py::test_a_candidate_needs_a_margin_to_replace_the_joint_model",
+        "tests/degan/features/verdict/test_personal_choice.py::test_a_candidate_needs_a_margin_to_replace_the_joint_model",
     ),
     Mutant(
         "a personal model outlives further training",
@@ -70,7 +70,7 @@ MUTANTS = (
     Mutant("the verdict forgets that lower is better", COMPARISON, "        better=kind.better,\n", "", DIRECTION),
     Mutant(
         "the best round is always the highest",
-        "degan/worker/best_round.py",
+        "degan/core/worker/best_round.py",
         "metric=kind.word, better=kind.better",
         "metric=kind.word",
         DIRECTION,
@@ -171,14 +171,14 @@ MUTANTS = (
     ),
     Mutant(
         "a claim holds with two of three seeds",
-        "degan/research/arena/claims.py",
+        "degan/features/arena/claims.py",
         "HOLDS if ahead == len(ours)",
         "HOLDS if 2 * ahead > len(ours)",
         f"{T}a_claim_holds_only_with_every_seed",
     ),
     Mutant(
         "the arena tunes on the test data",
-        "degan/research/arena/standings.py",
+        "degan/features/arena/standings.py",
         "if result.failure or measure not in result.points[-1].valid:",
         "if result.points:",
         TUNING,
@@ -210,6 +210,6 @@ MUTANTS = (
         "degan/utils/heap.py",
         "compress(everything, is_wanted)",
         "everything",
-        "tests/degan/worker/test_inherited_threads.py",
+        "tests/degan/core/worker/test_inherited_threads.py",
     ),
 )

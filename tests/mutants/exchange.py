@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.mutant import Mutant
 
 EXCHANGE, INBOX = "peers/exchange/exchange.py", "peers/exchange/inbox.py"
-OPTIONS, RUNNER = "degan/runtime/on_all/exchange_options.py", "degan/runtime/on_all/runner.py"
+OPTIONS, RUNNER = "degan/core/runtime/on_all/exchange_options.py", "degan/core/runtime/on_all/runner.py"
 GRADIENTS, PARAMETERS = "peers/exchange/gradients.py", "peers/exchange/parameters.py"
 RULE, INCARNATIONS = "tests/peers/exchange/test_gradient_rule.py", "tests/peers/exchange/test_gradient_incarnations.py"
 WEIGHTS, WEIGHTS_INCARNATIONS = (
@@ -19,14 +19,14 @@ RUNNER_TEST = "tests/degan/modes/test_partial_exchange_runner.py::test_"
 MUTANTS = (
     Mutant(
         "an attacker keeps its runaway weights",
-        "degan/runtime/on_all/runner.py",
+        "degan/core/runtime/on_all/runner.py",
         "np.copyto(combined, honest, where=~(np.abs(combined) < MAX_HONEST_WEIGHT))",
         "pass",
         f"{RUNNER_TEST}an_attacker_sends_the_attack_in_place_of_its_step_and_does_not_run_away",
     ),
     Mutant(
         "a worker's own failure counts as a failed join",
-        "degan/runtime/meeting.py",
+        "degan/core/runtime/meeting.py",
         "if error is self._failure:",
         "if False:",
         f"{RUNNER_TEST}a_failure_of_the_heartbeat_ends_every_wait_and_is_no_failed_join",

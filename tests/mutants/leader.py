@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.mutants.mutant import Mutant
 
-LEADER = "degan/runtime/on_rounds/leader.py"
-STATE = "degan/runtime/on_rounds/leader_state.py"
-SHARED = "degan/runtime/on_rounds/shared_vectors.py"
-COHORT = "degan/runtime/on_rounds/selection.py"
-LAYOUT = "degan/runtime/on_rounds/layout.py"
+LEADER = "degan/core/runtime/on_rounds/leader.py"
+STATE = "degan/core/runtime/on_rounds/leader_state.py"
+SHARED = "degan/core/runtime/on_rounds/shared_vectors.py"
+COHORT = "degan/core/runtime/on_rounds/selection.py"
+LAYOUT = "degan/core/runtime/on_rounds/layout.py"
 DISCRIMINATORS = "degan/modes/multi_discriminator.py"
 BY_HAND = "tests/degan/modes/test_federated_by_hand.py::test_"
 PARTS = "tests/degan/modes/test_leader_based.py::test_"
@@ -18,7 +18,7 @@ MUTANTS = (
     # --- federated rounds ---
     Mutant(
         "the quorum is rounded down: one of three answers is the model",
-        "degan/runtime/on_rounds/selection.py",
+        "degan/core/runtime/on_rounds/selection.py",
         "return math.ceil(round(",
         "return math.floor(round(",
         f"{BY_HAND}a_void_round_leaves_model_average_and_steps_as_they_were",
@@ -46,14 +46,14 @@ MUTANTS = (
     ),
     Mutant(
         "a successor takes any model that a member gives",
-        "degan/runtime/on_rounds/recovery.py",
+        "degan/core/runtime/on_rounds/recovery.py",
         "received is not None and digest_of(received.values) == digest",
         "received is not None",
         "tests/degan/modes/test_leader_based.py::test_a_model_of_another_digest_is_not_taken_and_the_loss_is_said",
     ),
     Mutant(
         "with half precision the model never changes",
-        "degan/runtime/on_rounds/shared_vectors.py",
+        "degan/core/runtime/on_rounds/shared_vectors.py",
         "return merged",
         "return merged if self._codec.is_exact else self.model",
         f"{BY_HAND}with_half_precision_the_model_is_rounded_whole_in_every_round_and_still_learns",
@@ -92,7 +92,7 @@ MUTANTS = (
         STATE,
         "raise_term(self.term + 1)",
         "raise_term(self.term)",
-        "tests/degan/runtime/test_leader_state.py::test_a_withdrawn_round_is_led_again_in_the_next_term",
+        "tests/degan/core/runtime/test_leader_state.py::test_a_withdrawn_round_is_led_again_in_the_next_term",
     ),
     Mutant(
         "the claims of a peer count unchecked",

@@ -2,8 +2,8 @@
 
 from tests.mutants.mutant import Mutant
 
-LOOP, INCARNATIONS = "tests/degan/worker/test_loop.py::", "tests/degan/worker/test_loop_incarnations.py::"
-ISOLATION = "tests/degan/worker/test_isolation.py::"
+LOOP, INCARNATIONS = "tests/degan/core/worker/test_loop.py::", "tests/degan/core/worker/test_loop_incarnations.py::"
+ISOLATION = "tests/degan/core/worker/test_isolation.py::"
 REPORT, COMPARE = "tests/degan/reports/test_report_figures.py::", "tests/degan/reports/test_compare_figures.py::"
 SUPERVISE, BOARD, PLAN = (
     "tests/launch/local/test_supervise.py::",
@@ -14,42 +14,42 @@ SUPERVISE, BOARD, PLAN = (
 MUTANTS = (
     Mutant(
         "the training time of a resumed run begins at zero",
-        "degan/worker/loop.py",
+        "degan/core/worker/loop.py",
         '        self._trained_s = float(checkpoint.values.get("trained_s", 0.0))\n',
         "",
         INCARNATIONS + "test_a_resumed_run_goes_on_with_time_images_and_lines",
     ),
     Mutant(
         "a line's losses are the mean over all steps so far",
-        "degan/worker/monitor.py",
+        "degan/core/worker/monitor.py",
         "        self._losses.clear()\n",
         "",
         LOOP + "test_every_line_of_a_run",
     ),
     Mutant(
         "no line tells how many images were drawn",
-        "degan/worker/monitor.py",
+        "degan/core/worker/monitor.py",
         '"images": self._setup.shard.drawn}',
         '"images": 0}',
         LOOP + "test_every_line_of_a_run",
     ),
     Mutant(
         "a checkpoint has the score of an earlier step",
-        "degan/worker/monitor.py",
+        "degan/core/worker/monitor.py",
         "self._score.get(step)",
         "next(iter(self._score.values()), None)",
         LOOP + "test_the_content_of_the_checkpoints",
     ),
     Mutant(
         "later checkpoints stay when an older one is gone on from",
-        "degan/worker/loop.py",
+        "degan/core/worker/loop.py",
         "        self._checkpoints.forget_after(step)\n",
         "",
         INCARNATIONS + "test_lines_after_the_step_of_an_older_checkpoint_are_forgotten",
     ),
     Mutant(
         "the last picture is drawn before the rest is exchanged",
-        "degan/worker/loop.py",
+        "degan/core/worker/loop.py",
         "        mode.finish()\n        self._hand_over.give_final(step)\n",
         "        monitor.show(step)\n        monitor.show = lambda step: None\n"
         "        mode.finish()\n        self._hand_over.give_final(step)\n",
@@ -57,28 +57,28 @@ MUTANTS = (
     ),
     Mutant(
         "the time at a cut counts as training",
-        "degan/worker/loop.py",
+        "degan/core/worker/loop.py",
         "                monitor.show(step)\n",
         "                monitor.show(step)\n                self._trained_s += time.monotonic() - began_s\n",
         LOOP + "test_every_line_of_a_run",
     ),
     Mutant(
         "only the first measures, also where models differ",
-        "degan/worker/monitor.py",
+        "degan/core/worker/monitor.py",
         "if self._evaluates():",
         "if self._mode.is_first():",
         LOOP + "test_a_worker_that_is_not_first_leaves_the_runs_pictures_alone",
     ),
     Mutant(
         "a step that all stop after is synchronised only where something is due",
-        "degan/worker/loop.py",
+        "degan/core/worker/loop.py",
         "(is_sync_point or stop.is_agreed) and",
         "is_sync_point and",
         INCARNATIONS + "test_a_step_that_all_stop_after_is_synchronised_though_nothing_is_due",
     ),
     Mutant(
         "a worker that is told to leave at the last step does not finish",
-        "degan/worker/stop.py",
+        "degan/core/worker/stop.py",
         "if step == self._steps:",
         "if False:",
         INCARNATIONS + "test_the_last_step_is_an_end_and_no_stop",
@@ -113,21 +113,21 @@ MUTANTS = (
     ),
     Mutant(
         "a lone worker deletes the checkpoints that its peers have",
-        "degan/worker/isolation.py",
+        "degan/core/worker/isolation.py",
         "return self._since is None or not self._stops",
         "return True",
         ISOLATION + "test_the_checkpoints_of_the_time_together_are_kept_for_the_others",
     ),
     Mutant(
         "an isolated worker ends as if all were well",
-        "degan/worker/stop.py",
+        "degan/core/worker/stop.py",
         "self.isolation.end(is_requested)",
         "self.isolation.end(True)",
         ISOLATION + "test_a_worker_that_is_alone_at_the_end_names_its_first_step_alone",
     ),
     Mutant(
         "two signals of a dropped connection end the step",
-        "degan/worker/process/signals.py",
+        "degan/core/worker/process/signals.py",
         "HANGUP_WINDOW_S = 1.0",
         "HANGUP_WINDOW_S = 0.0",
         "tests/degan/worker/test_worker_incarnations.py::test_a_dropped_connection_hangs_up_more_than_once",
@@ -137,7 +137,7 @@ MUTANTS = (
         "degan/utils/logs.py",
         "        self._logger.addHandler(self._file)\n",
         "        self._logger.addHandler(self._file)\n        self._file.setLevel(self._terminal.level)\n",
-        "tests/degan/worker/test_console.py::test_quiet_leaves_out_stages_and_progress_and_the_log_has_them",
+        "tests/degan/core/worker/test_console.py::test_quiet_leaves_out_stages_and_progress_and_the_log_has_them",
     ),
     Mutant(
         "all workers use the first server",
@@ -162,7 +162,7 @@ MUTANTS = (
     ),
     Mutant(
         "a median counts runs that did not reach their end",
-        "degan/reports/compare_data.py",
+        "degan/reports/pages/compare_data.py",
         "[entry for entry in self.entries if facts.has_reached_end(entry.run)] or self.entries",
         "self.entries",
         COMPARE + "test_a_median_and_its_spread",
@@ -176,7 +176,7 @@ MUTANTS = (
     ),
     Mutant(
         "old run folders keep an old word",
-        "degan/storage/runs/renamed_keys.py",
+        "degan/compat/renamed_keys.py",
         ', "muted": "banned"}\n# Reasons',
         "}\n# Reasons",
         "tests/degan/storage/runs/test_records.py::test_a_record_knows_only_todays_words",

@@ -22,7 +22,7 @@ MUTANTS = (
     ),
     Mutant(
         "two folders of pictures share an axis",
-        "degan/reports/compare_data.py",
+        "degan/reports/pages/compare_data.py",
         "if name not in USER_DATASETS or not isinstance(block, dict):",
         "if True:",
         COMPARE + "test_runs_on_different_data_share_no_axis",

@@ -2,21 +2,21 @@
 
 from tests.mutants.mutant import Mutant
 
-ACCOUNT, ACCOUNTING = "degan/research/privacy/account.py", "degan/research/privacy/accounting.py"
+ACCOUNT, ACCOUNTING = "degan/features/privacy/gossip/account.py", "degan/features/privacy/gossip/accounting.py"
 GAUSSIAN, PROVEN, VIEW = (
-    "degan/research/privacy/gaussian.py",
-    "degan/research/privacy/proven.py",
-    "degan/research/privacy/view.py",
+    "degan/features/privacy/gaussian.py",
+    "degan/features/privacy/gossip/proven.py",
+    "degan/features/privacy/gossip/view.py",
 )
-EXPOSURE = "degan/research/privacy/exposure.py"
-MEASURES, LINKABILITY = "degan/research/attack/measures.py", "degan/research/attack/linkability.py"
+EXPOSURE = "degan/features/privacy/gossip/exposure.py"
+MEASURES, LINKABILITY = "degan/features/attack/measures.py", "degan/features/attack/linkability.py"
 SHARING = "peers/neighbours/sharing.py"
-OF_ACCOUNTS = "tests/degan/research/privacy/test_accounting.py::"
-OF_CAPTURE = "tests/degan/research/privacy/test_capture.py::"
-OF_EXPOSURE = "tests/degan/research/privacy/test_exposure.py::"
-OF_GAUSSIAN = "tests/degan/research/privacy/test_gaussian.py::"
-OF_PROOFS = "tests/degan/research/privacy/test_proven.py::"
-OF_MEASURES = "tests/degan/research/attack/test_measures.py::"
+OF_ACCOUNTS = "tests/degan/features/privacy/test_accounting.py::"
+OF_CAPTURE = "tests/degan/features/privacy/test_capture.py::"
+OF_EXPOSURE = "tests/degan/features/privacy/test_exposure.py::"
+OF_GAUSSIAN = "tests/degan/features/privacy/test_gaussian.py::"
+OF_PROOFS = "tests/degan/features/privacy/test_proven.py::"
+OF_MEASURES = "tests/degan/features/attack/test_measures.py::"
 OF_SHARING = "tests/peers/neighbours/test_sharing.py::"
 
 MUTANTS = (
@@ -73,17 +73,17 @@ MUTANTS = (
     # --- what leaves a worker -----------------------------------------------------------------------
     Mutant(
         "losses leave beside the noise",
-        "degan/runtime/gate.py",
+        "degan/core/runtime/gate.py",
         "outgoing_fields.filter_status(self._status, self._allowed)",
         "self._status",
         f"{OF_CAPTURE}test_only_noised_vectors_differ",
     ),
     Mutant(
         "with zip the final model has the share that cancels the noise",
-        "degan/runtime/on_graph/outgoing_pipeline.py",
+        "degan/core/runtime/on_graph/outgoing_pipeline.py",
         "SEEN if isinstance(mode.noise, Zip) else KNOWN",
         "KNOWN",
-        "tests/degan/research/privacy/test_joining.py::test_a_joiner_gets_nothing_that_the_neighbours_could_not_compute",
+        "tests/degan/features/privacy/test_joining.py::test_a_joiner_gets_nothing_that_the_neighbours_could_not_compute",
     ),
     Mutant(
         "a host gives its real images unasked",
@@ -112,7 +112,7 @@ MUTANTS = (
         LINKABILITY,
         "fits = fits - fits.mean(axis=0)",
         "fits = fits - 0",
-        "tests/degan/research/attack/test_attacks.py::test_the_rank_of_a_shard",
+        "tests/degan/features/attack/test_attacks.py::test_the_rank_of_a_shard",
     ),
     # --- shares of the weights ----------------------------------------------------------------------
     Mutant(
@@ -145,17 +145,17 @@ MUTANTS = (
     ),
     Mutant(
         "each image of a patient has the whole weight",
-        "degan/research/privacy/noisy_sum.py",
+        "degan/features/privacy/noisy_sum.py",
         "1.0 / images[patient]",
         "1.0 / images[patient] ** 0",
-        "tests/degan/research/privacy/test_noisy_sum.py::test_a_sum_is_that_of_the_clipped_contributions",
+        "tests/degan/features/privacy/test_noisy_sum.py::test_a_sum_is_that_of_the_clipped_contributions",
     ),
     Mutant(
         "the ledger forgets data that has grown",
-        "degan/research/privacy/ledger.py",
+        "degan/features/privacy/ledger.py",
         "np.isin(own, patient_of[np.isin(digests, _read_digests(path))])",
         "np.isin(own, patient_of) & (path.read_bytes() == self._content)",
-        "tests/degan/research/privacy/test_ledger.py::"
+        "tests/degan/features/privacy/test_ledger.py::"
         "test_data_that_has_grown_shrunk_or_been_saved_again_keeps_its_charges",
     ),
     Mutant(
@@ -163,27 +163,27 @@ MUTANTS = (
         "degan/data/folder/parts.py",
         "if self.data.is_private:",
         "if False:",
-        "tests/degan/test_private_runs.py::test_no_patient_moves_another_one_between_training_and_test",
+        "tests/degan/features/privacy/test_private_runs.py::test_no_patient_moves_another_one_between_training_and_test",
     ),
     Mutant(
         "an invitation's group_by counts as the site's",
-        "degan/research/privacy/site.py",
+        "degan/features/privacy/site.py",
         "settings.data if settings.security.study is None else own_settings(",
         "settings.data if True else own_settings(",
-        "tests/degan/research/privacy/test_units.py::test_no_invitation_divides_the_patients_of_an_archive",
+        "tests/degan/features/privacy/test_units.py::test_no_invitation_divides_the_patients_of_an_archive",
     ),
     Mutant(
         "copies keep their own weights",
-        "degan/research/privacy/units.py",
+        "degan/features/privacy/units.py",
         "for item in trained for digest in digests[item]]",
         "for item in trained for digest in ()]",
-        "tests/degan/research/privacy/test_units.py::test_copies_in_any_container_and_class_share_one_weight",
+        "tests/degan/features/privacy/test_units.py::test_copies_in_any_container_and_class_share_one_weight",
     ),
     Mutant(
         "the ledger ignores reservations",
-        "degan/research/privacy/ledger.py",
+        "degan/features/privacy/ledger.py",
         "            if is_locked(path):",
         "            if False:",
-        "tests/degan/research/privacy/test_units.py::test_a_run_holds_its_budget_and_returns_what_it_has_not_spent",
+        "tests/degan/features/privacy/test_units.py::test_a_run_holds_its_budget_and_returns_what_it_has_not_spent",
     ),
 )

@@ -2,7 +2,10 @@
 
 from tests.mutants.mutant import Mutant
 
-RESULTS, LIFE = "tests/launch/study/test_results.py::", "tests/launch/study/test_life.py::test_any_order_of_events"
+RESULTS, LIFE = (
+    "tests/degan/features/study/test_results.py::",
+    "tests/degan/features/study/test_life.py::test_any_order_of_events",
+)
 
 MUTANTS = (
     Mutant(
@@ -28,7 +31,7 @@ MUTANTS = (
     ),
     Mutant(
         "the weights that arrive are not compared with the vote",
-        "degan/runtime/final_model.py",
+        "degan/core/runtime/final_model.py",
         "votes.accepts(settings, candidate.weights)",
         "True",
         RESULTS + "test_weights_that_are_not_those_of_their_mark_are_not_taken",

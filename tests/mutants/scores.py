@@ -2,28 +2,28 @@
 
 from tests.mutants.mutant import Mutant
 
-ALONE = "tests/degan/worker/script/test_without_peers.py::"
+ALONE = "tests/degan/features/script/test_without_peers.py::"
 
 MUTANTS = (
     Mutant(
         "other weights than the final ones pass for the test",
-        "degan/worker/script/evidence.py",
+        "degan/features/script/evidence.py",
         "if self.is_closed and digest == self._final:",
         "if self.is_closed:",
         f"{ALONE}test_only_the_final_model_is_tested_and_only_once",
     ),
     Mutant(
         "a script's lone model is taken after it has overfitted",
-        "degan/worker/script/without_peers.py",
+        "degan/features/script/without_peers.py",
         "self._is_newest = scores.cost <= self._cost",
         "self._is_newest = True",
         f"{ALONE}test_alone_is_tested_at_its_best_validation",
     ),
     Mutant(
         "the second run finds the checkpoints of the first",
-        "degan/worker/script/own_files.py",
+        "degan/features/script/own_files.py",
         "                return is_old\n",
         "                return True\n",
-        "tests/degan/worker/script/test_own_files.py::test_the_new_folder_has_the_inputs_and_none_of_the_results",
+        "tests/degan/features/script/test_own_files.py::test_the_new_folder_has_the_inputs_and_none_of_the_results",
     ),
 )

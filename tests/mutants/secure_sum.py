@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tests.mutants.mutant import Mutant
 
-MASKS = "degan/runtime/secure_sum/masks.py"
-PURE = "tests/degan/runtime/test_secure_sum.py::test_"
+MASKS = "degan/features/secure_sum/masks.py"
+PURE = "tests/degan/features/secure_sum/test_secure_sum.py::test_"
 
 MUTANTS = (
     Mutant(
@@ -38,9 +38,9 @@ MUTANTS = (
     ),
     Mutant(
         "a site sends its seed after its lease",
-        "degan/runtime/secure_sum/member.py",
+        "degan/features/secure_sum/member.py",
         "if not self._link.rendezvous.lease.is_held:",
         "if False:",
-        "tests/degan/modes/test_secure_rounds.py::test_without_its_lease_a_site_sends_no_seed_and_all_train_again",
+        "tests/degan/features/secure_sum/test_secure_rounds.py::test_without_its_lease_a_site_sends_no_seed_and_all_train_again",
     ),
 )

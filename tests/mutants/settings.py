@@ -12,8 +12,8 @@ BORDER = f"{RANGES}::test_a_value_at_the_border_is_taken_as_it_is"
 AGREED = "tests/degan/settings/test_settings_agreed.py::test_every_setting_that_is_not_private_is_agreed_on"
 INCARNATIONS = "tests/degan/worker/test_worker_incarnations.py"
 DOCTOR = "tests/degan/worker/test_doctor_figures.py"
-PARTIAL = "degan/runtime/on_all/exchange_options.py"
-CONNECT = "degan/runtime/connect.py"
+PARTIAL = "degan/core/runtime/on_all/exchange_options.py"
+CONNECT = "degan/core/runtime/connect.py"
 
 MUTANTS = (
     Mutant("the norm gate is dropped on the way", CONNECT, '        "norm_gate": norm_gate(settings),\n', "", EXCHANGE),
@@ -33,7 +33,7 @@ MUTANTS = (
     ),
     Mutant(
         "feedbacks travel with the codec of batches",
-        "degan/runtime/on_rounds/layout.py",
+        "degan/core/runtime/on_rounds/layout.py",
         "codec_for(answer_codec(settings), rehearsal.answer)",
         "build_codec(settings.mode.codec)",
         MULTI,
@@ -82,14 +82,14 @@ MUTANTS = (
     ),
     Mutant(
         "the next incarnation takes over once more",
-        "degan/worker/incarnation.py",
+        "degan/core/worker/incarnation.py",
         'resume="latest", may_take_over=False, ',
         'resume="latest", ',
         f"{INCARNATIONS}::test_a_worker_that_was_away_for_too_long_begins_another_incarnation_with_its_checkpoint",
     ),
     Mutant(
         "a node is held against one of its workers",
-        "degan/runtime/connect.py",
+        "degan/core/runtime/connect.py",
         "needed_bytes=len(workers) * needs.redis_bytes",
         "needed_bytes=needs.redis_bytes",
         f"{DOCTOR}::test_the_needs_of_a_worker_are_those_of_its_mode",
@@ -124,7 +124,7 @@ MUTANTS = (
     ),
     Mutant(
         "a refused worker records its error in the folder of the one that runs",
-        "degan/worker/console.py",
+        "degan/core/worker/console.py",
         "if _is_same_file(folder / LOG, self._stderr.stream):",
         "if folder.is_dir():",
         "tests/degan/storage/runs/test_state.py::test_an_early_error_is_recorded_only_under_a_launcher",

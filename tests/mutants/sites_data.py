@@ -17,7 +17,7 @@ MUTANTS = (
     ),
     Mutant(
         "DICOM is not rescaled",
-        "degan/data/folder/dicom.py",
+        "degan/features/medical/dicom.py",
         "frame.astype(np.float64) * slope + intercept",
         "frame.astype(np.float64)",
         FORMATS + "test_the_grey_levels_of_dicom",

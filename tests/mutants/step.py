@@ -94,7 +94,7 @@ MUTANTS = (
     ),
     Mutant(
         "a settled exchange keeps its own statistics",
-        "degan/runtime/on_all/runner.py",
+        "degan/core/runtime/on_all/runner.py",
         "self._learner.load_statistics(self._mean_statistics)",
         "self._learner.load_statistics(own)",
         "tests/degan/training/test_step.py::test_a_synchronous_exchange_is_plain_torch_on_the_mean",
@@ -122,7 +122,7 @@ MUTANTS = (
     ),
     Mutant(
         "the gate reaches nothing",
-        "degan/runtime/connect.py",
+        "degan/core/runtime/connect.py",
         '        "norm_gate": norm_gate(settings),\n',
         "",
         "tests/degan/training/test_guard.py::test_the_gate_changes_nothing_without_an_attacker_and_leaves_an_attacker_out",
@@ -137,7 +137,7 @@ MUTANTS = (
     ),
     Mutant(
         "the gradient from the feedbacks is not clipped",
-        "degan/runtime/split_step.py",
+        "degan/core/runtime/split_step.py",
         "        pair.clip(pair.generator)\n",
         "",
         "tests/degan/training/test_step.py::test_each_way_to_a_gradient_obeys_the_clip",

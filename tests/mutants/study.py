@@ -3,9 +3,9 @@
 from tests.mutants.mutant import Mutant
 
 SITES, SEATS, RELAY = (
-    "tests/degan/worker/test_sites.py::",
+    "tests/degan/features/study/test_sites.py::",
     "tests/peers/session/test_seats.py::",
-    "tests/launch/study/test_relay.py::",
+    "tests/degan/features/study/test_relay.py::",
 )
 
 MUTANTS = (
@@ -25,45 +25,45 @@ MUTANTS = (
     ),
     Mutant(
         "the round in which the last peer leaves counts",
-        "degan/runtime/on_rounds/leader.py",
+        "degan/core/runtime/on_rounds/leader.py",
         "if gathered.is_unheard and self._is_deserted():",
         "if False:",
         SITES + "test_a_round_in_which_the_last_peer_dies_is_repeated",
     ),
     Mutant(
         "a replaced seat only gets a new password",
-        "launch/study/study_folder.py",
+        "degan/features/study/organiser/study_folder.py",
         ' or any(rule.startswith("#") and rule not in users[user] for rule in rules)',
         "",
         RELAY + "test_a_site_whose_seat_goes_to_another_is_out_for_good_and_the_others_stay_connected",
     ),
     Mutant(
         "a site runs the study's code unread",
-        "launch/study/join.py",
+        "degan/features/study/site/join.py",
         "            raise UsageError(review_hint)\n",
         "            pass\n",
-        "tests/launch/study/test_join.py::test_a_site_sees_the_code_and_names_it_before_it_runs",
+        "tests/degan/features/study/test_join.py::test_a_site_sees_the_code_and_names_it_before_it_runs",
     ),
     Mutant(
         "a site takes any initial weights",
-        "launch/study/join.py",
+        "degan/features/study/site/join.py",
         "weights_sha256(init_from)) != expected:",
         "weights_sha256(init_from)) == '':",
-        "tests/launch/study/test_join.py::test_a_site_needs_the_initial_weights_of_the_invitation",
+        "tests/degan/features/study/test_join.py::test_a_site_needs_the_initial_weights_of_the_invitation",
     ),
     Mutant(
         "a site that is asked to stop goes on waiting for bundles",
-        "degan/runtime/on_end/bundles.py",
+        "degan/core/runtime/on_end/bundles.py",
         "self._context.is_leaving() or bus.is_asked_to_stop",
         "self._context.is_leaving()",
         "tests/degan/modes/test_on_end.py::test_a_site_that_is_stopped_before_the_bundles_come_has_not_finished",
     ),
     Mutant(
         "a new study takes an unmarked model",
-        "degan/worker/unmarked_result.py",
+        "degan/compat/unmarked_result.py",
         '(setup.settings.security.study or "").startswith(LEGACY_STUDY_PREFIX)',
         "setup.settings.security.study",
-        "tests/degan/worker/test_unmarked_result.py::test_only_a_stored_study_with_the_same_settings_takes_it",
+        "tests/degan/compat/test_unmarked_result.py::test_only_a_stored_study_with_the_same_settings_takes_it",
     ),
     Mutant(
         "every Redis is sought through the proxy",

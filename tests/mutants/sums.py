@@ -2,20 +2,20 @@
 
 from tests.mutants.mutant import Mutant
 
-SUMS = "tests/degan/runtime/test_sums.py"
+SUMS = "tests/degan/core/runtime/test_sums.py"
 CLASSIFIER = "tests/degan/test_pretrained_classifier.py"
 
 MUTANTS = (
     Mutant(
         "a worker adds up the terms that have come",
-        "degan/runtime/sums.py",
+        "degan/core/runtime/sums.py",
         "        if not self._terms.keys() >= set(workers):\n            return None\n",
         "        workers = sorted(self._terms)\n",
         f"{SUMS}::test_without_a_term_of_the_same_experiment_there_is_no_total",
     ),
     Mutant(
         "each site decides by itself which sites are absent",
-        "degan/runtime/sums.py",
+        "degan/core/runtime/sums.py",
         "may_add and self._vote.is_unanimous(workers, self._incarnations)",
         "may_add",
         f"{SUMS}::test_sites_that_differ_on_who_is_absent_wait_until_they_agree",
@@ -29,7 +29,7 @@ MUTANTS = (
     ),
     Mutant(
         "the workers meet, and each keeps its own sums",
-        "degan/runtime/meeting.py",
+        "degan/core/runtime/meeting.py",
         "self._sum.gather(start, self.lease.check)",
         "pass",
         f"{CLASSIFIER}::test_a_run_gives_the_pooled_classifier_and_computes_each_feature_once",

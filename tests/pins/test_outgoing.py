@@ -21,8 +21,9 @@ import pytest
 
 import degan.settings
 from degan.errors import SettingsError
-from degan.storage.runs import outgoing, protection
-from launch.study import policy
+from degan.features.privacy import protection
+from degan.features.study.site import policy
+from degan.storage.runs import outgoing
 from tests.pins.golden_text import assert_pinned
 
 LIBRARY = "choco diloco dpsgd epidemic_learning fedadam fedavg fednova fedper fedprox gradient_tracking mixture"

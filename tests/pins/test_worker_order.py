@@ -12,12 +12,12 @@ from safetensors.torch import save_file
 
 import degan.settings
 from degan import user_code
-from degan.runtime import connect
+from degan.core.runtime import connect
+from degan.core.worker.process.origin import ProcessContext
+from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.settings.private_defaults import ROUNDS
 from degan.storage.runs.lines import read_lines
 from degan.worker import __main__ as program
-from degan.worker.process.origin import ProcessContext
-from degan.worker.process.signals import Signals, ThreadSignals
 from tests.pins.golden_text import assert_pinned
 from tests.pins.trace import Trace
 from tests.support import clinics

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 
 import config
-from degan.research.cellular.runner import CellsRunner, grid_of
-from degan.runtime.context import Context
+from degan.core.runtime.context import Context
+from degan.features.cellular.runner import CellsRunner, grid_of
 from degan.training.gan_pair import GanPair
 from tests.support.averages import memory_bus
 from tests.support.fleets import close, in_threads

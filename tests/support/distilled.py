@@ -9,11 +9,11 @@ import config
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.data.splits import split
+from degan.features.one_shot.bundle import Bundle
+from degan.features.one_shot.parts import build_gan
+from degan.features.one_shot.stages import Stages
+from degan.features.one_shot.teachers import Teacher
 from degan.metrics.evaluators import create_evaluator
-from degan.research.one_shot.bundle import Bundle
-from degan.research.one_shot.parts import build_gan
-from degan.research.one_shot.stages import Stages
-from degan.research.one_shot.teachers import Teacher
 from degan.training.build import build
 
 CPU = torch.device("cpu")

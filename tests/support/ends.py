@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from degan.research.one_shot.bundle import FOLDER
-from degan.runtime import dispatch
-from degan.runtime.context import Context
-from degan.runtime.on_end.bundles import RECORD_FILE
+from degan import assemble
+from degan.core.runtime.context import Context
+from degan.core.runtime.on_end.bundles import RECORD_FILE
+from degan.core.worker.loop import Loop
+from degan.core.worker.process.signals import Signals
+from degan.core.worker.setup import Setup
+from degan.features.one_shot.bundle import FOLDER
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.lines import read_object
-from degan.worker.loop import Loop
-from degan.worker.process.signals import Signals
-from degan.worker.setup import Setup
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import still_hub
 
@@ -35,7 +35,7 @@ def live(settings, out, workers=None, change=lambda worker, mode: None, tell=lam
             tell=lambda text, worker=worker: tell(worker, text),
         )
         others = tuple(other for other in range(settings.workers) if other != worker)
-        modes[worker] = dispatch.runner_of(settings.mode)(
+        modes[worker] = assemble.runner_of(settings.mode)(
             context, hub.bus(worker, others, f"{incarnation}-{worker}"), read_object(home / FOLDER / RECORD_FILE)
         )
         change(worker, modes[worker])

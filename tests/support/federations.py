@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 import config
-from degan.runtime.on_rounds.runner import followed_peers
+from degan.core.runtime.on_rounds.runner import followed_peers
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import close, in_threads
 from tests.support.learner_views import average_of, model_of, unlabelled

@@ -6,7 +6,7 @@ process PID, which is the pytest of the session (with xdist its controller). It 
 libraries and the product.
 
     a client connects -> the server forks a guardian, which serves this client as the fork server of a run serves the
-    launcher (`degan.worker.process.fork_server`); the call is a function with its arguments, sys.path, folder and
+    launcher (`degan.worker.fork_server`); the call is a function with its arguments, sys.path, folder and
     environment
 """
 
@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from multiprocessing import connection
 from pathlib import Path
 
-from degan.worker.process import fork_server as server
+from degan.worker import fork_server as server
 from launch.local.forks import Client, WorkerCall
 
 SOCKET, OWNER = "DEGAN_TEST_FORKS", "DEGAN_TEST_FORKS_OWNER"

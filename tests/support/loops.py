@@ -18,15 +18,15 @@ import torch
 from PIL import Image
 
 import config
+from degan.core.worker import describe, loop
+from degan.core.worker.process.origin import OWN_PROCESS
+from degan.core.worker.process.signals import Signals
+from degan.core.worker.progress import StepReport
+from degan.core.worker.setup import Setup
 from degan.data.base import Batch
 from degan.data.dataset_summary import DatasetSummary
 from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.worker import describe, loop
-from degan.worker.process.origin import OWN_PROCESS
-from degan.worker.process.signals import Signals
-from degan.worker.progress import StepReport
-from degan.worker.setup import Setup
 from peers.types import MembershipView
 from tests.support.learner_views import unlabelled
 
@@ -89,7 +89,7 @@ class StandInPair:
 
 
 class StandInMode:
-    """A stand-in for `degan.runtime.mode.Mode`; `calls` has the calls of the loop, in order."""
+    """A stand-in for `degan.core.runtime.mode.Mode`; `calls` has the calls of the loop, in order."""
 
     is_shared = ends_alike = False
     bus = None
@@ -163,7 +163,7 @@ class StandInMode:
 
 
 class StandInSetup:
-    """A stand-in for `degan.worker.setup.Setup`."""
+    """A stand-in for `degan.core.worker.setup.Setup`."""
 
     def __init__(self, settings: config.Experiment, worker: int, clock: Clock):
         self.settings, self.worker, self._clock = settings, worker, clock

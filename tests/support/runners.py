@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import weakref
 
-from degan.runtime import dispatch
-from degan.runtime.alone import AloneRunner
-from degan.runtime.context import Context
-from degan.runtime.on_graph.runner import GraphRunner
-from degan.runtime.split_step import SplitStep
+from degan import assemble
+from degan.core.runtime.alone import AloneRunner
+from degan.core.runtime.context import Context
+from degan.core.runtime.on_graph.runner import GraphRunner
+from degan.core.runtime.split_step import SplitStep
 from degan.settings.graph import graph_of
 
 ATTACHED = weakref.WeakKeyDictionary()
@@ -20,7 +20,7 @@ def silent(line):
 
 def new_runner(settings, learner, bus, peer_info=None, log=silent, facts=None, graph=None, **context):
     """The runner of the settings for the worker of a bus; `context` has more fields of `Context`."""
-    kind = dispatch.runner_of(settings.mode)
+    kind = assemble.runner_of(settings.mode)
     if kind is AloneRunner:
         return AloneRunner(settings, bus.worker, learner, log)
     made = Context(settings, bus.worker, learner, facts or {}, peer_info or {}, log, **context)

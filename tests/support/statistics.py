@@ -6,7 +6,7 @@ import numpy as np
 from PIL import Image
 
 import config
-from degan.worker.stats.summarise import summarise
+from degan.features.study.stats.summarise import summarise
 
 CLASSES = ["a", "b", "rare"]
 SEATS = ["hamburg", "berlin", "paris", "porto"]

@@ -22,17 +22,19 @@ import numpy as np
 from safetensors.numpy import load_file
 
 import config
+from degan.core.runtime import connect, final_model
+from degan.core.runtime.gate import Gate
+from degan.core.worker.setup import Setup
 from degan.errors import UsageError
-from degan.runtime import connect, final_model
-from degan.runtime.gate import Gate
+from degan.features.study import invitation
+from degan.features.study.organiser import fetch_result, report, study_folder
+from degan.features.study.relay import finish_marks
+from degan.features.study.site import site_report
 from degan.storage.runs.journal import Journal
 from degan.utils.logs import Log
-from degan.worker import fetch_result, site_report
-from degan.worker.setup import Setup
 from launch.__main__ import main
 from launch.hosts import nodes
 from launch.status import remote
-from launch.study import finish_marks, invitation, report, study_folder
 from peers.bus.redis.client import disconnect, make_client
 from peers.bus.redis.observer import NodeStatus
 from peers.types import Lease
@@ -224,7 +226,7 @@ class RealStudy(Study):
 
 
 class Site:
-    """What a site with one invitation does at the relay, in the order of `degan.worker.loop.Loop`."""
+    """What a site with one invitation does at the relay, in the order of `degan.core.worker.loop.Loop`."""
 
     def __init__(self, study: Study, name: str):
         self.study, self.name, self.settings = study, name, study.invite(name)

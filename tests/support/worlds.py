@@ -22,32 +22,32 @@ from torch import nn
 
 import config
 import degan.settings.security
+from degan.core.runtime import connect as wire
+from degan.core.runtime.on_graph.averages import Averages
+from degan.core.runtime.on_rounds import selection
+from degan.core.runtime.on_rounds.aggregator import PlainAggregator
+from degan.core.runtime.on_rounds.swaps import Swaps
+from degan.core.runtime.split_step import SplitStep
+from degan.core.worker import setup
+from degan.core.worker.console import Console
+from degan.core.worker.incarnation import Incarnation
+from degan.core.worker.isolation import Isolation
+from degan.core.worker.process.cores import Cores
+from degan.core.worker.process.signals import Signals
 from degan.data import sources, splits
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
 from degan.data.shard import Shard
+from degan.features.cellular.coevolution import mixture, population
+from degan.features.cellular.opponents import Rivals
 from degan.metrics import classifier
 from degan.metrics.evaluate import Evaluator
 from degan.modes.cellular import Cellular
-from degan.research.cellular.coevolution import mixture, population
-from degan.research.cellular.opponents import Rivals
-from degan.runtime import connect as wire
-from degan.runtime.on_graph.averages import Averages
-from degan.runtime.on_rounds import selection
-from degan.runtime.on_rounds.aggregator import PlainAggregator
-from degan.runtime.on_rounds.swaps import Swaps
-from degan.runtime.split_step import SplitStep
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.training import losses
 from degan.training.gan_pair import GanPair
 from degan.utils.seeds import spawn_seed
 from degan.worker import __main__ as worker_main
-from degan.worker import setup
-from degan.worker.console import Console
-from degan.worker.incarnation import Incarnation
-from degan.worker.isolation import Isolation
-from degan.worker.process.cores import Cores
-from degan.worker.process.signals import Signals
 from peers.bus.redis.bus import RedisBus
 from peers.codecs.quantised import Int8
 from peers.exchange.bound import Bound

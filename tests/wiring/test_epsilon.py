@@ -17,11 +17,11 @@ from scipy.stats import norm
 
 import degan
 import degan.settings
-from degan.models.private_classifier import BIAS_FEATURE, FEATURES
-from degan.research.privacy import noisy_sum
-from degan.research.privacy.classifier_recipe import CLIP, LR
-from degan.runtime.gate import Gate
-from degan.runtime.private_rounds import SUMS, PrivateRounds
+from degan.core.runtime.gate import Gate
+from degan.features.privacy import noisy_sum
+from degan.features.privacy.classifier_recipe import CLIP, LR
+from degan.features.privacy.private_classifier import BIAS_FEATURE, FEATURES
+from degan.features.privacy.private_rounds import SUMS, PrivateRounds
 from degan.settings.private_defaults import ROUNDS
 from degan.storage.runs.lines import read_lines
 from peers.types import Lease

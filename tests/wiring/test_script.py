@@ -24,15 +24,15 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import degan
 import degan.settings
+from degan.core.runtime import connect
+from degan.core.worker.console import Console
+from degan.core.worker.incarnation import Incarnation
+from degan.core.worker.process.signals import Signals, ThreadSignals
+from degan.features.script import environment, rounds, site
+from degan.features.script.starting import StartupLock
 from degan.metrics.paired import mean_difference_interval
-from degan.runtime import connect
 from degan.settings import code_option
 from degan.storage.runs import verdict
-from degan.worker.console import Console
-from degan.worker.incarnation import Incarnation
-from degan.worker.process.signals import Signals, ThreadSignals
-from degan.worker.script import environment, rounds, site
-from degan.worker.script.starting import StartupLock
 from tests.support import clinics
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub
@@ -162,7 +162,7 @@ def run_sites(folder, more_overrides=(), begin=lambda number: None):
         patch.setattr(site, "threading", SimpleNamespace(Thread=child_thread))
         patch.setattr(environment, "start_ranks", rerun)
         patch.setattr(os, "killpg", mock.Mock())
-        patch.setattr("degan.worker.script.verdict.removed_if_killed", contextlib.nullcontext)
+        patch.setattr("degan.features.script.verdict.removed_if_killed", contextlib.nullcontext)
         assert in_threads([functools.partial(worker, number) for number in range(len(SITES))]) == [0] * len(SITES)
     return degan.Run(folder / "run")
 

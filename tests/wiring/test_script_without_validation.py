@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import degan
+from degan.features.script import rounds
 from degan.storage.runs import verdict
-from degan.worker.script import rounds
 from tests.wiring import plain, test_script
 from tests.wiring.test_script import JOINT, saved
 

@@ -12,16 +12,15 @@ import torch
 import degan
 import degan.settings
 from degan import user_code
-from degan.runtime.gate import Gate
-from degan.runtime.secure_sum import masks
-from degan.runtime.secure_sum import sites as live_sites
-from degan.runtime.secure_sum.fixed_point import FixedPoint
-from degan.runtime.secure_sum.masks import Attempt, Masker, RefusedError
-from degan.runtime.secure_sum.sites import create_keyring
-from degan.storage.runs import identities
+from degan.core.runtime.gate import Gate
+from degan.core.worker.setup import Setup
+from degan.features.secure_sum import identities, masks
+from degan.features.secure_sum import sites as live_sites
+from degan.features.secure_sum.fixed_point import FixedPoint
+from degan.features.secure_sum.masks import Attempt, Masker, RefusedError
+from degan.features.secure_sum.sites import create_keyring
 from degan.storage.runs.lines import read_lines
 from degan.utils.seeds import seed_libraries
-from degan.worker.setup import Setup
 from peers.wire.header import decode_header
 from tests.support import clinics, studies
 from tests.support.runners import silent

@@ -16,17 +16,21 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 import degan.settings
-from degan.runtime import connect
+from degan.core.runtime import connect
+from degan.features.study import invitation
+from degan.features.study.organiser import commands as organiser
+from degan.features.study.organiser import drafts, study_folder
+from degan.features.study.organiser.queue_folder import QueueFolder
+from degan.features.study.relay import relay_queue
+from degan.features.study.service import loop, serve
+from degan.features.study.service.folder import ServiceFolder
+from degan.features.study.site import policy
+from degan.features.study.stats import messages as statistics
+from degan.features.study.submission import sign
 from degan.settings.credentials import access_of
-from degan.storage.runs import statistics
 from degan.utils import service_terms
 from degan.utils.logs import Log
 from launch.__main__ import main
-from launch.study import drafts, invitation, organiser, policy, relay_queue, study_folder
-from launch.study.queue_folder import QueueFolder
-from launch.study.service import loop, serve
-from launch.study.service.folder import ServiceFolder
-from launch.study.submission import sign
 from tests.support.clinics import CLINICS
 from tests.support.memory_bus import MemoryHub
 

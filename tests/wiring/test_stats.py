@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from degan.storage.runs.statistics import BINS, SIZE_EDGES
+from degan.features.study.stats.messages import BINS, SIZE_EDGES
 from tests.support.pictures import save
 from tests.support.statistics import summary_of
 

@@ -22,7 +22,7 @@ from PIL import Image
 from degan.data.census import Census
 from degan.data.dataset_summary import LeftOut
 from degan.data.fingerprints import Fingerprint
-from degan.data.folder import dicom, layout, nifti
+from degan.data.folder import layout
 from degan.data.folder.check import MIN_CACHE_AGE_NS, ImageMetadata, ImageScanner, cache_lock, sampled_digest
 from degan.data.folder.label_lists import LabelLists
 from degan.data.folder.patients import PatientResolver, merge_patient_folders
@@ -33,6 +33,7 @@ from degan.data.history import Rules
 from degan.data.names import shown
 from degan.data.pixels import WIDE_KINDS, kind_of
 from degan.errors import CacheError, DataError, UsageError
+from degan.features.medical import dicom, nifti
 from degan.settings.schema.data import FOLDER, NONE, Data
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder

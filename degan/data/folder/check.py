@@ -27,13 +27,13 @@ from PIL import Image
 
 from degan.data.base import sha256_of
 from degan.data.extras import BY_CODE
-from degan.data.folder import dicom, nifti
 from degan.data.folder.reading import ACQUIRED, Reading
 from degan.data.folder.tree import DICOM, NIFTI, PILLOW, ImageFile
 from degan.data.formats import EIGHT_BITS, Format
 from degan.data.names import error_line, shown
 from degan.data.pixels import WIDE_KINDS, kind_of
 from degan.errors import CacheError, DataError
+from degan.features.medical import dicom, nifti
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked
 
@@ -74,7 +74,7 @@ class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
         values: the range of its values; None if the image was not decoded.
         frames: its number of frames or slices; 0 for a DICOM file that is not an image.
         blank: the indices of the constant slices.
-        identifiers, window, has_text, other_unit: as in `degan.data.folder.dicom.DicomHeader`.
+        identifiers, window, has_text, other_unit: as in `degan.features.medical.dicom.DicomHeader`.
         dicom_format: its `format`; None for other files.
         image_type, planes, is_revised: likewise, and also for a NIfTI file.
         pixels: a pixel digest that duplicates share even if their headers differ; "" for a blank or a large ordinary

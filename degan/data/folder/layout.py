@@ -17,10 +17,11 @@ import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
+from degan.compat import first_release
+from degan.compat.first_release import FirstReleaseLists
 from degan.data.dataset_summary import OUTSIDE_CLASSES, UNLISTED, LeftOut
 from degan.data.extras import BY_CODE
-from degan.data.folder import first_release, masks
-from degan.data.folder.first_release import FirstReleaseLists
+from degan.data.folder import masks
 from degan.data.folder.label_lists import SINGLE_CLASS, LabelLists, Lists
 from degan.data.folder.released_rules import PART_WORDS, TEST_PATTERN, TRAIN_PATTERN, WORD_BOUNDARY, roles
 from degan.data.folder.tree import Folder, ImageFile, has_file_suffix

@@ -14,12 +14,13 @@ import numpy as np
 from PIL import Image
 
 from degan.data.dataset_summary import MASK, LeftOut
-from degan.data.folder import dicom, nifti, patterns, released_rules
+from degan.data.folder import patterns, released_rules
 from degan.data.folder.reading import Reading
 from degan.data.folder.tree import DICOM, PILLOW, Folder, ImageFile
 from degan.data.guesses import Guesses, line
 from degan.data.history import Rules
 from degan.data.names import few, shown
+from degan.features.medical import dicom, nifti
 from degan.settings.schema.data import Data
 
 # A mask has at most this many distinct values.

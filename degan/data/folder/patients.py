@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from degan.data.folder import dicom, nifti, released_rules, tables
+from degan.data.folder import released_rules, tables
 from degan.data.folder.check import ImageMetadata
 from degan.data.folder.label_lists import ListColumn, format_use
 from degan.data.folder.layout import FolderLayout, as_one_class
@@ -16,6 +16,7 @@ from degan.data.guesses import MIN_PATIENTS, Guesses, line, warn_of_id_columns
 from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.errors import DataError
+from degan.features.medical import dicom, nifti
 from degan.settings.schema.data import FOLDER, NONE, Data
 
 # Placeholders that anonymisers write instead of an ID, which count as empty.

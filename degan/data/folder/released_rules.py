@@ -17,11 +17,11 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from degan.data.folder import dicom, nifti
 from degan.data.folder.check import ImageMetadata
 from degan.data.folder.tables import LabelTable, normalise_header
 from degan.data.folder.tree import DICOM, Folder, ImageFile, has_file_suffix, stem_of
 from degan.data.names import shown
+from degan.features.medical import dicom, nifti
 
 # --- splits ---------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet, Part, root_of
 from degan.data.dataset_summary import UNREADABLE, LeftOut
 from degan.data.declared import UNUSED_WINDOW
 from degan.data.extras import BY_CODE
-from degan.data.folder import layout, layout_warnings, medical, patients
+from degan.data.folder import layout, layout_warnings, patients
 from degan.data.folder.check import ImageMetadata, ImageScanner, read_extremes, unreadable_error
 from degan.data.folder.parts import AssignedSamples, ImageRecord, LabelledFiles, PartAssigner, content_digest, label
 from degan.data.folder.reading import FIRST, LATEST, Reading
@@ -34,6 +34,7 @@ from degan.data.pixels import COLOUR, CT, FILE_RANGE, RULE_OF_8_BITS, WIDE_KINDS
 from degan.data.preprocessing import Preprocessing
 from degan.data.scaling import Scaling
 from degan.errors import DataError, UsageError
+from degan.features.medical import dataset_rules as medical
 from degan.settings.schema.data import Data, Own
 from degan.utils import memory
 

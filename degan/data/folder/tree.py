@@ -19,9 +19,10 @@ from typing import NamedTuple
 from PIL import Image
 
 from degan.data.dataset_summary import LeftOut
-from degan.data.folder import dicom, nifti, patterns
+from degan.data.folder import patterns
 from degan.data.names import normal, shown
 from degan.errors import DataError
+from degan.features.medical import dicom, nifti
 
 # Excludes documents, videos and tables, some of which Pillow can open too.
 _FORMATS = {

@@ -1,1 +1,1 @@
-"""The sections of a run's page: functions from a run to blocks. `degan.reports.run_page` orders them."""
+"""The sections of a run's page: functions from a run to blocks. `degan.reports.pages.run_page` orders them."""

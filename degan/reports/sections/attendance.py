@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from degan.features.study.records import contributors
 from degan.reports.labels import Labels
 from degan.reports.text import count
-from degan.storage.runs import attendance, contributors
+from degan.storage.runs import attendance
 from degan.storage.runs.attendance import Attendance, Spans
 from degan.storage.runs.folder import Run
 

@@ -26,12 +26,12 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
+from degan.compat.checkpoint_format_1 import OUTDATED, upgrade
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.errors import DamagedError, UsageError
 from degan.settings.loading import ONLY_WHEN_SET
 from degan.settings.security import LEGACY_STUDY_PREFIX
-from degan.storage.artifacts.upgrade import OUTDATED, upgrade
 from degan.storage.runs import choice
 from degan.storage.runs.named_classes import CLASS_NAMES, as_metadata
 from degan.training.frozen import digest_of, frozen_parameters

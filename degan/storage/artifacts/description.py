@@ -25,6 +25,9 @@ from degan.data.formats import EIGHT_BITS, Formats
 from degan.data.pixels import WIDE_KINDS
 from degan.data.preprocessing import Preprocessing
 from degan.errors import DataError, SettingsError, UsageError
+from degan.features.privacy import run_units
+from degan.features.privacy.privacy_record import RunUnit
+from degan.features.study.records import sites
 from degan.models.custom import trial_samples
 from degan.models.endings import without_corrections
 from degan.models.evaluating import on_original_device, preserve_state
@@ -32,11 +35,10 @@ from degan.settings import Experiment
 from degan.settings.schema.data import Own
 from degan.settings.schema.models import AnyOwn, MatrixFactorisation
 from degan.settings.security import LEGACY_STUDY_PREFIX
-from degan.storage.runs import model_names, named_classes, run_units, sites
+from degan.storage.runs import model_names, named_classes
 from degan.storage.runs.folder import DATA, SHARDS
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
-from degan.storage.runs.privacy_record import RunUnit
 from degan.training import class_digest
 from degan.training.random_generators import seeded
 from degan.training.task import has_classes

@@ -28,8 +28,8 @@ from safetensors.torch import load_file, save
 
 import degan.settings
 from degan.errors import UsageError
+from degan.features.cellular.coevolution.mixture import counts
 from degan.models.input_forms import latent_of
-from degan.research.cellular.coevolution.mixture import counts
 from degan.settings import Experiment
 from degan.settings.yaml_text import dump
 from degan.storage.artifacts.rebuilding import load_settings, rebuild, run_generator

@@ -21,11 +21,12 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from degan.errors import UsageError, without_passwords
+from degan.features.attack.records import FILE as ATTACKS
+from degan.features.attack.records import AttackFinding, read_findings
+from degan.features.study.records import sites
 from degan.settings import Experiment, agreed, build, parse
 from degan.settings.loading import FILE, PRIVATE
-from degan.storage.runs import choice, images, sites, verdict
-from degan.storage.runs.attacks import FILE as ATTACKS
-from degan.storage.runs.attacks import AttackFinding, read_findings
+from degan.storage.runs import choice, images, verdict
 from degan.storage.runs.feed import RecordFeed
 from degan.storage.runs.images import RunImage
 from degan.storage.runs.lines import Line, Tail, last_bytes, read_object

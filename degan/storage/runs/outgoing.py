@@ -2,7 +2,7 @@
 
 | reader | takes from the table |
 | --- | --- |
-| `degan.runtime.gate` | which kinds a run may send; it refuses all others |
+| `degan.core.runtime.gate` | which kinds a run may send; it refuses all others |
 | `degan join` | the list that a site sees before it sends anything |
 | `degan record` | the description of an audit log entry |
 | `degan.privacy` | the kinds that depend on the data and have no noise: these void the privacy guarantee |
@@ -23,6 +23,7 @@ from fnmatch import fnmatchcase
 from pathlib import PurePath
 from typing import Any
 
+from degan.features.study.stats.messages import Share, StatsAnswer
 from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import (
@@ -46,7 +47,6 @@ from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.storage.runs.images import FAKES_GLOB
-from degan.storage.runs.statistics import Share, StatsAnswer
 
 # Networks with BatchNorm, besides those with `norm: batch`.
 WITH_BATCH_NORM = (Lsgan, Dcgan, Degan, ResnetGan, Projected)

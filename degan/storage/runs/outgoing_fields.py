@@ -1,4 +1,4 @@
-"""The fields that a worker may send in its structured messages; `degan.runtime.gate` blocks all others.
+"""The fields that a worker may send in its structured messages; `degan.core.runtime.gate` blocks all others.
 
 | message | a field that is not listed here |
 | --- | --- |

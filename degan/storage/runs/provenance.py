@@ -24,8 +24,8 @@ import msgpack
 import msgspec
 
 import degan.settings
+from degan.features.privacy.privacy_record import Unit
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.privacy_record import Unit
 from degan.storage.runs.verdict import Count
 
 # The board of the final model.

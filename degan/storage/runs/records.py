@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import NamedTuple
 
+from degan.compat.renamed_keys import with_current_keys
 from degan.storage.runs import metrics, thinning
 from degan.storage.runs.lines import Line
-from degan.storage.runs.renamed_keys import with_current_keys
 
 COUNTERS = (
     "time_s",

@@ -7,10 +7,10 @@ import pytest
 
 import degan.settings
 from degan import user_code
+from degan.core.runtime.connect import agreed_values
+from degan.core.worker.setup import Setup
 from degan.data import load, prepare
 from degan.errors import DataError, SettingsError, UsageError
-from degan.runtime.connect import agreed_values
-from degan.worker.setup import Setup
 from tests.support.pictures import everything, found_in, make, save, save_dicom
 
 CLASSES = ("normal", "pneumonia", "pleural effusion")

@@ -13,9 +13,9 @@ import pydicom
 import pytest
 
 from degan.data import load
-from degan.data.folder import dicom
 from degan.data.folder.reading import Reading
 from degan.errors import DataError
+from degan.features.medical import dicom
 from tests.support.pictures import everything, folder_of, found_in, labels_of, make, save_dicom, taken
 
 DICOM = Path(pydicom.__file__).parent / "data" / "test_files"

@@ -13,13 +13,13 @@ from safetensors.torch import load_file
 
 import degan.settings
 from degan import user_code
+from degan.core.worker.setup import Setup
 from degan.data import load
 from degan.errors import UsageError
 from degan.storage.artifacts.learner_state import model_tensors
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.worker import prepare
 from degan.worker.__main__ import main
-from degan.worker.setup import Setup
 from tests.degan.data.test_identity import in_peace
 from tests.support.pictures import everything, folder_of, labels_of, save
 

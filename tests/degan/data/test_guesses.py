@@ -17,10 +17,10 @@ from degan.data.guesses import as_yaml
 from degan.data.history import Rules
 from degan.data.sources import dataset
 from degan.errors import DataError
+from degan.features.study.site import site_check
 from degan.settings.loading import for_sites
 from degan.settings.schema.data import Data, RunData
 from degan.utils.command_names import INVITED
-from degan.worker import site_check
 from launch.__main__ import main
 from tests.degan.data.test_holdout import listed, parts_of
 from tests.support.pictures import folder_of, found_in, make, save, save_dicom

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import config
+from degan.core.worker.setup import Setup
 from degan.data import load, prepare, sources
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
@@ -24,7 +25,6 @@ from degan.settings.schema.models import MlpClassifier
 from degan.storage.artifacts.checkpoints import check_same_data
 from degan.worker import prepare as preparing
 from degan.worker.__main__ import main
-from degan.worker.setup import Setup
 from tests.degan.data.test_data import idx_files
 from tests.support.pictures import make, save
 

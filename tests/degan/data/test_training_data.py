@@ -11,10 +11,10 @@ import torch
 from PIL import Image
 
 import config
+from degan.core.worker.setup import Setup, shards_json
 from degan.data import load
 from degan.metrics import classifier
 from degan.worker import prepare
-from degan.worker.setup import Setup, shards_json
 from tests.support.learner_views import tensors_of
 
 WORKERS = 3

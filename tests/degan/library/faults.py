@@ -8,12 +8,12 @@ import time
 from typing import Any
 
 import config
+from degan.core.runtime.on_graph.runner import GraphRunner
+from degan.core.runtime.on_rounds.runner import RoundsRunner, followed_peers
 from degan.data.sources import load
-from degan.research.arena import world
-from degan.research.arena.conditions import Conditions, Range, TraceChange
-from degan.research.arena.world.workers import World
-from degan.runtime.on_graph.runner import GraphRunner
-from degan.runtime.on_rounds.runner import RoundsRunner, followed_peers
+from degan.features.arena import world
+from degan.features.arena.conditions import Conditions, Range, TraceChange
+from degan.features.arena.world.workers import World
 from degan.settings.graph import graph_of
 from degan.settings.schema.experiment import Experiment
 from tests.degan.library.teams import SAMPLES, WORKERS, settings_of, stream

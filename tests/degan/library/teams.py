@@ -12,9 +12,9 @@ import numpy as np
 import torch
 
 import config
+from degan.core.runtime.on_graph.runner import GraphRunner
+from degan.core.runtime.on_rounds.runner import RoundsRunner, followed_peers
 from degan.data.base import Batch
-from degan.runtime.on_graph.runner import GraphRunner
-from degan.runtime.on_rounds.runner import RoundsRunner, followed_peers
 from degan.settings.graph import graph_of
 from degan.settings.schema.experiment import Experiment
 from degan.training.gan_pair import GanPair

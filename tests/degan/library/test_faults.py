@@ -17,12 +17,12 @@ import pytest
 import config
 import degan
 from degan.algorithms import OnGraph
+from degan.core.runtime.on_end.bundles import Bundles
+from degan.core.runtime.stand_in import StandIn
 from degan.data.sources import load
-from degan.research.arena import world
-from degan.research.arena.conditions import Conditions, TraceChange
-from degan.research.arena.world.workers import World
-from degan.runtime.on_end.bundles import Bundles
-from degan.runtime.stand_in import StandIn
+from degan.features.arena import world
+from degan.features.arena.conditions import Conditions, TraceChange
+from degan.features.arena.world.workers import World
 from degan.settings.algorithms import library_names
 from degan.storage.artifacts.checkpoints import read
 from peers.neighbours.weighing import StateMixer

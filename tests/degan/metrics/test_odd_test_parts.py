@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from degan.cli import evaluation
+from degan.core.worker.progress import text_of
 from degan.data.base import ImageSource
 from degan.metrics import classifier as classifiers
 from degan.metrics import measures
@@ -15,7 +16,6 @@ from degan.metrics.evaluate import MIN_SAMPLES_PER_FEATURE, Evaluator
 from degan.metrics.kid_precision_recall import cover, density, kid, precision
 from degan.metrics.metric import Metric
 from degan.metrics.task_evaluator import TaskEvaluator
-from degan.worker.progress import text_of
 from tests.degan.metrics.test_accuracy import give
 from tests.degan.metrics.test_evaluator import COUNT, FAKE, TEST, Planted, by_hand, pictures
 from tests.support.classifiers import experiment

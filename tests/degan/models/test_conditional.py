@@ -11,7 +11,7 @@ import torch
 import config
 from degan import models
 from degan.data.base import Batch
-from degan.research.cellular.opponents import Rivals
+from degan.features.cellular.opponents import Rivals
 from degan.training.gan_pair import GanPair
 from degan.training.names import DISCRIMINATOR, GENERATOR
 from tests.support.leaves import SMALLEST

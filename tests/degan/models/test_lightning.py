@@ -14,9 +14,9 @@ from torch.optim import lr_scheduler as schedulers
 import degan
 import degan.settings
 from degan import user_code
+from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.runtime.training import Training
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.training import build
 from tests.support import tasks

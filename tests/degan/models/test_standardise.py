@@ -9,9 +9,9 @@ from torch.utils.data import TensorDataset
 
 import degan
 from degan import user_code
+from degan.core.runtime import final_model
+from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.errors import UsageError
-from degan.runtime import final_model
-from degan.runtime.connect import agreed_values, fingerprint
 from tests.support.memory_bus import MemoryHub
 from tests.support.tasks import set_up, train
 

@@ -10,14 +10,14 @@ import pytest
 import torch
 
 from config import UsageError
+from degan.core.runtime.on_graph.offers import OFFER
+from degan.core.runtime.rehearsal import rehearse
+from degan.core.runtime.training import Training
+from degan.features.cellular.coevolution.population import ROLES
+from degan.features.cellular.opponents import Rivals
+from degan.features.cellular.population_trainer import PopulationGan
+from degan.features.cellular.runner import grid_of
 from degan.modes.cellular import Cellular
-from degan.research.cellular.coevolution.population import ROLES
-from degan.research.cellular.opponents import Rivals
-from degan.research.cellular.population_trainer import PopulationGan
-from degan.research.cellular.runner import grid_of
-from degan.runtime.on_graph.offers import OFFER
-from degan.runtime.rehearsal import rehearse
-from degan.runtime.training import Training
 from tests.support.algorithms import experiment_of
 from tests.support.averages import redis_bus
 from tests.support.cells import BATCH, Grid, Stream, experiment, new_pair

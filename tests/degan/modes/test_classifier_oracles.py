@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 
+from degan.core.runtime.alone import AloneRunner
 from degan.data.base import Batch
-from degan.runtime.alone import AloneRunner
 from degan.storage.artifacts.checkpoints import read
 from tests.golden import runs
 from tests.support.classifiers import KINDS, experiment, new_classifier, stream

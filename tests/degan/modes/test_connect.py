@@ -10,10 +10,10 @@ import torch
 
 import config
 from config import UsageError
-from degan.runtime import connect as wire
-from degan.runtime import dispatch
-from degan.runtime.context import Context
-from degan.runtime.requirements import Requirements
+from degan import assemble
+from degan.core.runtime import connect as wire
+from degan.core.runtime.context import Context
+from degan.core.runtime.requirements import Requirements
 from degan.training.gan_pair import GanPair
 from peers.bus.redis.tls import Access
 from peers.chaos.faulty_bus import FaultyBus
@@ -50,7 +50,7 @@ def test_each_mode_opens_its_door_with_all_that_it_was_given(opened, mode, may_t
     settings = settings_of(mode, connect_timeout_s=5.0, bus={"lease_s": 3.0, "stall_timeout_s": 7.0})
     pair = GanPair(settings, (1, 4, 4), 2, torch.device("cpu"))
     peer_info = {"samples": 3, "histogram": [3]}
-    made = dispatch.build(Context(settings, 2, pair, {"fact": 1}, peer_info, lines.append, may_take_over))
+    made = assemble.build(Context(settings, 2, pair, {"fact": 1}, peer_info, lines.append, may_take_over))
     made.close()
     (found,) = opened
     found["log"]("heard")
@@ -144,7 +144,7 @@ def test_a_name_stands_for_its_runner(opened):
     for name, runner in names.items():
         settings = settings_of(name)
         pair = GanPair(settings, (1, 4, 4), 0, torch.device("cpu"))
-        made = dispatch.build(Context(settings, 0, pair, {}, {"samples": 3, "histogram": [3]}, print))
+        made = assemble.build(Context(settings, 0, pair, {}, {"samples": 3, "histogram": [3]}, print))
         assert type(made).__name__ == runner
         made.close()
 

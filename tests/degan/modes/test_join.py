@@ -8,7 +8,7 @@ import time
 import numpy as np
 import pytest
 
-from degan.runtime.on_rounds.recovery import join
+from degan.core.runtime.on_rounds.recovery import join
 from peers.codecs.registry import CODECS
 from peers.errors import LeaseExpiredError, MessageError
 from peers.options import Options

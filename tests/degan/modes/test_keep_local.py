@@ -9,15 +9,14 @@ from safetensors.torch import load_file
 
 import config
 from config import SettingsError
-from degan import user_code
+from degan import assemble, user_code
+from degan.core.runtime.context import Context
+from degan.core.worker.setup import Setup, check_fit, read
 from degan.data.base import Batch
-from degan.runtime import dispatch
-from degan.runtime.context import Context
 from degan.storage.artifacts.learner_state import model_tensors
 from degan.training import build
 from degan.training.guard import NonFiniteGuard
-from degan.worker.setup import Setup, check_fit, read
-from tests.degan.research.arena.test_world import assert_equal_bits, simulated
+from tests.degan.features.arena.test_world import assert_equal_bits, simulated
 from tests.golden.runs import live, silent
 
 CLASSIFIER = {"classifier": {"name": "mlp", "hidden": 8, "image_size": 8}}
@@ -180,7 +179,7 @@ def test_with_every_parameter_local_a_mode_is_the_local_mode(mode, networks):
 
     def train(settings):
         setup = Setup.build(settings, 1)
-        runner = dispatch.build(Context(settings, 1, setup.learner, setup.facts, setup.peer_info, silent))
+        runner = assemble.build(Context(settings, 1, setup.learner, setup.facts, setup.peer_info, silent))
         runner.begin([], {}, None)
         for step in range(1, 4):
             runner.step(step, setup.shard.next_batch, False)

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import config
-from degan.runtime.alone import AloneRunner
+from degan.core.runtime.alone import AloneRunner
 from degan.training.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
 from tests.degan.training.test_step import experiment, new_pair, reals
 from tests.support.learner_views import counters_of, fill, tensors_of

@@ -9,8 +9,8 @@ import redis
 import torch
 
 import config
-from degan.runtime import dispatch
-from degan.runtime.context import Context
+from degan import assemble
+from degan.core.runtime.context import Context
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import in_threads
 from tests.support.learner_views import unlabelled
@@ -49,7 +49,7 @@ def train(url: str, mode: dict, workers: int = 2) -> tuple[config.Experiment, Ga
 
     def live(worker: int) -> None:
         peer_info = {"samples": 40, "histogram": [4] * 10}
-        mode = dispatch.build(Context(settings, worker, pairs[worker], {}, peer_info, lambda line: None))
+        mode = assemble.build(Context(settings, worker, pairs[worker], {}, peer_info, lambda line: None))
         try:
             mode.begin([], {}, None)
             for step in range(1, STEPS + 1):
@@ -82,7 +82,7 @@ def kept(url: str, settings: config.Experiment, worker: int) -> tuple[int, int]:
 )
 def test_a_redis_holds_no_more_than_the_stated_needs(redis_url, name):
     settings, pair = train(redis_url, MODES[name])
-    needs = dispatch.needs(settings, pair)
+    needs = assemble.needs(settings, pair)
     for worker in range(settings.workers):
         streams, states = kept(redis_url, settings, worker)
         # Messages that are no vectors, hello and goodbye, are a few bytes each.
@@ -95,11 +95,11 @@ def test_the_stated_needs_are_no_more_than_a_run_comes_to(redis_url, name):
     """The bound is tight: a run that has filled its streams uses most of it."""
     settings, pair = train(redis_url, MODES[name])
     used = max(kept(redis_url, settings, worker)[0] for worker in range(settings.workers))
-    assert used > dispatch.needs(settings, pair).outbox_bytes / 2
+    assert used > assemble.needs(settings, pair).outbox_bytes / 2
 
 
 def test_a_worker_that_trains_alone_needs_nothing():
     settings = config.build({"name": "alone", "data": {"name": "digits"}, "model": {"name": "mlp", "image_size": 8}})
     settings = config.build({**config.parse(config.dump(settings)), "mode": {"name": "local"}})
-    needs = dispatch.needs(settings, GanPair(settings, SHAPE, 0, torch.device("cpu")))
+    needs = assemble.needs(settings, GanPair(settings, SHAPE, 0, torch.device("cpu")))
     assert needs.redis_bytes == needs.step_bytes == 0 < needs.vector_bytes

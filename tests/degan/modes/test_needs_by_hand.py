@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import config
-from degan.runtime import dispatch
-from degan.runtime.requirements import Requirements, entry_bytes, float_bytes, leader_outbox_bytes, leaders_of
+from degan import assemble
+from degan.core.runtime.requirements import Requirements, entry_bytes, float_bytes, leader_outbox_bytes, leaders_of
 from degan.training.gan_pair import GanPair
 from peers.codecs.registry import build
 from peers.rounds.layout import RoundLayout
@@ -27,7 +27,7 @@ def needs_of(mode: dict, workers: int = 3, **more: dict) -> Requirements:
     settings = config.build(plain("seed", model=TINY, peers=workers, mode=mode, **more))
     pair = GanPair(settings, (1, 4, 4), 0, torch.device("cpu"))
     assert (pair.generator.size, pair.size) == (G, ALL)
-    return dispatch.needs(settings, pair)
+    return assemble.needs(settings, pair)
 
 
 def test_the_sum_of_what_a_redis_needs():

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import config
-from degan.runtime.training import Training
+from degan.core.runtime.training import Training
 from degan.training.task_learner import TaskLearner
 from peers.types import Slice
 from tests.degan.library import teams

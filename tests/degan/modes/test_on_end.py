@@ -13,16 +13,16 @@ import config
 from config import UsageError
 from degan import user_code
 from degan.algorithms import OnEnd, Weight
-from degan.research.privacy.releases import noise_of
-from degan.runtime.alone import AloneRunner
-from degan.runtime.dispatch import needs
-from degan.runtime.final_model import StopRequestedError
+from degan.assemble import needs
+from degan.core.runtime.alone import AloneRunner
+from degan.core.runtime.final_model import StopRequestedError
+from degan.core.worker.setup import Setup
+from degan.features.privacy.gossip.releases import noise_of
 from degan.settings.algorithms import class_settings
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.recordings import BUNDLES, Recording
 from degan.training import build
-from degan.worker.setup import Setup
 from tests.support.ends import Killed, live
 from tests.support.memory_bus import still_hub
 

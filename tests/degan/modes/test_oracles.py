@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import config
-from degan.runtime.alone import AloneRunner
+from degan.core.runtime.alone import AloneRunner
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import in_threads, memory_buses, redis_buses
 from tests.support.learner_views import tensors_of, unlabelled

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from degan.algorithms import OnRounds, Weight
+from degan.core.runtime.on_rounds.runner import message_kinds
+from degan.core.runtime.rehearsal import rehearse
 from degan.errors import UsageError
-from degan.runtime.on_rounds.runner import message_kinds
-from degan.runtime.rehearsal import rehearse
 from tests.support.algorithms import experiment_of
 from tests.support.fleets import close, in_threads, memory_buses
 from tests.support.learner_views import network_of

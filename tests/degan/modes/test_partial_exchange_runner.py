@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from degan.runtime.connect import agreed_values, fingerprint
+from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.training.gan_pair import GanPair
 from peers.errors import BusError, LeaseExpiredError, MessageError, StalledError
 from tests.degan.modes.test_partial_exchange_mode import RATES, SHAPE, close, experiment

@@ -8,11 +8,11 @@ import threading
 import numpy as np
 import pytest
 
-from degan.runtime.on_rounds.layout import message_kinds, state_kinds
-from degan.runtime.on_rounds.link import Link, Traffic
-from degan.runtime.on_rounds.runner import deadline_of
-from degan.runtime.on_rounds.swaps import WANT, Swaps
-from degan.runtime.rehearsal import rehearse
+from degan.core.runtime.on_rounds.layout import message_kinds, state_kinds
+from degan.core.runtime.on_rounds.link import Link, Traffic
+from degan.core.runtime.on_rounds.runner import deadline_of
+from degan.core.runtime.on_rounds.swaps import WANT, Swaps
+from degan.core.runtime.rehearsal import rehearse
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership

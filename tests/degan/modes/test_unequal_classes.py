@@ -11,19 +11,19 @@ import config
 from config import SettingsError, UsageError
 from degan import user_code
 from degan.cli import export
+from degan.core.runtime.split_step import SplitStep
+from degan.core.worker.setup import Setup, check_fit, read
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.models import class_statistics
 from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import ConditionalGenerator
-from degan.runtime.split_step import SplitStep
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.saved import Saved
 from degan.training.encoder import Encoder
 from degan.training.gan_pair import GanPair
-from degan.worker.setup import Setup, check_fit, read
 from launch.__main__ import main as launch
-from tests.degan.research.arena.test_world import assert_equal_bits, simulated
+from tests.degan.features.arena.test_world import assert_equal_bits, simulated
 from tests.golden.runs import live
 
 GROUPS = [[0, 1, 2, 3], [4, 5, 6], [7, 8, 9]]

@@ -13,10 +13,10 @@ import pytest
 import degan.settings
 from degan import user_code
 from degan.cli import evaluate, export
+from degan.core.runtime import final_model
+from degan.core.worker.setup import Setup
 from degan.errors import UsageError
-from degan.runtime import final_model
-from degan.storage.runs import sites
-from degan.worker.setup import Setup
+from degan.features.study.records import sites
 from tests.degan.prediction.conftest import noise, trained
 from tests.degan.prediction.test_formats import CORONAL, MR, dicom, own_window, voxels, write
 from tests.support import studies

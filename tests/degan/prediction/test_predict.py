@@ -18,9 +18,9 @@ from PIL import Image
 import degan
 from degan.cli import predict
 from degan.errors import UsageError
+from degan.features.study.records import sites
 from degan.prediction import run as running
 from degan.prediction.output import escape_cell
-from degan.storage.runs import sites
 from tests.degan.prediction.conftest import CLASSES, as_in_training, noise, trained
 from tests.golden.__main__ import FOLDERS
 from tests.support.devices import on_device

@@ -9,9 +9,9 @@ import pytest
 
 import degan.settings
 from degan.cli import evaluate, export
+from degan.core.worker.setup import Setup
 from degan.data.sources import load
 from degan.storage.artifacts.saved import Saved
-from degan.worker.setup import Setup
 from tests.degan.prediction.conftest import noise, trained
 from tests.golden import runs
 from tests.support.pictures import save, save_dicom

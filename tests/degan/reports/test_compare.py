@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from degan.cli import compare
-from degan.reports import compare_page
-from degan.reports.compare_data import differences, groups, labels, read
-from degan.reports.compare_tables import as_markdown, runs_table, settings_table
+from degan.reports.pages import compare_page
+from degan.reports.pages.compare_data import differences, groups, labels, read
+from degan.reports.pages.compare_tables import as_markdown, runs_table, settings_table
 from degan.reports.text import short
 from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run

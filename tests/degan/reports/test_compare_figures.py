@@ -8,8 +8,8 @@ import re
 import pytest
 
 from degan.cli import compare, report
-from degan.reports.compare_data import groups, read
-from degan.reports.compare_tables import as_json, as_markdown, runs_table
+from degan.reports.pages.compare_data import groups, read
+from degan.reports.pages.compare_tables import as_json, as_markdown, runs_table
 from degan.storage.runs import facts
 from degan.storage.runs.facts import leader_series
 from degan.storage.runs.folder import read_run

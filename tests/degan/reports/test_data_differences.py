@@ -12,30 +12,30 @@ import torch
 from torch import nn
 
 from degan import user_code
+from degan.core.runtime.gate import UnlistedMessageError
+from degan.core.worker.setup import Setup
 from degan.data import contents
 from degan.data.custom import raw_contents
 from degan.data.sources import dataset
-from degan.reports import data_differences
-from degan.reports.compare_data import groups, read
-from degan.reports.compare_page import compare_page
-from degan.reports.compare_tables import as_json, as_markdown
-from degan.reports.study.comparison import StudyComparison
-from degan.runtime.gate import UnlistedMessageError
+from degan.features.study.records.sites import SiteRecord, SiteReport
+from degan.features.study.reports.comparison import StudyComparison
+from degan.features.study.site import data_tags, site_report
+from degan.reports.pages import data_differences
+from degan.reports.pages.compare_data import groups, read
+from degan.reports.pages.compare_page import compare_page
+from degan.reports.pages.compare_tables import as_json, as_markdown
 from degan.settings.schema.data import Data
 from degan.storage.runs import outgoing_fields
 from degan.storage.runs.journal import Journal
-from degan.storage.runs.sites import SiteRecord, SiteReport
 from degan.storage.runs.verdict import Comparison, Verdict
 from degan.utils import content_digests
 from degan.utils.content_digests import ContentDigests
 from degan.utils.logs import Log
-from degan.worker import data_tags, site_report
 from degan.worker.__main__ import main
-from degan.worker.setup import Setup
 from launch.sweep.run import _log_comparison
 from tests.degan.data.test_records import classes, pictures
-from tests.degan.reports.test_study_comparison import site, submitted
-from tests.degan.reports.test_study_page import report, rows_of
+from tests.degan.features.study.test_study_comparison import site, submitted
+from tests.degan.features.study.test_study_page import report, rows_of
 from tests.support.run_folders import Page
 from tests.support.studies import Study
 

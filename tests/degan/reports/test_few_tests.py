@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from degan.cli.compare import main as compare
-from degan.reports.run_page import render_sections
+from degan.reports.pages.run_page import render_sections
 from degan.storage.runs.folder import read_run
 from launch.status import table
 from launch.status.progress import WorkerRow

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from degan.cli import report
-from degan.reports.compare_data import groups, read
-from degan.reports.compare_page import compare_page
-from degan.reports.compare_tables import as_json, as_markdown, groups_table, runs_table
+from degan.reports.pages.compare_data import groups, read
+from degan.reports.pages.compare_page import compare_page
+from degan.reports.pages.compare_tables import as_json, as_markdown, groups_table, runs_table
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run

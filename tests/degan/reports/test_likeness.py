@@ -9,8 +9,8 @@ from rich.console import Console
 
 from degan.cli import evaluation
 from degan.metrics.metric import Metric
-from degan.reports import compare_data, compare_tables
-from degan.reports.run_page import render_sections, run_page
+from degan.reports.pages import compare_data, compare_tables
+from degan.reports.pages.run_page import render_sections, run_page
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.folder import NEAREST, read_run
 from launch.__main__ import main

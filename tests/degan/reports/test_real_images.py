@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from degan.cli import report
-from degan.reports.compare_page import write_comparison
+from degan.reports.pages.compare_page import write_comparison
 from degan.storage.artifacts.image_grids import save_png
 from tests.support.run_folders import make_run
 

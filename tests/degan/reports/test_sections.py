@@ -11,9 +11,9 @@ import pytest
 import config
 import degan.reports
 from degan.cli import compare, report
-from degan.reports.compare_data import groups, read
-from degan.reports.compare_tables import as_json, as_markdown, runs_table
-from degan.reports.run_page import render_sections
+from degan.reports.pages.compare_data import groups, read
+from degan.reports.pages.compare_tables import as_json, as_markdown, runs_table
+from degan.reports.pages.run_page import render_sections
 from degan.storage.runs.folder import read_run
 from launch.status import table
 from tests.degan.reports.reading import fields_of

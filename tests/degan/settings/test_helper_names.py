@@ -10,10 +10,10 @@ import torch
 import degan
 import degan.settings
 from degan import user_code
+from degan.core.worker.setup import Setup
 from degan.errors import UsageError
 from degan.settings import code_option
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.worker.setup import Setup
 from tests.support import tasks
 
 TOP = "import torch\nfrom torch import nn\nX = torch.linspace(-1, 1, 160).view(40, 4).sin()\n"

@@ -12,9 +12,9 @@ import torch
 
 import config
 from config import UsageError
-from degan.runtime import dispatch
-from degan.runtime.connect import agreed_values, fingerprint
-from degan.runtime.context import Context
+from degan import assemble
+from degan.core.runtime.connect import agreed_values, fingerprint
+from degan.core.runtime.context import Context
 from degan.storage.artifacts.checkpoints import Checkpoint, check_same_experiment
 from degan.storage.runs.folder import Run
 from degan.training.gan_pair import GanPair
@@ -174,7 +174,7 @@ def test_settings_that_do_not_load_are_shared_without_what_is_private():
 def test_two_workers_that_differ_in_a_codec_refuse_each_other_by_its_key(mode, monkeypatch):
     monkeypatch.setattr("peers.session.rendezvous.SEEN_S", 0.0)
     waiting = memory_buses(2)
-    monkeypatch.setattr("degan.runtime.peer_runner.open_bus", lambda settings, worker, *more: waiting[worker])
+    monkeypatch.setattr("degan.core.runtime.peer_runner.open_bus", lambda settings, worker, *more: waiting[worker])
     said, both_said = [], threading.Barrier(2)
 
     def meet(worker: int) -> None:
@@ -182,7 +182,7 @@ def test_two_workers_that_differ_in_a_codec_refuse_each_other_by_its_key(mode, m
         settings = config.build(plain(f"mode[{mode}].codec", codec, peers=2, model=TINY))
         peer_info = {"samples": 8, "histogram": [8]}
         pair = GanPair(settings, (1, 4, 4), worker, torch.device("cpu"))
-        made = dispatch.build(Context(settings, worker, pair, {}, peer_info, lambda line: None))
+        made = assemble.build(Context(settings, worker, pair, {}, peer_info, lambda line: None))
         try:
             with pytest.raises(DisagreementError) as caught:
                 made.begin([], {}, None)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from degan.runtime.on_rounds.runner import stragglers
+from degan.core.runtime.on_rounds.runner import stragglers
 from degan.storage.runs.recordings import recordings
 from tests.degan.settings.test_settings_ranges import TABLE, same
 from tests.support.cells import Grid
@@ -578,7 +578,7 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     """
     mine = {path for path in leaves() if path.startswith((f"mode[{mode}]", "bus.", "run.", "data.", "security."))}
     mine |= {path for path in leaves() if "." not in path}
-    # Of trackers and further metrics see tests/degan/worker/test_trackers.py and tests/degan/metrics.
+    # Of trackers and further metrics see tests/degan/core/worker/test_trackers.py and tests/degan/metrics.
     mine = {path for path in mine if not path.startswith(("data.split", "loss", "conditional", *ELSEWHERE))}
     # Of these see test_keep_local.py and test_unequal_classes.py in tests/degan/modes.
     mine -= {"keep_local", "class_statistics", "mode[multi_discriminator].own_classes"}
@@ -588,12 +588,12 @@ def test_every_setting_of_a_mode_has_its_row(mode):
     mine -= {"data.validation", "run.patience", "run.evaluate_batch_size"}
     mine -= {"run.log", "run.metrics", "run.record", "run.baseline", "run.personal", "run.share_verdict"}
     mine -= {"run.share_curves", "run.share_classes"}
-    # Of these see tests/degan/data/test_folds.py and tests/degan/test_across_sites.py.
+    # Of these see tests/degan/data/test_folds.py and tests/degan/features/verdict/test_across_sites.py.
     mine -= {"data.folds", "data.fold", "data.earlier_runs"}
     mine -= {"run.test_sites", "run.evaluate_only", "run.cross_test", "run.share_lone_model"}
     # Of these see tests/degan/training/test_loader.py.
     mine -= {"data.num_workers", "data.prefetch_factor"}
-    # Of this see tests/launch/study/test_life.py.
+    # Of this see tests/degan/features/study/test_life.py.
     mine -= {"security.inputs"}
     rows = {row.path for (of, _), some in ROWS.items() if of == mode for row in some}
     assert rows | UNUSED.get(mode, {}).keys() == mine

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import config
+from degan.core.runtime.alone import AloneRunner
 from degan.data.base import Batch
-from degan.runtime.alone import AloneRunner
 from degan.training import build
 from degan.training.gan_pair import GanPair
 from degan.training.guard import NonFiniteGuard

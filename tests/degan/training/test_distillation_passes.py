@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from degan.research.one_shot.student import Student
+from degan.features.one_shot.student import Student
 from tests.support.devices import counted, on_device
 from tests.support.distilled import CLASSES, CPU, SHAPE, World, experiment
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from degan.runtime import training
-from degan.runtime.alone import AloneRunner
+from degan.core.runtime import training
+from degan.core.runtime.alone import AloneRunner
 from degan.training import flat
 from degan.training import learner as base
 from tests.degan.modes import test_oracles as oracles

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 import torch
 
-from degan.runtime.driver import Driver
-from degan.runtime.stand_in import StandIn
-from degan.runtime.training import Training
+from degan.core.runtime.driver import Driver
+from degan.core.runtime.stand_in import StandIn
+from degan.core.runtime.training import Training
+from degan.core.worker.faults import FaultInjector
 from degan.training.random_generators import WorkerRandomState
-from degan.worker.faults import FaultInjector
 from peers.chaos.faults import Faults
 from tests.support import classifiers
 from tests.support.learner_views import tensors_of, unlabelled

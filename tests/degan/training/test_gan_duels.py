@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from degan.research.cellular.opponents import Rivals
-from degan.runtime.driver import Driver
-from degan.runtime.stand_in import StandIn
-from degan.runtime.training import Training
+from degan.core.runtime.driver import Driver
+from degan.core.runtime.stand_in import StandIn
+from degan.core.runtime.training import Training
+from degan.features.cellular.opponents import Rivals
 from tests.support.cells import BATCH, Stream, experiment, new_pair
 
 SETTINGS = experiment(2)

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 import config
-from degan.runtime.alone import AloneRunner
-from degan.runtime.connect import injected_attack
-from degan.runtime.on_all.runner import AllRunner
+from degan.core.runtime.alone import AloneRunner
+from degan.core.runtime.connect import injected_attack
+from degan.core.runtime.on_all.runner import AllRunner
 from degan.training.gan_pair import GanPair
 from degan.training.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
 from peers.chaos.attacks import Attack

@@ -13,15 +13,15 @@ from torch.nn.utils import prune, spectral_norm, weight_norm
 
 import config
 from degan import user_code
+from degan.core.runtime.alone import AloneRunner
+from degan.core.runtime.context import Context
+from degan.core.runtime.on_end.bundles import run_digest
 from degan.data.base import Batch
 from degan.errors import SettingsError, UsageError
+from degan.features.cellular.opponents import Rivals
+from degan.features.one_shot.bundle import Bundle
+from degan.features.one_shot.teachers import Teacher
 from degan.models.evaluating import evaluating
-from degan.research.cellular.opponents import Rivals
-from degan.research.one_shot.bundle import Bundle
-from degan.research.one_shot.teachers import Teacher
-from degan.runtime.alone import AloneRunner
-from degan.runtime.context import Context
-from degan.runtime.on_end.bundles import run_digest
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.storage.artifacts.saved import Saved

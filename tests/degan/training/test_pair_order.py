@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from degan.runtime.split_step import SplitStep
+from degan.core.runtime.split_step import SplitStep
 from degan.storage.artifacts import learner_state
 from degan.training.gan_pair import GanPair
 from tests.degan.training.test_step import experiment, new_pair

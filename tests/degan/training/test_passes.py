@@ -12,11 +12,11 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import config
+from degan.core.runtime.split_step import SplitStep
+from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.runtime.on_end.auxiliary_gan import AuxiliaryGan
-from degan.runtime.split_step import SplitStep
-from degan.runtime.training import Training
+from degan.features.one_shot.auxiliary_gan import AuxiliaryGan
 from degan.storage.artifacts import learner_state
 from degan.training import precision
 from degan.training.accumulation import Batches

@@ -11,10 +11,10 @@ from torch import nn
 
 import config
 from degan import user_code
+from degan.core.worker import describe
+from degan.core.worker.setup import Setup
 from degan.storage.runs.folder import REALS
 from degan.utils.seeds import spawn_seed
-from degan.worker import describe
-from degan.worker.setup import Setup
 
 
 class Augmented:

@@ -59,7 +59,7 @@ def test_each_setting_of_a_classifier_has_its_effect(path):
 def test_every_setting_of_a_classifier_has_its_row():
     # An own classifier has samples of any size; see tests/degan/test_user_code.py.
     needed = {path for path in leaves() if path.startswith("classifier") or path == "optimiser.lr"}
-    # No step trains this one; see tests/degan/test_private_runs.py.
+    # No step trains this one; see tests/degan/features/privacy/test_private_runs.py.
     needed = {path for path in needed if "[private]" not in path}
     # This one needs pretrained weights, and has its own tests.
     needed = {path for path in needed if "[pretrained]" not in path}

@@ -14,10 +14,10 @@ import torch
 from torch import nn
 
 import config
+from degan.core.runtime.split_step import SplitStep
+from degan.core.runtime.training import Training
 from degan.data.splits import split
 from degan.errors import DataError
-from degan.runtime.split_step import SplitStep
-from degan.runtime.training import Training
 from degan.training import losses
 from degan.training.gan_pair import GanPair
 from degan.training.optimisers import Descent
@@ -299,7 +299,7 @@ def test_each_setting_of_the_split_has_its_effect(path):
     assert found() == expected
 
 
-# The spectral norm has a test above, the loop sets the rates (tests/degan/worker/test_loop.py), and own networks are in
+# The spectral norm has a test above, the loop sets the rates (tests/degan/core/worker/test_loop.py), and own networks are in
 # tests/degan/test_user_code.py.
 ELSEWHERE = {"regularisation.spectral_norm", "optimiser.schedule", "optimiser.warm_up"}
 ELSEWHERE |= {"model[own].latent", "model[own].image_size"}
@@ -315,6 +315,6 @@ ELSEWHERE |= {"optimiser.weight_decay", "optimiser.momentum", "optimiser.lr_scal
 def test_every_setting_of_these_blocks_has_its_row():
     blocks = ("model", "loss", "regularisation", "optimiser", "data.split")
     mine = {path for path in leaves() if path.startswith(blocks) and path != "optimiser.lr"}
-    # No step trains this one; see tests/degan/test_private_runs.py.
+    # No step trains this one; see tests/degan/features/privacy/test_private_runs.py.
     mine = {path for path in mine if "[private]" not in path}
     assert NETWORKS.keys() | TRAINING.keys() | LOSS.keys() | SPLITS.keys() | ELSEWHERE == mine

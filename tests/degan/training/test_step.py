@@ -15,9 +15,9 @@ import pytest
 import torch
 
 import config
-from degan.research.cellular.opponents import Rivals
-from degan.runtime.alone import AloneRunner
-from degan.runtime.split_step import SplitStep
+from degan.core.runtime.alone import AloneRunner
+from degan.core.runtime.split_step import SplitStep
+from degan.features.cellular.opponents import Rivals
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import in_threads, memory_buses
 from tests.support.learner_views import counters_of, unlabelled, vectors_of

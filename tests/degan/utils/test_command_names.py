@@ -7,8 +7,8 @@ import errno
 import pytest
 
 from config import UsageError
+from degan.core.worker import failures
 from degan.utils.command_names import INVITED, VARIABLE, called_as, rewrite_commands
-from degan.worker import failures
 
 TEXT = "to go on: python -m launch local a; /x/python3.11 -m degan.worker 0; `python -m launch`; python -m pip x"
 

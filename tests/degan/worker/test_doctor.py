@@ -13,7 +13,7 @@ import torch
 
 import config
 from degan.settings.loading import EXPERIMENTS
-from degan.worker import checkup, doctor
+from degan.worker import doctor, doctor_checks
 from launch.__main__ import main as launch_main
 from launch.local import servers as launch_servers
 from tests.support import servers
@@ -207,7 +207,7 @@ def test_memory_that_is_too_small(call):
 
 
 def test_a_host_without_a_node(call, server, monkeypatch):
-    monkeypatch.setattr(checkup, "is_here", lambda url: False)
+    monkeypatch.setattr(doctor_checks, "is_here", lambda url: False)
     outcome = call([server], "--json")
     assert "runs no worker" in host(outcome, "this host")[1]
 
@@ -222,15 +222,15 @@ def test_a_host_without_a_node(call, server, monkeypatch):
     ],
 )
 def test_the_nodes_of_this_host(url, here):
-    assert checkup.is_here(url) is here
+    assert doctor_checks.is_here(url) is here
 
 
 def test_a_name_without_an_address_is_not_of_this_host(monkeypatch):
     def unknown(*words: object, **named: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    monkeypatch.setattr(checkup.socket, "getaddrinfo", unknown)
-    assert checkup.is_here("redis://no-such-host.invalid:6379") is False
+    monkeypatch.setattr(doctor_checks.socket, "getaddrinfo", unknown)
+    assert doctor_checks.is_here("redis://no-such-host.invalid:6379") is False
 
 
 # --- as a command -----------------------------------------------------------------------------------
@@ -279,5 +279,5 @@ def test_every_experiment_that_comes_along_can_be_checked():
     """The networks, and with them the needs of a node, follow from the settings alone."""
     for path in sorted(Path(EXPERIMENTS).glob("*.yaml")):
         settings = config.load(path)
-        if settings.data.name in (*checkup.ASSUMED_CHANNELS, "cifar10"):
-            assert checkup._build_learner(settings, None).size > 0
+        if settings.data.name in (*doctor_checks.ASSUMED_CHANNELS, "cifar10"):
+            assert doctor_checks._build_learner(settings, None).size > 0

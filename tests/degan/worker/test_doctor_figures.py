@@ -10,13 +10,13 @@ import pytest
 import torch
 
 import config
+from degan.core.runtime.requirements import Requirements
+from degan.core.worker.setup import Setup
 from degan.data.dataset_summary import DatasetSummary
-from degan.runtime.requirements import Requirements
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.training.gan_pair import GanPair
-from degan.worker import checkup
-from degan.worker.sections import Section, as_text
-from degan.worker.setup import Setup
+from degan.worker import doctor_checks
+from degan.worker.doctor_report import Section, as_text
 from peers.doctor.findings import FAIL, OK, WARN, Finding
 from peers.doctor.node import NodeRequirements
 from tests.support.leaves import plain
@@ -31,8 +31,8 @@ HERE, AWAY = "redis://127.0.0.1:7001", "redis://192.0.2.1:7002"
 def visits(monkeypatch):
     """The visits to the nodes."""
     found: list[NodeRequirements] = []
-    monkeypatch.setattr(checkup, "look", lambda visit: found.append(visit) or [])
-    monkeypatch.setattr(checkup, "is_here", lambda url: "127.0.0.1" in url or url.startswith("unix"))
+    monkeypatch.setattr(doctor_checks, "look", lambda visit: found.append(visit) or [])
+    monkeypatch.setattr(doctor_checks, "is_here", lambda url: "127.0.0.1" in url or url.startswith("unix"))
     return found
 
 
@@ -40,7 +40,7 @@ def checked(tmp_path, **more: Any) -> tuple[list[Section], dict[str, Finding]]:
     settings = config.build(plain("seed", model=TINY, **more))
     file = tmp_path / "checked.yaml"
     file.write_text(config.dump(settings))
-    sections = checkup.check(settings, str(file), tmp_path / "out")
+    sections = doctor_checks.check(settings, str(file), tmp_path / "out")
     return sections, {finding.check: finding for finding in sections[0].findings}
 
 
@@ -75,7 +75,7 @@ def test_a_node_is_held_against_what_all_its_workers_need(tmp_path, visits):
 
 
 def test_the_needs_of_a_worker_are_those_of_its_mode(tmp_path, visits, monkeypatch):
-    monkeypatch.setattr("degan.runtime.dispatch.needs", lambda settings, pair: NEEDS)
+    monkeypatch.setattr("degan.assemble.needs", lambda settings, pair: NEEDS)
     checked(tmp_path, peers=[HERE, HERE, AWAY])
     assert sorted((v.needed_bytes, v.step_bytes) for v in visits) == [(1200, 30), (2400, 60)]
 
@@ -85,7 +85,7 @@ def test_the_needs_of_a_worker_are_those_of_its_mode(tmp_path, visits, monkeypat
     [(3, 3, "the local launcher would use"), ([HERE, AWAY, HERE], 2, ""), ([AWAY, AWAY], 0, "it runs no worker")],
 )
 def test_this_host_is_held_against_its_own_workers(tmp_path, visits, monkeypatch, peers, here, note):
-    monkeypatch.setattr("degan.runtime.dispatch.needs", lambda settings, pair: NEEDS)
+    monkeypatch.setattr("degan.assemble.needs", lambda settings, pair: NEEDS)
     _, found = checked(tmp_path, peers=peers)
     assert f"the vectors of {here} workers" in found["memory"].seen
     named = [finding for finding in found.values() if finding.check in ("redis", "this host")]
@@ -96,13 +96,13 @@ def test_this_host_is_held_against_its_own_workers(tmp_path, visits, monkeypatch
 def test_two_names_of_one_node_are_one_and_its_socket_is_taken():
     near = f"{HERE}?socket=/tmp/x.sock"
     settings = SimpleNamespace(peers=[HERE, AWAY, near])
-    assert checkup._workers_by_node(settings) == {near: (0, 2), AWAY: (1,)}
-    assert checkup._workers_by_node(SimpleNamespace(peers=[near, AWAY, HERE])) == {near: (0, 2), AWAY: (1,)}
-    assert checkup._workers_by_node(SimpleNamespace(peers=3)) == {}
+    assert doctor_checks._workers_by_node(settings) == {near: (0, 2), AWAY: (1,)}
+    assert doctor_checks._workers_by_node(SimpleNamespace(peers=[near, AWAY, HERE])) == {near: (0, 2), AWAY: (1,)}
+    assert doctor_checks._workers_by_node(SimpleNamespace(peers=3)) == {}
 
 
 def test_workers_with_logins_of_their_own_share_a_node(tmp_path, visits, monkeypatch):
-    monkeypatch.setattr("degan.runtime.dispatch.needs", lambda settings, pair: NEEDS)
+    monkeypatch.setattr("degan.assemble.needs", lambda settings, pair: NEEDS)
     first = "redis://a:pa@127.0.0.1:7001"
     sections, _ = checked(tmp_path, peers=[first, "redis://b:pb@127.0.0.1:7001/0", AWAY, "redis://127.0.0.1:7001/1"])
     assert sorted((v.url, v.workers, v.needed_bytes) for v in visits) == [
@@ -131,8 +131,8 @@ def test_the_disk_for_the_checkpoints_that_are_kept_and_one_more(tmp_path, monke
     settings = config.build(plain("seed", run=run))
 
     def found(free_bytes: int) -> Finding:
-        monkeypatch.setattr(checkup.shutil, "disk_usage", lambda folder: SimpleNamespace(free=free_bytes))
-        return checkup._check_disk(settings, tmp_path / "not" / "yet", 4, MIB)
+        monkeypatch.setattr(doctor_checks.shutil, "disk_usage", lambda folder: SimpleNamespace(free=free_bytes))
+        return doctor_checks._check_disk(settings, tmp_path / "not" / "yet", 4, MIB)
 
     assert found(wanted * MIB).state == OK
     assert found(wanted * MIB).seen.endswith(
@@ -151,7 +151,7 @@ def test_a_checkpoint_takes_the_stated_bytes(tmp_path):
     checkpoint: Checkpoint = made.checkpoint(3, (kept, {}))
     folder = Checkpoints(tmp_path, 1).save(checkpoint)
     written = sum(path.stat().st_size for path in folder.iterdir())
-    assert checkup._checkpoint_bytes(pair) == pytest.approx(written, rel=0.05)
+    assert doctor_checks._checkpoint_bytes(pair) == pytest.approx(written, rel=0.05)
 
 
 @pytest.mark.parametrize(
@@ -166,9 +166,9 @@ def test_a_checkpoint_takes_the_stated_bytes(tmp_path):
 )
 def test_where_the_data_is_not_here_its_shape_is_guessed(name, side, shape):
     settings = config.build(plain("seed", data={"name": name}, model=TINY | {"image_size": side}))
-    assert checkup._build_learner(settings, None).sample_shape == shape
+    assert doctor_checks._build_learner(settings, None).sample_shape == shape
     seen = SimpleNamespace(sample_shape=(1, side, side), classes=["a", "b"])
-    assert checkup._build_learner(settings, seen).sample_shape == (1, side, side)
+    assert doctor_checks._build_learner(settings, seen).sample_shape == (1, side, side)
 
 
 # --- the printed table -------------------------------------------------------------------------

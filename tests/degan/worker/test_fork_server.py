@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from config import UsageError
-from degan.worker.process import fork_server
+from degan.worker import fork_server
 from launch.local.forks import Client, WorkerCall
 
 ROOT = Path(__file__).resolve().parent.parent.parent.parent
@@ -23,7 +23,7 @@ SERVER = """
 import os, signal, sys
 from multiprocessing.connection import Connection
 vars(os).pop("pidfd_open", None)
-from degan.worker.process import fork_server as forks
+from degan.core.worker.process import fork_server as forks
 forks.serve(Connection(int(sys.argv[1])), lambda calls, tell: exec(calls[0].words[0]) or 0)
 """
 

@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
+from degan.core.worker.process.signals import Signals
 from degan.worker import group
 from degan.worker.group import ThreadJob
-from degan.worker.process.signals import Signals
 
 
 @pytest.fixture

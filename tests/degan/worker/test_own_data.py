@@ -13,7 +13,7 @@ from torch import nn
 import config
 import degan
 from degan import user_code as own
-from degan.worker.setup import Setup
+from degan.core.worker.setup import Setup
 
 SAMPLES, VALUES = 60, 700
 SETTINGS = {"peers": 2, "data": {"batch_size": 8}, "model": {"latent": 4}}

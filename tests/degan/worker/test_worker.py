@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 import pytest
 
 from config import UsageError
+from degan.core.worker import home
 from degan.utils.rank import RANK_VARIABLES, SIZE_VARIABLES, worker_number
-from degan.worker import home
 from degan.worker.__main__ import main
 from tests.support.pictures import make
 from tests.support.servers import free_port

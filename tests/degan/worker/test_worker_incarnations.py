@@ -14,17 +14,17 @@ import torch
 
 import config
 from config import UsageError
-from degan.runtime import dispatch
-from degan.runtime.split_step import SplitStep
+from degan import assemble
+from degan.core.runtime.split_step import SplitStep
+from degan.core.worker import incarnation, setup
+from degan.core.worker.faults import GRADIENT_METHODS, LOAD_METHODS, FaultInjector, script
+from degan.core.worker.isolation import IsolatedError
+from degan.core.worker.process.origin import ProcessContext
+from degan.core.worker.process.signals import Signals
 from degan.storage.artifacts.checkpoints import MANIFEST, MODEL
 from degan.training.gan_pair import GanPair
 from degan.utils.rank import RANK_VARIABLES, size_warnings, worker_number
 from degan.worker import __main__ as worker_main
-from degan.worker import incarnation, setup
-from degan.worker.faults import GRADIENT_METHODS, LOAD_METHODS, FaultInjector, script
-from degan.worker.isolation import IsolatedError
-from degan.worker.process.origin import ProcessContext
-from degan.worker.process.signals import Signals
 from peers.chaos.faults import Faults
 from peers.errors import AbsentError, BusError, LeaseExpiredError, SetupError
 from tests.support.leaves import plain
@@ -40,7 +40,7 @@ class Incarnations:
     def __init__(self, patch: pytest.MonkeyPatch, *ends: Any):
         self.ends, self.built, self.loops, self.closed, self.setup = list(ends), [], [], 0, []
         patch.setattr(setup.Setup, "build", self.build_setup)
-        patch.setattr(dispatch, "build", self.build_mode)
+        patch.setattr(assemble, "build", self.build_mode)
         patch.setattr(incarnation, "Loop", self.make_loop)
         patch.setattr(Signals, "install", lambda signals, is_site: self.built.append("installed"))
         self.signals: Signals | None = None

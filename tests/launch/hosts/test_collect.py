@@ -14,8 +14,8 @@ import pytest
 import config
 from config import UsageError
 from degan.cli import compare, report
-from degan.reports.compare_data import groups, read
-from degan.reports.compare_tables import as_json
+from degan.reports.pages.compare_data import groups, read
+from degan.reports.pages.compare_tables import as_json
 from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
 from launch.__main__ import main

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from config import UsageError
-from degan.reports import compare_page
+from degan.reports.pages import compare_page
 from degan.storage.runs import lock
 from launch import processes
 from launch.interrupts import Interrupts

@@ -15,8 +15,9 @@ import torch
 
 import config
 from config import UsageError
+from degan.core.runtime.alone import AloneRunner
+from degan.core.worker.setup import Setup
 from degan.errors import DamagedError
-from degan.runtime.alone import AloneRunner
 from degan.storage.artifacts.checkpoints import (
     MANIFEST,
     MODEL,
@@ -27,7 +28,6 @@ from degan.storage.artifacts.checkpoints import (
     read,
     read_manifest,
 )
-from degan.worker.setup import Setup
 from tests.support.learner_views import counters_of, tensors_of, vectors_of
 
 AGREED = {"seed": 1, "optimiser.betas": [0.5, 0.999], "run.steps": 10, "bus.lease_s": 30.0}

@@ -12,17 +12,17 @@ from PIL import Image
 from torch import nn
 
 import config
+from degan.core.runtime.alone import AloneRunner
+from degan.core.runtime.split_step import SplitStep
+from degan.core.worker.loop import Loop
+from degan.core.worker.process.signals import Signals
+from degan.core.worker.setup import Setup
 from degan.metrics.metric import Metric
-from degan.runtime.alone import AloneRunner
-from degan.runtime.split_step import SplitStep
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.image_grids import grid
 from degan.storage.artifacts.saved import Saved
 from degan.training.gan_pair import GanPair
 from degan.utils.seeds import spawn_seed
-from degan.worker.loop import Loop
-from degan.worker.process.signals import Signals
-from degan.worker.setup import Setup
 from tests.degan.training.test_step import experiment, new_pair, reals
 from tests.support.learner_views import tensors_of
 from tests.support.plain_gan import LATENT, copy_weights, dcgan, mlp, seed_of

@@ -8,9 +8,10 @@ import pytest
 
 import degan.settings
 from degan.errors import UsageError
-from degan.storage.runs import folds, model_tests
+from degan.features.verdict import model_tests
+from degan.features.verdict.model_tests import Estimate, ModelTest
+from degan.storage.runs import folds
 from degan.storage.runs.folds import FoldRun
-from degan.storage.runs.model_tests import Estimate, ModelTest
 from degan.storage.runs.verdict import Comparison, Verdict
 
 

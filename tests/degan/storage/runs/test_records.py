@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from degan.storage.runs import facts, renamed_keys
+from degan.compat import renamed_keys
+from degan.storage.runs import facts
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import Tail
 from degan.storage.runs.records import Records, WorkerRecord

@@ -6,11 +6,11 @@ import io
 
 import pytest
 
+from degan.core.worker.console import Console
 from degan.storage.runs import lock, state
 from degan.storage.runs.folder import read_latest
 from degan.utils.logs import Log, add_timestamps
 from degan.utils.pid_files import hold
-from degan.worker.console import Console
 from tests.support.run_folders import make_run, stats_line, write_lines
 
 START = "2 workers start in runs/try"

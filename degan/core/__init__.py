@@ -1,0 +1,1 @@
+"""The core: a worker's life and the runtime of its algorithm. It imports no feature."""

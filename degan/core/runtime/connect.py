@@ -1,0 +1,250 @@
+"""Connection setup for all modes: the bus, the values that must match across workers, and fault injection."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgpack
+
+import degan.settings
+from degan.core.runtime.gate import Gate
+from degan.core.runtime.requirements import Requirements
+from degan.settings.credentials import access_of
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.modes.optional import optional_settings
+from degan.storage.runs import outgoing, outgoing_fields
+from degan.training.protocol import Learner
+from peers.bus.interface import Bus
+from peers.bus.redis.bus import RedisBus
+from peers.bus.redis.tls import Access
+from peers.bus.redis.url import RedisUrl
+from peers.chaos.attacks import Attack
+from peers.chaos.faults import ENV_VARIABLE, WIRE_HOOKS, Faults, attack_of
+from peers.chaos.faulty_bus import FaultyBus, inject
+from peers.doctor.checkup import admit
+from peers.doctor.node import NodeRequirements
+from peers.session.lease import heartbeat_s
+from peers.session.processes import is_dead
+from peers.vectors.graph import build
+from peers.wire.header import VERSION
+
+# The timeout for a worker's own Redis with `bus.on_isolation: wait`: effectively unlimited.
+FOREVER_S = 1e7
+# See `norm_gate`.
+SPEED_RATIO = 10
+# How long `open_briefly` retries an unreachable relay.
+BRIEF_TIMEOUT_S = 10.0
+
+
+def open_bus(
+    settings: Experiment,
+    worker: int,
+    log: Callable[[str], None],
+    may_take_over: bool = False,
+    needs: Requirements | None = None,
+    peers: Sequence[int] | None = None,
+    later: Sequence[int] = (),
+    home: Path | None = None,
+) -> Bus:
+    """Connect to this worker's Redis and to its peers'; every outgoing message is checked by `Gate`.
+
+    Args:
+        may_take_over: whether to replace a live worker with this worker's number.
+        needs: the requirements of one worker, for the check that each node can serve the run; None for no check.
+        peers: the workers whose streams this worker follows (reads); None for all others.
+        later: further workers that it may follow in later rounds.
+        home: this worker's folder, where outgoing messages are recorded.
+
+    Raises:
+        degan.settings.UsageError: `peers` is only a number, so there are no addresses; or a secret cannot be used.
+        peers.errors.UnreachableError: a Redis does not answer, or cannot serve the run.
+    """
+    if isinstance(settings.peers, int):
+        raise degan.settings.UsageError(
+            "peers: a number is for the local launcher (python -m launch local ...); "
+            "to start workers by hand, list each worker's Redis: peers: [redis://host0:6379, ...]"
+        )
+    access, run_key = access_of(settings, worker)
+    followed = None if peers is None else len(peers) + len(later)
+
+    def check(url: str, client: Any, is_own: bool) -> None:
+        if needs is not None:
+            admit(client, node_requirements(settings, url, needs, is_own, access, run_key, followed, worker))
+
+    bus = RedisBus(
+        run=settings.name,
+        worker=worker,
+        urls=settings.peers,
+        incarnation=_new_incarnation(settings),
+        peers=build("complete", settings.workers).neighbours(worker) if peers is None else peers,
+        later=later,
+        connect_timeout_s=FOREVER_S if settings.bus.on_isolation == "wait" else settings.connect_timeout_s,
+        patience_s=max(settings.bus.lease_s, settings.connect_timeout_s),
+        full_patience_s=settings.bus.stall_timeout_s,
+        log=log,
+        may_take_over=may_take_over,
+        access=access,
+        run_key=run_key,
+        admit=check,
+        needs_all=begin_with(settings) is None,
+    )
+    if outgoing.has_noise(settings) and settings.splits_one_dataset:
+        log("with noise, workers send no digest of their dataset, so they cannot check that they use the same data")
+    gate: Bus = Gate(bus, settings, home)
+    return _with_faults(gate, settings) if ENV_VARIABLE in os.environ else gate
+
+
+def open_briefly(
+    settings: Experiment, worker: int, home: Path | None = None, kinds: Sequence[outgoing.MessageKind] = ()
+) -> Gate:
+    """Connect to this worker's Redis for a few commands outside of training, without following any peer.
+
+    Raises:
+        UsageError, peers.errors.UnreachableError: as `open_bus`.
+    """
+    access, run_key = access_of(settings, worker)
+    bus = RedisBus(
+        run=settings.name,
+        worker=worker,
+        urls=_urls(settings),
+        incarnation=_new_incarnation(settings),
+        peers=(),
+        connect_timeout_s=BRIEF_TIMEOUT_S,
+        patience_s=BRIEF_TIMEOUT_S,
+        full_patience_s=BRIEF_TIMEOUT_S,
+        access=access,
+        run_key=run_key,
+    )
+    return Gate(bus, settings, home, kinds)
+
+
+def _new_incarnation(settings: Experiment) -> str:
+    """Create a unique name for the keys of all streams and boards; in a study it begins with the study's ID."""
+    study = settings.security.study
+    return (f"{study[-8:]}." if study else "") + os.urandom(6).hex()
+
+
+def node_requirements(
+    settings: Experiment,
+    url: str,
+    needs: Requirements,
+    is_own: bool,
+    access: Access,
+    run_key: bytes | None,
+    followed: int | None = None,
+    worker: int | None = None,
+) -> NodeRequirements:
+    """What to check at the node with this URL: the workers that share it, and their requirements.
+
+    Args:
+        followed: how many workers each worker follows, and is followed by; None for all others.
+        worker: the worker to which the credentials belong.
+    """
+    # Two workers of one node may have different logins.
+    node = RedisUrl.of(url).place
+    workers = tuple(number for number, one in enumerate(_urls(settings)) if RedisUrl.of(one).place == node)
+    # A worker that is alone on its node does not count as a reader of it.
+    readers = settings.workers - (len(workers) == 1)
+    if followed is not None:
+        readers = min(readers, followed * len(workers))
+    return NodeRequirements(
+        url=url,
+        run=settings.name,
+        workers=workers,
+        is_own=is_own,
+        needed_bytes=len(workers) * needs.redis_bytes,
+        step_bytes=len(workers) * needs.step_bytes,
+        lease_s=settings.bus.lease_s,
+        beat_s=heartbeat_s(settings.bus.lease_s),
+        is_dead=is_dead,
+        readers=readers,
+        access=access,
+        run_key=run_key,
+        worker=worker,
+    )
+
+
+def _with_faults(bus: Bus, settings: Experiment) -> Bus:
+    """Wrap the bus in a `FaultyBus` if `DEGAN_FAULTS` has faults for it."""
+    plan = Faults.parse(os.environ[ENV_VARIABLE], settings.places).for_worker(bus.worker, WIRE_HOOKS)
+    return FaultyBus(bus, plan, inject) if plan.faults else bus
+
+
+def begin_with(settings: Experiment) -> int | None:
+    """How many workers a run needs to begin or continue; None for all of them, within the connect timeout."""
+    if settings.bus.begin_with is None and settings.bus.on_isolation == "wait":
+        return settings.workers
+    return settings.bus.begin_with
+
+
+def norm_gate(settings: Experiment) -> float:
+    """`bus.norm_gate`, widened for FedAvg with `local_time_s`, where a fast worker's update is legitimately larger."""
+    if settings.has_epsilon:
+        # Disable the update filter: the norms of a recipe's sums vary between rounds.
+        return 0.0
+    mode = settings.mode
+    is_timed_fedavg = isinstance(mode, Federated) and mode.local_time_s and mode.algorithm in ("Federated", "FedAvg")
+    return settings.bus.norm_gate * (SPEED_RATIO if is_timed_fedavg else 1)
+
+
+def limits(settings: Experiment, learner: Learner | None = None) -> dict[str, Any]:
+    """The timeouts and limits for dealing with peers, by their names in `peers.options.Options`.
+
+    Args:
+        learner: for a pattern in which a joiner waits for a peer's step; an `own_pass` may outlast a lease.
+    """
+    bus = settings.bus
+    # A worker that joins, or is not in the cohort, waits for a whole round.
+    training_s = optional_settings(settings.mode).local_time_s or 0.0
+    return {
+        "begin_with": begin_with(settings),
+        "min_peers": bus.min_peers,
+        "norm_gate": norm_gate(settings),
+        "offences": bus.offences,
+        "lease_s": bus.lease_s,
+        "timeout_s": settings.connect_timeout_s,
+        "stall_timeout_s": bus.stall_timeout_s + 2 * training_s,
+        "finish_timeout_s": bus.finish_timeout_s,
+        "step_s": bus.stall_timeout_s if learner is not None and learner.own_pass is not None else 0.0,
+    }
+
+
+def node_addresses(settings: Experiment) -> dict[int, str]:
+    """The address of each worker's Redis, without its password; empty if `peers` is a number."""
+    return {worker: str(RedisUrl.of(url)) for worker, url in enumerate(_urls(settings))}
+
+
+def _urls(settings: Experiment) -> list[str]:
+    return settings.peers if isinstance(settings.peers, list) else []
+
+
+def agreed_values(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> dict[str, Any]:
+    """The values on which all workers must agree (settings, data, networks, protocol), by dotted path."""
+    return degan.settings.between_workers(settings) | {
+        **outgoing_fields.redact_metadata(settings, facts),
+        "protocol": VERSION,
+        **learner.facts,
+    }
+
+
+def injected_attack(bus: Bus, log: Callable[[str], None]) -> Attack | None:
+    """The attack that `DEGAN_FAULTS` assigns to this worker, for tests and benchmarks; logs it as intended.
+
+    Raises:
+        peers.errors.SetupError: an unknown attack.
+    """
+    name = attack_of(os.environ.get("DEGAN_FAULTS", ""), bus.worker)
+    if name is None:
+        return None
+    log(f"this worker is byzantine: {name}, as DEGAN_FAULTS asks")
+    return Attack(name)
+
+
+def fingerprint(agreed: dict[str, Any]) -> bytes:
+    """An 8-byte hash of `agreed_values()`, sent in every message header."""
+    return hashlib.blake2b(msgpack.packb(sorted(agreed.items())), digest_size=8).digest()

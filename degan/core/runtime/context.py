@@ -1,0 +1,57 @@
+"""What a worker passes to its runner."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from degan.core.runtime.requirements import Requirements
+from degan.data.shard import Shard
+from degan.metrics.evaluate import Evaluator
+from degan.metrics.task_evaluator import TaskEvaluator
+from degan.settings.schema.experiment import Experiment
+from degan.training.protocol import Learner
+from peers.chaos.attacks import Attack
+
+
+class Context(NamedTuple):
+    """The arguments of `degan.core.runtime.mode.Runner.open`.
+
+    Attributes:
+        settings, worker, learner: the experiment, this worker's number, and its learner.
+        facts: values other than settings on which all workers must agree (the classes of the data).
+        peer_info: metadata about this worker that its peers need: `samples`, and their `histogram` over the classes.
+        log: called with each log line.
+        may_take_over: whether to replace a live worker with this worker's number.
+        checks_nodes: whether to check that each node can serve the run; a later incarnation waits for its node instead.
+        needs: the requirements of one worker, for these checks; filled in by `degan.assemble.build`.
+        home: this worker's folder within the run folder, if it has one.
+        evaluator: computes metrics on the test set.
+        shard: this worker's samples.
+        is_leaving: whether this worker has been asked to stop.
+        check_cancelled: called while this worker waits for its peers to start; raises to end the wait.
+        tell: called with the mode's current stage after the last step, for the progress line.
+        before_mask: called with the seats of a masked sum before this worker's term leaves; raises to keep it back.
+        attack: makes this worker byzantine; None to use the attack in `DEGAN_FAULTS`, if any.
+        site: with `privacy.epsilon`, the `degan.features.privacy.site.PrivateSite`; untyped as its module loads scipy.
+    """
+
+    settings: Experiment
+    worker: int
+    learner: Learner
+    facts: dict[str, Any]
+    peer_info: dict[str, Any]
+    log: Callable[[str], None]
+    may_take_over: bool = False
+    checks_nodes: bool = False
+    needs: Requirements | None = None
+    home: Path | None = None
+    evaluator: Evaluator | TaskEvaluator | None = None
+    shard: Shard | None = None
+    is_leaving: Callable[[], bool] = lambda: False
+    check_cancelled: Callable[[], None] = lambda: None
+    tell: Callable[[str], None] = lambda stage: None
+    before_mask: Callable[[Collection[str]], None] = lambda cohort: None
+    attack: Attack | None = None
+    site: object = None

@@ -1,0 +1,301 @@
+"""Runs an algorithm object in a worker: passes it its settings, checkpoints its state, and reports its errors.
+
+An algorithm may be user code with a broad `except`. So an expired lease or an unresponsive Redis passes through it as
+an exception that `except Exception` does not catch, and is raised again when the method has returned.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import importlib.util
+import os
+import sys
+import sysconfig
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+import msgspec
+import numpy as np
+
+from degan import HOME, user_code
+from degan.algorithms import Algorithm, AllExchange, GraphExchange, OnEnd, OnRounds, Provided, Received, Vectors
+from degan.core.runtime.algorithm_state import FORMS_KEY, AlgorithmState, encode_forms
+from degan.core.runtime.gan import Gan
+from degan.core.runtime.training import Training
+from degan.data.base import Batch
+from degan.errors import UsageError
+from degan.features.cellular.population_trainer import PopulationGan
+from degan.settings.graph import kind_of
+from degan.settings.schema.experiment import Experiment
+from degan.training.schedule import share
+from degan.utils.integer_vectors import pack_integers, unpack_integers
+from degan.utils.seeds import spawn_seed
+from peers.errors import PeersError
+
+if TYPE_CHECKING:
+    from degan.core.runtime.on_rounds.selection import CohortPolicy
+
+# How often an algorithm may call an exchange again after the step has been interrupted.
+MAX_EXCHANGE_RETRIES = 1000
+
+Contract = TypeVar("Contract", bound=Algorithm)
+
+
+class InterruptedStep(BaseException):
+    """The step cannot continue. Not an `Exception`, so that an algorithm does not catch it by mistake."""
+
+
+def algorithm_class(settings: Experiment) -> type[Algorithm]:
+    """The algorithm class that the settings specify. Raises UsageError: a custom class is not loaded."""
+    mode = settings.mode
+    if settings.has_epsilon:
+        # It loads scipy, which other runs do not need.
+        from degan.features.privacy.private_rounds import PrivateRounds
+
+        return PrivateRounds
+    if mode.is_own:
+        return user_code.algorithm(mode)
+    for folder in ("modes", "library"):
+        name = f"degan.{folder}.{kind_of(mode)}"
+        if importlib.util.find_spec(name) is not None:
+            algorithm: type[Algorithm] = getattr(importlib.import_module(name), mode.algorithm)
+            return algorithm
+    raise AssertionError("the settings know no other algorithm")
+
+
+class Driver:
+    """Calls the methods of one algorithm.
+
+    Each call raises `UsageError` with the user's source line if the method fails, and `PeersError` if the other workers
+    could not be reached, even if the method has caught that.
+
+    Args:
+        settings: the experiment.
+        worker: this worker's number.
+        training: this worker's local training; also an attribute.
+        exchange: the interface to the other workers, for an `OnAll` or an `OnGraph`.
+
+    Attributes:
+        algorithm: the algorithm object.
+        seed: the seed of `Algorithm.random`.
+    """
+
+    def __init__(
+        self, settings: Experiment, worker: int, training: Training, exchange: AllExchange | GraphExchange | None = None
+    ):
+        self.training, self._name = training, settings.mode.algorithm
+        self.seed = spawn_seed(settings.seed, "algorithm", worker)
+        self._sampler: CohortPolicy | None = None
+        self._settings = settings
+        self._failure: Exception | None = None
+        self._refused_exchanges = 0
+        cls = algorithm_class(settings)
+        if cls.step is Algorithm.step and not issubclass(cls, OnRounds):
+            raise UsageError(f"{self._name} has no method step; define step(self)")
+        training.copies = not cls._is_zero_copy
+        # The user may write `__init__` instead of `start`, so all attributes are set before it runs.
+        self.algorithm = cls.__new__(cls)
+        self.algorithm.worker, self.algorithm.workers = worker, settings.workers
+        self.algorithm.uses_sgd = settings.optimiser.algorithm == "sgd"
+        self.algorithm._training, self.algorithm._driver = training, self
+        vars(self.algorithm)["_exchange"] = exchange
+        for name, value in msgspec.structs.asdict(settings.mode).items():
+            is_settable = not hasattr(Algorithm, name) or isinstance(getattr(Algorithm, name), Provided)
+            if is_settable and name != "cohort":
+                setattr(self.algorithm, name, value)
+        if isinstance(self.algorithm, OnRounds):
+            self.algorithm.cohort = []
+        self.begin(0, None)
+        self._state = AlgorithmState(self.algorithm, self._name)
+        self._start_loads_weights = False
+        with self._calling():
+            cls.__init__(self.algorithm)
+
+    def begin(self, step: int, next_batch: Callable[[], Batch] | None) -> None:
+        """Begin a step, before its methods are called; without `next_batch` the step has no data."""
+        self.algorithm.t = step
+        # Drop the previous step's random generator; a new one is created on first use.
+        vars(self.algorithm).pop("random", None)
+        steps = self._settings.run.steps
+        self.algorithm.lr_share = share(self._settings.optimiser, min(max(step, 1), steps), steps)
+        self.training.variances.is_last_step = step >= steps
+        self.training.begin(next_batch)
+
+    def provide(self, **attributes: object) -> None:
+        """Set attributes of the algorithm that are not part of its state."""
+        vars(self.algorithm).update(attributes)
+        self._state.exclude(attributes)
+
+    @functools.cached_property
+    def gan(self) -> Gan:
+        """As `Algorithm.gan`; in cellular mode it includes the population. Raises ValueError: the run has no GAN."""
+        self.training.writes.before_change()
+        self.training.writes.is_notified = False
+        if self._settings.mode.traits.evolves:
+            return PopulationGan(self._settings, self.training, self.algorithm.worker)
+        return Gan(self._settings, self.training)
+
+    # --- calls --------------------------------------------------------------------------------
+
+    def start(self, saved: Mapping[str, np.ndarray]) -> Any:
+        """Call `start`, then restore the checkpointed state, if any; returns the result of `start`."""
+        training, loads = self.training, self.training.loads
+        # Checkpointed networks already include the changes that `start` makes.
+        is_resumed = FORMS_KEY in saved
+        training.is_loading = not is_resumed
+        try:
+            with self._calling():
+                initial = pack_integers(self.algorithm.start())
+        finally:
+            training.is_loading = True
+        self._start_loads_weights = is_resumed or training.loads > loads
+        self._state.note_start()
+        self._state.restore(saved)
+        return initial
+
+    def step(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
+        """Begin a step and call `Algorithm.step`; returns its losses and notes."""
+        self.begin(step, next_batch)
+        step_fn: Callable[[], object] = self.algorithm.step
+        with self._calling():
+            returned = step_fn()
+        if returned is not None:
+            kind = type(returned).__name__
+            raise UsageError(f"{self._name}.step returns a {kind}, but must return None; assign it: self.model = ...")
+        self.training.variances.warn()
+        return self.training.losses
+
+    def choose(self, live: list[int], sampler: CohortPolicy | None = None) -> list[int]:
+        """Call `OnRounds.choose`, which by default draws from the sampler, or takes all workers if it is None."""
+        self._sampler = sampler
+        with self._calling():
+            return self._as(OnRounds).choose(list(live))
+
+    def sample(self, live: list[int]) -> list[int]:
+        """The default of `OnRounds.choose`."""
+        return list(live) if self._sampler is None else self._sampler.sample(live, self.algorithm.t)
+
+    def set_cohort(self, cohort: list[int]) -> None:
+        """Set `OnRounds.cohort` for this round."""
+        self._as(OnRounds).cohort = cohort
+
+    def ask(self, shared: Vectors) -> Vectors:
+        """Call `OnRounds.ask`."""
+        argument = unpack_integers(shared)
+        with self._calling():
+            asked = self._as(OnRounds).ask(argument)
+        return shared if asked is argument else pack_integers(asked)
+
+    def answer(self, asked: Vectors) -> Vectors:
+        """Call `OnRounds.answer`."""
+        with self._calling():
+            return pack_integers(self.training.writes.unwatched(self._as(OnRounds).answer(unpack_integers(asked))))
+
+    def merge(self, shared: Vectors, answers: Received) -> Vectors:
+        """Call `OnRounds.merge`."""
+        with self._calling():
+            return pack_integers(self._as(OnRounds).merge(unpack_integers(shared), answers))
+
+    def on_unmerged(self) -> None:
+        """Call `OnRounds.on_unmerged`."""
+        with self._calling():
+            self._as(OnRounds).on_unmerged()
+
+    def give(self) -> Vectors:
+        """Call `OnEnd.give`."""
+        with self._calling():
+            return pack_integers(self._as(OnEnd).give())
+
+    def finish(self, given: Received) -> None:
+        """Call `OnEnd.finish`."""
+        with self._calling():
+            self._as(OnEnd).finish(given)
+
+    def _as(self, base: type[Contract]) -> Contract:
+        assert isinstance(self.algorithm, base), "the settings of an algorithm are those of its base class"
+        return self.algorithm
+
+    # --- errors -------------------------------------------------------------------------------
+
+    @contextmanager
+    def exchanging(self, *vectors: object) -> Iterator[None]:
+        """Wrap an exchange of these vectors; a failed exchange, and every later one, raises `InterruptedStep`."""
+        self.training.writes.before_change(*vectors)
+        if self._failure is None:
+            try:
+                yield
+                return
+            except (PeersError, UsageError) as error:
+                self._failure = error
+        self._refused_exchanges += 1
+        if self._refused_exchanges > MAX_EXCHANGE_RETRIES:
+            self._exit_process()
+        raise InterruptedStep(str(self._failure)) from None
+
+    def _exit_process(self) -> None:
+        """Exit the process, because a bare `except` in a loop never lets the step end."""
+        location = innermost_user_line(traceback.extract_stack())
+        where = "" if location is None else f"{location.file}, line {location.line}: "
+        why = f"a loop catches every exception, also the one that ends the step ({self._failure})"
+        print(f"error: {where}{why}; write `except Exception`", file=sys.stderr, flush=True)
+        os._exit(2)
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        """Wrap a call of the algorithm, and turn its exception into a one-line error with the user's source line."""
+        try:
+            yield
+        except (UsageError, PeersError, InterruptedStep, KeyboardInterrupt):
+            raise
+        except BaseException as error:  # `sys.exit` in an algorithm would end the worker as if it had finished.
+            frames = traceback.extract_tb(error.__traceback__)
+            text = " ".join(str(error).split())
+            if isinstance(error, TypeError) and all(frame.filename == __file__ for frame in frames):
+                # The call itself has failed: the method has the wrong signature.
+                raise UsageError(f"{text}; degan.algorithms shows the arguments of each method") from None
+            if (location := innermost_user_line(frames)) is None:
+                raise
+            message = ": ".join(filter(None, [type(error).__name__, text]))
+            raise UsageError(f"{location.file}, line {location.line}: {message}; in: {location.text}") from None
+        finally:
+            self.training.writes.forget()
+            if self._failure is not None:
+                raise self._failure
+
+    # --- state --------------------------------------------------------------------------------
+
+    def state(self) -> dict[str, np.ndarray]:
+        """The state of the algorithm by name, for a checkpoint.
+
+        Raises:
+            UsageError: an attribute is neither an array nor a number.
+        """
+        return self._state.saved() or (encode_forms({}) if self._start_loads_weights else {})
+
+
+class SourceLine(NamedTuple):
+    """A line of user code."""
+
+    file: str
+    line: int | None
+    text: str | None
+
+
+def innermost_user_line(frames: traceback.StackSummary) -> SourceLine | None:
+    """The innermost line of user code, or None."""
+    user_frames = [frame for frame in frames if is_user_code(frame.filename)]
+    if not user_frames:
+        return None
+    return SourceLine(Path(user_frames[-1].filename).name, user_frames[-1].lineno, user_frames[-1].line)
+
+
+def is_user_code(file: str) -> bool:
+    """Whether a file is user code, and belongs to neither degan nor a library."""
+    if file.startswith("<frozen"):
+        return False
+    libraries = [Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
+    return not any(Path(file).is_relative_to(root) for root in (HOME / "degan", HOME / "peers", *libraries))

@@ -1,0 +1,549 @@
+"""Keeps a run's final model on the workers' nodes, for workers that were absent at the end.
+
+Each worker that finishes writes a mark (a small record in Redis) with the digest of its weights, and some also publish
+the model. A worker that arrives later, or is still waiting, finishes with that model. In a study the mark outlives the
+model: sites that see it wait until a finished site offers the model again, and do not train a second one.
+
+No single site decides the result. A model is accepted only if its weights have the digest that most finished sites
+report (`degan.storage.runs.provenance`). If the sites end with slightly different models, as on a graph, the medoid of
+the offered models is taken. A slot is the worker number under which a site has written to the relay.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import sys
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from degan.core.runtime.connect import agreed_values, fingerprint
+from degan.core.runtime.mode import Arrays
+from degan.core.runtime.on_graph.outgoing_pipeline import state_to_send
+from degan.features.privacy.privacy_record import Unit
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs import attendance, provenance
+from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Vote
+from degan.training import names
+from degan.training.protocol import Learner
+from peers.bus.interface import Bus
+from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
+from peers.session.states import Vectors, fetch_state, post_state, read_state, state_layout
+from peers.types import PostedRound, RoundQuery
+from peers.vectors.buffers import BufferPool
+from peers.wire.header import decode_header
+from peers.wire.layout import WholeVectors
+
+BOARD = provenance.RESULT
+# The time to live of a site's mark in a study.
+STUDY_MARK_TTL_S = 10 * 365 * 86_400
+# The poll interval for the marks.
+POLL_S = 1.0
+# The medoid is computed from at most this many models, on about this many values of each vector.
+MAX_OFFERS, SKETCH_SIZE = 15, 2**16
+# The exceptions that decoding a state from another machine may raise.
+DECODE_ERRORS = (MessageError, KeyError, TypeError, ValueError, AttributeError)
+
+
+class StopRequestedError(PeersError):
+    """A site was asked to stop while it was waiting."""
+
+
+class ModelOrigin(NamedTuple):
+    """The origin of a fetched final model: the worker that published it, and the steps that it trained alone."""
+
+    giver: int
+    alone_steps: int
+
+
+class NetworkShape(NamedTuple):
+    """The shapes that the networks were built for; `blueprint` is `Learner.blueprint`."""
+
+    sample_shape: tuple[int, ...]
+    classes: int
+    blueprint: bytes = b""
+
+
+class PublishedState(NamedTuple):
+    """A state that a site has published in a slot of the relay, with its vectors still encoded."""
+
+    worker: int
+    fingerprint: bytes
+    form: NetworkShape
+    posted: PostedRound
+
+
+class OfferedModel(NamedTuple):
+    """A model on a board; `weights` is the digest of the received weights."""
+
+    worker: int
+    weights: str
+    vectors: Vectors
+    counters: dict[str, int]
+    alone_steps: int
+
+
+class RebuiltModel(NamedTuple):
+    """A fetched model, loaded into a learner that was built for it."""
+
+    learner: Learner
+    form: NetworkShape
+    weights: str
+    alone_steps: int
+
+
+def _sizes(learner: Learner) -> dict[str, int]:
+    """The sizes of all networks' parameters and buffers, without optimiser state."""
+    return {name: size for name, size in learner.sizes.items() if not names.is_moment(name)} | learner.fixed_sizes
+
+
+def _layout(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> WholeVectors:
+    return state_layout(fingerprint(agreed_values(settings, learner, facts)), _sizes(learner))
+
+
+def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
+    """The SHA-256 of a model's vectors, without the discriminator if each worker has its own."""
+    excluded = names.DISCRIMINATOR if settings.mode.traits.keeps_discriminators else None
+    digest = hashlib.sha256()
+    for name, vector in sorted(vectors.items()):
+        if names.network_of(name) != excluded:
+            digest.update(np.ascontiguousarray(vector, "<f4").data)
+    return digest.hexdigest()[:32]
+
+
+def weights_digest(settings: Experiment, learner: Learner) -> str:
+    """The digest by which marks and reports identify the learner's model."""
+    return _digest(settings, learner.state(_sizes(learner))[0])
+
+
+def models_of(settings: Experiment, learner: Learner, saved: Arrays, step: int, board: str = BOARD) -> dict[str, Model]:
+    """The learner's model for `mark`; empty if noise forbids sending it. `saved` is as in `give`."""
+    state = state_to_send(settings, learner, _sizes(learner), saved)
+    return {} if state is None else {board: Model(step, _digest(settings, state[0]))}
+
+
+# --- marks ----------------------------------------------------------------------------------------------
+
+
+def _matching_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
+    """The marks of a run with these settings, by slot."""
+    return {slot: one for slot, one in provenance.read_marks(settings, bus.finished()).items() if one.fits}
+
+
+def _marks_by_worker(settings: Experiment, slot_marks: Mapping[int, FinishMark]) -> dict[int, FinishMark]:
+    """Key the marks by their seats' current worker numbers, dropping removed seats."""
+    slots = provenance.slots_by_seat(
+        settings, {slot: one.provenance for slot, one in slot_marks.items() if one.provenance}
+    )
+    return {
+        number: slot_marks[slots[seat]] for number, seat in enumerate(provenance.seats_of(settings)) if seat in slots
+    }
+
+
+def _provenances(all_marks: Iterable[FinishMark]) -> list[Provenance]:
+    return [one.provenance for one in all_marks if one.provenance is not None]
+
+
+def marks(bus: Bus, settings: Experiment) -> dict[int, str]:
+    """The workers that have finished a run with these settings, each with the incarnation that wrote its mark."""
+    by_slot = _matching_marks(bus, settings)
+    return {
+        worker: one.incarnation
+        for worker, one in _marks_by_worker(settings, by_slot).items()
+        if by_slot.get(worker) is one
+    }
+
+
+def own_provenance(bus: Bus, settings: Experiment) -> Provenance | None:
+    """The provenance in this worker's mark; None if it has not finished a run with these settings."""
+    own_mark = _marks_by_worker(settings, _matching_marks(bus, settings)).get(bus.worker)
+    return own_mark.provenance if own_mark else None
+
+
+def finished_with_other_settings(bus: Bus, settings: Experiment) -> list[str]:
+    """The seats that have finished this experiment before the seats or a setting outside its identity changed."""
+    all_marks = provenance.read_marks(settings, bus.finished()).values()
+    experiment = provenance.experiment_digest(settings)
+    seats = provenance.seats_of(settings)
+    earlier = {
+        one.seat for one in _provenances(one for one in all_marks if not one.fits) if one.experiment == experiment
+    }
+    return [seat for seat in seats if seat in earlier]
+
+
+def vote(bus: Bus, settings: Experiment, board: str = BOARD) -> Vote:
+    """The finished workers' vote on a board's model, which also gives its step."""
+    return provenance.agreed_model(
+        _provenances(_marks_by_worker(settings, _matching_marks(bus, settings)).values()), board
+    )
+
+
+def mark(
+    bus: Bus,
+    settings: Experiment,
+    facts: Mapping[str, Any] = EMPTY,
+    models: Mapping[str, Model] = EMPTY,
+    is_taken: bool = False,
+    unit: Unit | None = None,
+) -> None:
+    """Mark this worker as finished. The arguments are those of `provenance.of`. Raises BusError."""
+    ttl_s = STUDY_MARK_TTL_S if settings.security.study else settings.bus.keep_result_h * 3600
+    if ttl_s:
+        record = provenance.of(settings, bus.worker, facts, models, is_taken, unit)
+        bus.mark_finished(provenance.encode_mark(settings, bus.incarnation, record), ttl_s)
+
+
+def mark_fetched(
+    bus: Bus, settings: Experiment, facts: Mapping[str, Any], models: Mapping[str, Model], unit: Unit | None = None
+) -> None:
+    """Like `mark`, after `take`. Keeps an earlier mark for the same weights, which may point to the model."""
+    previous = own_provenance(bus, settings) if bus.worker in marks(bus, settings) else None
+    if previous is None or previous.models and models and previous.models.get(BOARD) != models.get(BOARD):
+        mark(bus, settings, facts, models, is_taken=True, unit=unit)
+
+
+# --- publishing -----------------------------------------------------------------------------------------
+
+
+def give(
+    bus: Bus,
+    settings: Experiment,
+    learner: Learner,
+    facts: dict[str, Any],
+    saved: Arrays,
+    alone_steps: int = 0,
+    classes: int = 1,
+    board: str = BOARD,
+) -> None:
+    """Publish this worker's networks at its node, before `mark`. Raises BusError.
+
+    Args:
+        facts: the values other than settings on which all workers agree.
+        saved: the mode's checkpoint arrays; needed if the run has noise.
+        classes: the number of classes that the networks were built for.
+    """
+    layout = _layout(settings, learner, facts)
+    state = state_to_send(settings, learner, list(layout.kinds), saved)
+    if state is None:  # With noise, a model that the neighbours have not seen is not sent.
+        return
+
+    vectors, counters = state
+    shape: dict[str, Any] = {"sample_shape": list(learner.sample_shape), "classes": classes}
+    shape |= {"blueprint": learner.blueprint} if learner.blueprint else {}
+    post_state(bus, layout, board, 0, vectors, {"counters": counters, "alone": alone_steps, **shape})
+    bus.keep(board, settings.bus.keep_result_h * 3600)
+
+
+class Reoffer(NamedTuple):
+    """What a finished worker does when it is started again.
+
+    Attributes:
+        must_mark, must_give: whether it writes a new mark, and whether it publishes its model too.
+        warning: why its model is not the run's result; "" if it is.
+    """
+
+    must_mark: bool
+    must_give: bool
+    warning: str = ""
+
+
+def reoffer(
+    bus: Bus, settings: Experiment, learner: Learner, facts: dict[str, Any], models: Mapping[str, Model]
+) -> Reoffer:
+    """Decide what a restarted, finished worker must publish, by comparing its `models_of` with the nodes' contents."""
+    own_model = models.get(BOARD)
+    previous = own_provenance(bus, settings)
+    if own_model is None:
+        return Reoffer(bus.worker not in marks(bus, settings), False)
+    if previous is not None and not previous.is_taken and previous.models.get(BOARD, own_model) != own_model:
+        return Reoffer(False, False, "the final checkpoint differs from the model with which this worker finished")
+
+    by_slot = _matching_marks(bus, settings)
+    layout = _layout(settings, learner, facts)
+    same_model = {
+        slot: one.incarnation
+        for slot, one in sorted(by_slot.items(), key=lambda item: item[0] != bus.worker)
+        if one.provenance is not None and one.provenance.models.get(BOARD, own_model) == own_model
+    }
+    offers = _fetch_offers(bus, settings, same_model, layout, BOARD)
+    holder = next((offer.worker for offer in offers if offer.weights == own_model.weights), None)
+    is_taken, unit = (previous.is_taken, previous.unit) if previous else (False, None)
+    expected = provenance.of(settings, bus.worker, facts, models, is_taken, unit)
+    must_mark = holder is None or bus.worker not in by_slot or by_slot[bus.worker].provenance != expected
+    # One copy is enough, unless it is in our slot: a new mark would no longer point to it.
+    must_give = must_mark and holder in (None, bus.worker)
+
+    voters = [one for worker, one in _marks_by_worker(settings, by_slot).items() if worker != bus.worker]
+    others_vote = provenance.agreed_model(_provenances(voters))
+    if (
+        provenance.has_one_model(settings)
+        and not others_vote.accepts(settings, own_model.weights)
+        and others_vote.agreed
+    ):
+        return Reoffer(
+            must_mark, must_give, f"this worker's final model differs from that of the others ({others_vote})"
+        )
+    return Reoffer(must_mark, must_give)
+
+
+# --- fetching -------------------------------------------------------------------------------------------
+
+
+def take(
+    bus: Bus,
+    settings: Experiment,
+    learner: Learner,
+    facts: dict[str, Any],
+    prepare: Callable[[], object] | None = None,
+    board: str = BOARD,
+) -> ModelOrigin | None:
+    """Load the model on which the finished workers agree; None if no worker offers it.
+
+    This worker's own earlier incarnation may have left it.
+
+    Args:
+        prepare: called when a model has been found, before it is loaded.
+    """
+    # Outside a study, a result that exists while workers are training is from an earlier run of the same name.
+    if not settings.security.study and _is_anyone_training(bus):
+        return None
+
+    by_slot = _matching_marks(bus, settings)
+    layout = _layout(settings, learner, facts)
+    publishers = {slot: one.incarnation for slot, one in by_slot.items()}
+    if not attendance.has_dynamic_membership(settings):
+        # These workers delete no marks, so the marks may be from an earlier run and must not vote.
+        return take_from(bus, settings, publishers, layout.fingerprint, learner, prepare, board)
+
+    by_worker = _marks_by_worker(settings, by_slot) or by_slot
+    votes = provenance.agreed_model(_provenances(by_worker.values()), board)
+    if votes.agreed is None and provenance.has_one_model(settings):
+        # A worker that discards its own final model breaks a tie by abstaining.
+        others = [one for worker, one in by_worker.items() if worker != bus.worker]
+        votes = provenance.agreed_model(_provenances(others), board) if others else votes
+
+    def read(slot: int) -> OfferedModel | None:
+        return next(_fetch_offers(bus, settings, {slot: publishers[slot]}, layout, board), None)
+
+    offer = _choose_offer(settings, by_slot, votes, read, board)
+    return None if offer is None else _load(offer, learner, prepare)
+
+
+def take_from(
+    bus: Bus,
+    settings: Experiment,
+    publishers: Mapping[int, str],
+    digest: bytes,
+    learner: Learner,
+    prepare: Callable[[], object] | None,
+    board: str = BOARD,
+) -> ModelOrigin | None:
+    """Like `take`, but load from the first of these incarnations that has published a model with this fingerprint."""
+    offers = _fetch_offers(bus, settings, publishers, state_layout(digest, _sizes(learner)), board)
+    return next(filter(None, (_load(offer, learner, prepare) for offer in offers)), None)
+
+
+def _load(offer: OfferedModel, learner: Learner, prepare: Callable[[], object] | None) -> ModelOrigin | None:
+    try:
+        if prepare is not None:
+            prepare()
+        learner.load(offer.vectors, offer.counters)
+    except ValueError:
+        return None
+    return ModelOrigin(offer.worker, offer.alone_steps)
+
+
+def _fetch_offers(
+    bus: Bus, settings: Experiment, publishers: Mapping[int, str], layout: WholeVectors, board: str
+) -> Iterator[OfferedModel]:
+    """Yield the intact models of these workers and incarnations, one at a time."""
+    for worker, incarnation in publishers.items():
+        try:
+            state = fetch_state(bus, layout, worker, RoundQuery(incarnation, 0, 0, board))
+            offer = None if state is None else _build_offer(settings, worker, *state)
+        except (BusError, *DECODE_ERRORS):
+            continue
+        if offer is not None:
+            yield offer
+
+
+def _build_offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[str, Any]) -> OfferedModel:
+    """Build an offer from a fetched state. Raises one of `DECODE_ERRORS`."""
+    counters = {name: int(count) for name, count in values["counters"].items()}
+    return OfferedModel(worker, _digest(settings, vectors), vectors, counters, int(values.get("alone", 0)))
+
+
+def _choose_offer(
+    settings: Experiment,
+    slot_marks: Mapping[int, FinishMark],
+    votes: Vote,
+    read: Callable[[int], OfferedModel | None],
+    board: str,
+) -> OfferedModel | None:
+    """Choose the offer that the vote accepts; if it accepts several different models, choose their medoid.
+
+    Args:
+        slot_marks: the marks that may point to a model, by slot.
+        read: returns the model of a slot, if it has one.
+    """
+    sketches: dict[int, np.ndarray] = {}
+    # Marks from degan 0.2.0 have no weights digest. Their models are accepted unless a majority reports other weights.
+    accepts_legacy = votes.agreed is None and not (votes.seats and provenance.has_one_model(settings))
+    offer = None
+    for slot, entry in slot_marks.items():
+        declared = entry.provenance.models.get(board) if entry.provenance else None
+        if declared is not None and not votes.accepts(settings, declared.weights) or len(sketches) == MAX_OFFERS:
+            continue
+        candidate = read(slot)
+        if candidate is None or not (declared is None and accepts_legacy or votes.accepts(settings, candidate.weights)):
+            continue
+        if votes.agreed is not None:
+            return candidate
+        if declared is None or candidate.weights == declared.weights:
+            offer = candidate
+            sketches[slot] = _sketch(candidate.vectors)
+    if offer is None:
+        return None
+
+    def spread(slot: int) -> float:
+        mine = sketches[slot]
+        return float(
+            sum(np.linalg.norm(mine - other) if other.size == mine.size else 1e60 for other in sketches.values())
+        )
+
+    # Only one model is in memory at a time, so the medoid may have to be read again.
+    medoid = min(sketches, key=spread)
+    return offer if medoid == offer.worker else read(medoid)
+
+
+def _sketch(vectors: Vectors) -> np.ndarray:
+    """Evenly spaced values of a model, float64; a non-finite value becomes an outlier."""
+    values = np.concatenate([vector[:: 1 + vector.size // SKETCH_SIZE] for _, vector in sorted(vectors.items())])
+    return np.where(np.isfinite(values), values.astype(np.float64), 1e40)
+
+
+# --- for the organiser of a study, who has no data to build the networks from ----------------------------
+
+
+def experiment_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
+    """The marks of this experiment by slot, including marks from before a change of the seats."""
+    experiment = provenance.experiment_digest(settings)
+    by_slot = provenance.read_marks(settings, bus.finished())
+    return {slot: one for slot, one in by_slot.items() if one.provenance and one.provenance.experiment == experiment}
+
+
+def rebuild(
+    bus: Bus, settings: Experiment, build: Callable[[NetworkShape], Learner], votes: Vote, board: str = BOARD
+) -> RebuiltModel | None:
+    """Fetch the model that the vote accepts, and build its networks; None if no site offers it.
+
+    Raises:
+        BusError: the relay does not answer.
+        MessageError: every model is damaged, has a different architecture, or is from an earlier version that sent no
+            `NetworkShape`.
+    """
+    by_slot = experiment_marks(bus, settings)
+    errors = list[Exception]()
+    learners: dict[NetworkShape, Learner] = {}
+    shapes: dict[int, NetworkShape] = {}
+
+    def read(slot: int) -> OfferedModel | None:
+        try:
+            if (published := fetch_published(bus, slot, by_slot[slot].incarnation, board)) is None:
+                return None
+            shapes[slot] = published.form
+            if published.form not in learners:
+                learners[published.form] = build(published.form)
+            return _build_offer(
+                settings, slot, *decode_vectors(published, published.fingerprint, learners[published.form])
+            )
+        except DECODE_ERRORS as error:
+            errors.append(error)
+            return None
+
+    offer = _choose_offer(settings, by_slot, votes, read, board)
+    if offer is None:
+        if errors:
+            raise errors[0] if isinstance(errors[0], MessageError) else MessageError("layout", str(errors[0]))
+        return None
+
+    shape = shapes[offer.worker]
+    learners[shape].load(offer.vectors, offer.counters)
+    return RebuiltModel(learners[shape], shape, offer.weights, offer.alone_steps)
+
+
+def decode_vectors(published: PublishedState, digest: bytes, learner: Learner) -> tuple[Vectors, dict[str, Any]]:
+    """Decode the vectors and values of a model with this fingerprint and architecture. Raises MessageError."""
+    layout = state_layout(digest, _sizes(learner))
+    return read_state(layout, published.posted, layout.kinds, BufferPool())
+
+
+def fetch_published(bus: Bus, slot: int, incarnation: str, board: str) -> PublishedState | None:
+    """Fetch the state that a finished site has published on a board, if any. Raises as `rebuild`."""
+    posted = bus.fetch(slot, RoundQuery(incarnation, 0, 0, board), sys.maxsize)
+    if posted is None or not posted.entries:
+        return None
+
+    # The mark vouches for the settings. The fingerprint also covers properties of the data, which only sites know.
+    site_fingerprint = decode_header(posted.entries[0].header).f
+    _, values = read_state(
+        state_layout(site_fingerprint, {}), PostedRound(posted.round, posted.entries[:1]), (), BufferPool()
+    )
+    if "sample_shape" not in values:
+        raise MessageError("layout", "the sites have an earlier degan; ask one of them for its run folder")
+    return PublishedState(
+        slot,
+        site_fingerprint,
+        NetworkShape(tuple(values["sample_shape"]), values["classes"], values.get("blueprint", b"")),
+        posted,
+    )
+
+
+# --- waiting --------------------------------------------------------------------------------------------
+
+
+def _is_anyone_training(bus: Bus) -> bool:
+    for server in range(len(bus.servers)):
+        # The node of a site that has finished may be gone.
+        with contextlib.suppress(BusError):
+            if any(lease is not None and lease.phase == "training" for lease in bus.leases(server).values()):
+                return True
+    return False
+
+
+class FinishWatch:
+    """Ends the wait of a worker, which may last for days, when the run has finished or was stopped.
+
+    Create it before calling `take`, so that it does not miss a result that arrives in between.
+    """
+
+    def __init__(self, bus: Bus, settings: Experiment):
+        self._bus = bus
+        self._settings = settings
+        self._is_site = settings.security.study is not None
+        self._is_enabled = attendance.has_dynamic_membership(settings)
+        self._marks = self._finished() if self._is_enabled else {}
+        self._next_poll_s = 0.0
+
+    def __call__(self) -> Collection[int]:
+        """Return the sites that have finished the study; it must not start again without them.
+
+        Raises:
+            LeaseExpiredError: a worker has just finished; the next incarnation takes its model.
+            StopRequestedError: the organiser has stopped the study.
+        """
+        if self._is_site and self._bus.is_asked_to_stop:
+            raise StopRequestedError("the organiser has stopped the study")
+
+        if self._is_enabled and time.monotonic() >= self._next_poll_s:
+            for worker, _ in self._finished().items() - self._marks.items():
+                raise LeaseExpiredError(f"worker {worker} has finished the run")
+            self._next_poll_s = time.monotonic() + POLL_S
+        return self._marks.keys() if self._is_site else ()
+
+    def _finished(self) -> dict[int, str]:
+        by_worker = _marks_by_worker(self._settings, _matching_marks(self._bus, self._settings))
+        return {worker: one.incarnation for worker, one in by_worker.items() if worker < self._settings.workers}

@@ -1,0 +1,271 @@
+"""The gate: checks and records every message that a worker sends on its bus.
+
+    message -> its kind (`degan.storage.runs.outgoing`) -> allowed in this run? -> record -> the bus, which encrypts
+
+A message kind that the table in `outgoing` does not list for the run is refused. A structured message may contain only
+the fields listed in `degan.storage.runs.outgoing_fields`. With `run.record`, a message is recorded before it is sent,
+and is not sent if it cannot be recorded. The gate forwards only the bus attributes that read or delete, so any new
+method that writes must be added here.
+
+With `mode.noise` the vectors are clipped and noised before they are encoded
+(`degan.core.runtime.on_graph.outgoing_pipeline`), because the worker continues training from the noised ones. The gate
+blocks everything else that depends on the data, except the kinds for which the accountant reports no privacy guarantee.
+With `privacy.epsilon` the same holds without exception, and the answers are the noised sums of a recipe.
+
+With `privacy.secure_sum` the table lists no unmasked answer, loss or metric, so the gate refuses these.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import msgspec
+
+from degan.settings import between_workers
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.cellular import Cellular
+from degan.settings.schema.modes.gossip import Gossip
+from degan.storage.runs import outgoing, outgoing_fields, provenance
+from degan.storage.runs.audit_log import AuditLog
+from degan.storage.runs.folder import SENT
+from peers.bus.interface import Bus
+from peers.errors import SetupError
+from peers.session.processes import pseudonym
+from peers.session.states import METADATA_KIND
+from peers.types import Buffer, Lease
+from peers.wire.header import Header, decode_header
+
+EVERYBODY = "all"
+# The attributes of a bus that send no content.
+FORWARDED_ATTRIBUTES = frozenset(
+    {"worker", "incarnation", "may_take_over", "servers", "here", "is_asked_to_stop", "configure", "rest"}
+    | {"sent_bytes", "received_bytes", "sequence", "retries", "publish_busy_s", "read_busy_s"}
+    | {
+        "look",
+        "expect",
+        "fetch",
+        "last",
+        "finished",
+        "follow",
+        "holds",
+        "newest",
+        "receive",
+        "read_again",
+        "leases",
+        "get_state",
+    }
+    | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
+    | {"withdraw_notice"}
+)
+# The board for a joiner is named after the joiner's incarnation.
+INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")
+# The extra header fields of an answer that are not losses.
+PROTOCOL_FIELDS = {"result": ("term", "exponent"), "masked": ("term", "attempt")}
+
+Entries = Iterable[tuple[bytes, Buffer]]
+# A message has one kind, and may carry small parts of other kinds, which are recorded as well.
+Parts = Iterable[tuple[str, Any]]
+
+
+class RecordError(SetupError):
+    """A message could not be recorded, and was not sent."""
+
+
+class UnlistedMessageError(SetupError):
+    """A message is of a kind that this run may not send, and was not sent."""
+
+
+class Gate:
+    """A `peers.bus.interface.Bus` that checks and records every outgoing message. Thread-safe.
+
+    Args:
+        bus: the wrapped bus; closed by `close`.
+        home: the worker's folder, where messages are recorded; None to record nothing.
+        kinds: the message kinds that may be sent; by default, the kinds that training sends.
+
+    Raises:
+        RecordError, UnlistedError: from each method that sends, except for `leave_notice`.
+    """
+
+    def __init__(
+        self, bus: Bus, settings: Experiment, home: Path | None = None, kinds: Iterable[outgoing.MessageKind] = ()
+    ):
+        self._bus, self._mode = bus, settings.mode
+        kinds = kinds or outgoing.allowed_kinds(settings)
+        self._allowed = {name: kind.words(settings) for kind in kinds for name in kind.names}
+        self._agreed_settings = frozenset(between_workers(settings))
+        self._has_secure_sum = settings.privacy.has_secure_sum
+        self._hides_host, self._hides_start = bool(settings.seats), settings.has_epsilon
+        self._record = AuditLog(home / SENT, bus.incarnation) if settings.run.record and home is not None else None
+        self._status = b""
+        self._provenance = provenance.of(settings, bus.worker) if settings.security.study else None
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in FORWARDED_ATTRIBUTES:
+            raise AttributeError(
+                f"the gate does not forward the bus attribute {name}; add it to degan.core.runtime.gate"
+            )
+        return getattr(self._bus, name)
+
+    def _admit(self, kind: str, receiver: str, payload: Buffer, header_bytes: int = 0) -> None:
+        """Check and record a message, before it is sent."""
+        if kind not in self._allowed:
+            raise UnlistedMessageError(
+                f"{self._mode.algorithm} tries to send {kind!r}, which degan does not list for these settings, so it "
+                "is not sent; this is a defect of degan, please report it"
+            )
+        if self._record is None:
+            return
+        try:
+            self._record.note(kind, receiver, self._allowed[kind], payload, header_bytes)
+        except OSError as error:
+            raise RecordError(
+                f"cannot write {self._record.path}: {error.strerror or error}; nothing is sent without its record, so "
+                "this worker stops; make room or repair the folder, and resume it"
+            ) from None
+
+    def _admit_parts(self, parts: Parts, receiver: str, outer_kind: str) -> None:
+        """Check and record the parts of a message of the kind `outer_kind` that are of other kinds."""
+        by_kind: dict[str, list[Any]] = defaultdict(list)
+        for kind, value in parts:
+            if kind != outer_kind and value not in (None, [], {}):
+                by_kind[kind].append(value)
+        for kind, values in by_kind.items():
+            self._admit(kind, receiver, msgpack.packb(values[0] if len(values) == 1 else values))
+
+    # --- streams and boards -------------------------------------------------------------------
+
+    def publish(self, entries: Entries) -> None:
+        self._bus.publish(self._admit_entries(entries, EVERYBODY))
+
+    def send(self, peer: int, entries: Entries) -> None:
+        self._bus.send(peer, self._admit_entries(entries, str(peer)))
+
+    def post(self, round: int, entries: Entries, kept: int, board: str = "") -> None:
+        is_direct = board.isdecimal() and not INCARNATION.fullmatch(board)
+        self._bus.post(round, self._admit_entries(entries, board if is_direct else EVERYBODY, board), kept, board)
+
+    def _admit_entries(
+        self, entries: Entries, receiver: str, board: str | None = None
+    ) -> Iterator[tuple[bytes, Buffer]]:
+        """Check, record and yield each entry; `board` is None for a stream."""
+        for packed, payload in entries:
+            header = decode_header(packed)
+            kind = header.k if board is None else self._board_kind(board, header.k)
+            self._admit_parts(self._parts_of(kind, header, payload), receiver, kind)
+            self._admit(kind, receiver, payload, len(packed))
+            yield packed, payload
+
+    def _board_kind(self, board: str, name: str) -> str:
+        """The message kind of a board entry. Algorithms choose their vectors' names, so the board determines it."""
+        mode = self._mode
+        if board == "result":
+            return "final"
+        if board in (provenance.BEST, provenance.VALIDATION, provenance.INITIAL):
+            return board
+        if board in (provenance.LONE_MODEL, provenance.LONE_STATE):
+            return board
+        if board == "masked_sums":
+            return board
+        if board.partition(".")[0] == "sums":
+            # A site's own term of the sum is on the board `sums.NUMBER`.
+            return "total" if board == "sums" and self._has_secure_sum else "sums"
+        if INCARNATION.fullmatch(board):
+            return "joiner"
+        if mode.traits.exchanges_at_end and board == "bundle":
+            return "summary" if name == METADATA_KIND and mode.traits.distils else "bundle"
+        if mode.traits.has_rounds:
+            return name
+        if not isinstance(mode, Gossip | Cellular):
+            return f"{name} on the board {board}"
+        if board and not board.isdecimal():
+            return "offer"
+        if name.rpartition("/")[2] == "statistics":
+            return "statistics"
+        return name if name in ("goodbye", "offer") else "model"
+
+    def _parts_of(self, kind: str, header: Header, payload: Buffer) -> Parts:
+        if kind in PROTOCOL_FIELDS:
+            return [("losses", {name: value for name, value in header.x.items() if name not in PROTOCOL_FIELDS[kind]})]
+        if kind in ("summary", "bundle") and header.k == METADATA_KIND:
+            return outgoing_fields.classify_bundle(msgpack.unpackb(payload))
+        return []
+
+    # --- the state hash -----------------------------------------------------------------------
+
+    def put_state(self, fields: Mapping[str, Buffer]) -> None:
+        for name, value in fields.items():
+            if name == "hello":
+                hello = msgpack.unpackb(value, strict_map_key=False)
+                self._admit_parts(outgoing_fields.classify_hello(hello, self._agreed_settings), EVERYBODY, "hello")
+            self._admit(name.partition(":")[0], EVERYBODY, value)
+        self._bus.put_state(fields)
+
+    # --- the lease, status and reports --------------------------------------------------------
+
+    def claim(self, lease: Lease, ttl_s: float, may_replace: Callable[[Lease], bool]) -> Lease | None:
+        return self._bus.claim(self._admit_lease(lease), ttl_s, may_replace)
+
+    def renew(self, lease: Lease, ttl_s: float, may_restore: bool = True) -> str:
+        if self._status:
+            status = outgoing_fields.filter_status(self._status, self._allowed)
+            self._admit_parts(outgoing_fields.classify_status(status), EVERYBODY, "metrics")
+            if self._provenance is not None:
+                status = provenance.with_provenance(status, self._provenance, self._bus.incarnation)
+            self._admit("metrics" if "metrics" in self._allowed else "progress", EVERYBODY, status)
+            self._bus.tell(status)
+        return self._bus.renew(self._admit_lease(lease), ttl_s, may_restore)
+
+    def tell(self, news: bytes) -> None:
+        # The status is sent with each lease renewal, and checked then.
+        self._status = news
+
+    def _admit_lease(self, lease: Lease) -> Lease:
+        if self._hides_host:
+            lease = msgspec.structs.replace(lease, host=pseudonym(lease.host))
+        if self._hides_start:
+            # The time from the start of the process to its first lease grows with the number of images.
+            lease = msgspec.structs.replace(lease, birth="")
+        unlisted = [name for name in lease.__struct_fields__ if name not in outgoing_fields.LEASE_FIELDS]
+        self._admit_parts([(f"{name} in a lease", getattr(lease, name)) for name in unlisted], EVERYBODY, "lease")
+        self._admit("lease", EVERYBODY, msgspec.msgpack.encode(lease))
+        return lease
+
+    def leave_notice(self, line: str, seconds: int | None = None) -> None:
+        with contextlib.suppress(RecordError):
+            self._admit("notice", EVERYBODY, line.encode())
+            self._bus.leave_notice(line, seconds)
+
+    def mark_finished(self, note: bytes, seconds: float) -> None:
+        if note:
+            self._admit("finished", EVERYBODY, note)
+        self._bus.mark_finished(note, seconds)
+
+    def leave_statistics(self, kind: str, answer: bytes, seconds: float) -> None:
+        """Publish an answer to `degan stats`. It is stored in place of the finished mark, which all sites can read."""
+        self._admit(kind, EVERYBODY, answer)
+        self._bus.mark_finished(answer, seconds)
+
+    def leave_report(self, report: bytes, seconds: float) -> None:
+        fields = json.loads(report)
+        metrics = fields.get("metrics", {}) if "metrics" in self._allowed else {}
+        fields["metrics"] = outgoing_fields.filter_metrics(metrics, self._allowed)
+        self._admit_parts(outgoing_fields.classify_report(fields), EVERYBODY, "report")
+        report = msgspec.json.encode(fields)
+        self._admit("report", EVERYBODY, report)
+        self._bus.leave_report(report, seconds)
+
+    def close(self) -> None:
+        try:
+            self._bus.close()
+        finally:
+            if self._record is not None:
+                with contextlib.suppress(OSError):
+                    self._record.close()

@@ -1,0 +1,211 @@
+"""A worker's session, from rendezvous to shutdown: its lease, the failures of its threads, and cleanup.
+
+A pattern is the object that exchanges vectors: `Exchange`, `Neighbours` or `LeaderRounds`. The lease begins before the
+pattern exists, because the pattern needs the result of the rendezvous. A failure in between is stored, and raised as
+soon as the pattern has started.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any, Generic, TypeVar
+
+from degan.core.runtime.connect import fingerprint, node_addresses
+from degan.core.runtime.context import Context
+from degan.core.runtime.failure_notice import failed_peers
+from degan.core.runtime.final_model import FinishWatch
+from degan.core.runtime.first_weights import InitialWeights
+from degan.core.runtime.sums import SumOverSites
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.outgoing_fields import has_unchecked_range
+from degan.training.summed import Summed
+from degan.utils.command_names import INVITED
+from degan.utils.service_terms import absent_workers
+from peers.bus.interface import Bus
+from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
+from peers.exchange.exchange import Exchange
+from peers.neighbours.neighbours import Neighbours
+from peers.options import Options
+from peers.rounds.rounds import LeaderRounds
+from peers.session.lease import LeaseKeeper
+from peers.session.rendezvous import Rendezvous, Start
+
+Pattern = TypeVar("Pattern", bound=Exchange | Neighbours | LeaderRounds)
+
+
+def changed_at_site(settings: Experiment) -> list[str] | None:
+    """The agreed settings in which a site differs from its invitation; None outside a study."""
+    return None if settings.security.study is None else os.environ.get(INVITED, "").split()
+
+
+def step_to_load(start: Start, checkpoints: list[int]) -> int:
+    """The step of the checkpoint that the workers agree on, or a joiner's newest one; 0 for none."""
+    if start.kind != "join":
+        return start.step
+    return checkpoints[-1] if checkpoints else 0
+
+
+def peers_met(start: Start) -> str:
+    """The peers, for the log: `worker 1, 2`."""
+    return f"worker {', '.join(map(str, sorted(start.incarnations)))}" if start.incarnations else "no peer"
+
+
+class Meeting(Generic[Pattern]):
+    """The rendezvous of one worker, and the pattern that follows it.
+
+    Args:
+        bus: closed by `close`.
+        agreed: the values on which all workers must agree.
+        near: the workers that this one meets; None for all peers of the bus.
+        follows_all: whether its peers are all other workers.
+        may_replay: whether missed entries can be read again, so that a restart need not be a join.
+        peer_info: metadata about this worker for its peers.
+        is_awaited: whether peers wait for this worker's steps. If not, it continues after its lease has expired or its
+            peers have finished.
+        sum_of: creates this worker's side of a sum over all sites.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        bus: Bus,
+        agreed: dict[str, Any],
+        options: Options,
+        *,
+        near: Sequence[int] | None = None,
+        follows_all: bool = False,
+        may_replay: bool = False,
+        peer_info: dict[str, Any] | None = None,
+        is_awaited: bool = True,
+        sum_of: Callable[[Context, Bus, dict[str, Any], Summed], SumOverSites] = SumOverSites,
+    ):
+        settings = context.settings
+        self._bus, self._log, self._is_awaited = bus, context.log, is_awaited
+        self._options, self._follows_all = options, follows_all
+        self._first = (
+            None if context.learner.starts_alike else InitialWeights(bus, context.learner, fingerprint(agreed))
+        )
+        self._may_be_joined = settings.workers > 1
+        self._pattern: Pattern | None = None
+        self._failure: BaseException | None = None
+        summed = context.learner.summed
+        self._sum = None if summed is None or summed.term is None else sum_of(context, bus, agreed, summed)
+        if has_unchecked_range(agreed):
+            self._log(
+                "data: warning: this worker scales its images by their own range, which with mode.noise it does not "
+                "compare with its peers'; declare data.window, so that all scale alike"
+            )
+        # A learner with a loop of its own has a long timeout. A study still waits, as a refused site may start again.
+        skips_refused = context.learner.own_pass is not None and settings.security.study is None
+        finished = FinishWatch(bus, settings) if is_awaited or settings.security.study else tuple
+
+        def watch() -> Collection[int]:
+            context.check_cancelled()
+            return finished()
+
+        self.rendezvous = Rendezvous(
+            bus,
+            agreed,
+            options,
+            context.log,
+            self._fail,
+            peer_info=peer_info,
+            may_replay=may_replay,
+            places=node_addresses(settings),
+            workers=None if follows_all else settings.workers,
+            peers=near,
+            watch=watch,
+            changed=changed_at_site(settings),
+            absent=bus.with_notice if skips_refused else absent_workers,
+            failed=lambda: failed_peers(bus, settings),
+        )
+
+    @property
+    def lease(self) -> LeaseKeeper:
+        """This worker's lease."""
+        return self.rendezvous.lease
+
+    def meet(self, checkpoints: list[int], followed: dict[int, tuple[str, int]] | None = None) -> Start:
+        """Claim this worker's number, wait for the peers, and compute the sum over all sites that the network may need.
+
+        Arguments and errors as for `Rendezvous.meet`; errors also as for `SumOverSites.gather`.
+        """
+        self.rendezvous.claim(checkpoints)
+        if self._sum is not None:
+            self._sum.offer(is_resumed=bool(checkpoints))
+        start = self.rendezvous.meet(checkpoints, followed or {})
+        if self._sum is not None:
+            self._sum.gather(start, self.lease.check)
+        if self._first is not None and not step_to_load(start, checkpoints):
+            with self.joining():
+                self._sync_initial_weights(self._first, start)
+        return start
+
+    def _sync_initial_weights(self, weights: InitialWeights, start: Start) -> None:
+        """Fetch the common initial weights, or post them."""
+        if not start.incarnations:
+            if self._may_be_joined:
+                weights.give()
+            return
+
+        if start.kind != "together":
+            # A joiner needs them until a round has been merged, and for its lone model; a replay always needs them.
+            if not weights.take(start.incarnations) and start.kind == "replay":
+                raise StalledError("no peer has the initial weights of this worker's first incarnation")
+            return
+
+        is_lowest = self._bus.worker < min(start.incarnations if self._follows_all else self._known_others(start))
+        if not is_lowest:
+            weights.wait(start.incarnations, self._options.lease_s, self._options.stall_timeout_s, self.check)
+        if is_lowest or not self._follows_all:
+            weights.give()
+
+    def _known_others(self, start: Start) -> set[int]:
+        return {*start.incarnations, *self.rendezvous.heard} - {self._bus.worker}
+
+    @property
+    def pattern(self) -> Pattern:
+        """The exchange with the peers."""
+        assert self._pattern is not None, "begin comes first"
+        return self._pattern
+
+    @pattern.setter
+    def pattern(self, pattern: Pattern) -> None:
+        self._pattern = pattern
+
+    def _fail(self, error: BaseException) -> None:
+        if not self._is_awaited:
+            self._log(f"{error}; continuing, as no peer waits for this worker's steps")
+            return
+        self._failure = error
+        if self._pattern is not None:
+            self._pattern.roster.fail(error)
+
+    @contextlib.contextmanager
+    def joining(self) -> Iterator[None]:
+        """Wrap the fetch of a peer's state. Raises LeaseExpiredError if it fails, to force a new rendezvous."""
+        try:
+            yield
+        except (StalledError, BusError, MessageError) as error:
+            if error is self._failure:
+                raise
+            # Some peers may wait for this incarnation; only a new incarnation lets them continue.
+            raise LeaseExpiredError(str(error)) from None
+
+    def check(self) -> None:
+        """Raise the failure of another thread, if there was one."""
+        if self._failure is not None:
+            raise self._failure
+
+    def close(self) -> None:
+        """Release the pattern, the lease and the bus."""
+        try:
+            if self._pattern is not None:
+                self._pattern.close()
+            with contextlib.suppress(PeersError):
+                self.rendezvous.wait_for_peers_to_start()
+            self.rendezvous.close()
+        finally:
+            self._bus.close()

@@ -1,0 +1,93 @@
+"""The options of a partial exchange, from the settings: its layout, its outbox, and a worker's requirements."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from degan.core.runtime.connect import limits
+from degan.core.runtime.requirements import Requirements, entry_bytes, float_bytes
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.training.codecs import build_codec
+from degan.training.protocol import Learner
+from peers.exchange.auto import INITIAL_PARTS, PART_COUNTS
+from peers.exchange.exchange import make_rule
+from peers.exchange.layout import ExchangeLayout
+from peers.exchange.options import Options
+from peers.vectors.buffers import BufferPool
+from peers.vectors.partition import Schedule
+from peers.wire.layout import payload_sizes
+
+
+def min_keep_rounds(settings: Experiment) -> int:
+    """The rounds that an outbox must keep: no reader is more than 2 * (slack + 1) rounds behind."""
+    mode = settings.mode_as(PartialExchange)
+    if mode.slack is None:
+        return settings.bus.unbounded_backlog
+    # With many parts a round is small, and `Outbox` has room for the extra rounds.
+    parts = 1 if mode.parts == "auto" else mode.parts
+    return 2 * mode.slack + 3 + parts
+
+
+def keep_rounds(settings: Experiment, round_bytes: int) -> int:
+    """The rounds that an outbox keeps: enough for the slack and, if they fit, for a replay from the last checkpoint."""
+    mode = settings.mode_as(PartialExchange)
+    every = settings.checkpoint_every
+    needed = min_keep_rounds(settings)
+    replay = every + needed if every else 0
+    budget_bytes = settings.bus.replay_bytes
+    if budget_bytes is None:
+        budget_bytes = (512 if mode.slack == 0 else 64) * 2**20
+    return max(needed, min(replay, budget_bytes // max(1, round_bytes)))
+
+
+def layout_of(settings: Experiment, learner: Learner, fingerprint: bytes = bytes(8)) -> ExchangeLayout:
+    """The layout of the exchanged vectors and their slices; the same on every worker."""
+    mode = settings.mode_as(PartialExchange)
+    return ExchangeLayout(
+        schedule=Schedule(learner.size, INITIAL_PARTS if mode.parts == "auto" else mode.parts),
+        codec=build_codec(mode.codec, mode.topk_fraction, mode.rounding, learner.shapes),
+        state_size=learner.statistics().size,
+        fingerprint=fingerprint,
+        parts=PART_COUNTS if mode.parts == "auto" else (),
+        may_be_whole=mode.exchange == "parameters",
+    )
+
+
+def options_of(settings: Experiment, layout: ExchangeLayout, learner: Learner | None = None) -> Options:
+    mode = settings.mode_as(PartialExchange)
+    run = settings.run
+    round_bytes = sum(payload_sizes(layout.largest.size, layout.codec))
+    return Options(
+        **limits(settings, learner),
+        slack=mode.slack,
+        exchange=mode.exchange,
+        own=mode.own,
+        reduce=mode.reduce,
+        byzantine=mode.byzantine,
+        keep_rounds=keep_rounds(settings, round_bytes),
+        least_rounds=min_keep_rounds(settings),
+        sync_periods=tuple(n for n in (settings.checkpoint_every, run.evaluate_every, run.snapshot_every) if n),
+    )
+
+
+def needs(settings: Experiment, learner: Learner) -> Requirements:
+    """The requirements of a worker: a full outbox, and the state for one joiner."""
+    layout = layout_of(settings, learner)
+    options = options_of(settings, layout)
+    initial = np.zeros(learner.size, dtype=np.float32)
+    shared_vectors = make_rule(options, 0, layout, initial, BufferPool()).shared_sizes()
+    outbox = layout.outbox(options)
+    states = outbox.state_entries
+    part_bytes = entry_bytes(layout.largest.size, layout.codec)
+    statistics_bytes = entry_bytes(layout.state_size, build_codec("raw")) if states else 0
+    outbox_bytes = outbox.entries * part_bytes + states * max(0, statistics_bytes - part_bytes)
+    if layout.may_be_whole and not layout.codec.is_exact:
+        # Absolute values, unlike differences, are sent raw: each part once, at the beginning or after a loss.
+        outbox_bytes += 4 * learner.size
+    return Requirements(
+        outbox_bytes=outbox_bytes,
+        state_bytes=float_bytes(learner.sizes) + float_bytes(shared_vectors),
+        step_bytes=sum(payload_sizes(layout.schedule.slice(1).size, layout.codec)),
+        vector_bytes=4 * learner.size,
+    )

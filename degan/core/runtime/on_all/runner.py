@@ -1,0 +1,275 @@
+"""The runner of `OnAll`: an algorithm whose workers exchange one vector with all others, a part of it in each step.
+
+    combine: the gradient -> into the window -> publish part t mod p -> wait under the SSP bound -> reduce this worker's
+        and the received gradients by mean, sum or robust aggregation
+    agree: the weights -> publish part t mod p -> wait under the SSP bound -> the part of step t - slack moves to the
+        average of what all workers published in that step
+
+Invariants: each gradient of each worker reaches each live peer exactly once, at most p - 1 + slack steps late
+(with slack null, without a bound). With a slack bound, all workers wait for each other at a sync point, and a
+checkpoint holds the parts that are not due yet. With slack null no worker waits, and a run that is resumed as a whole
+loses the gradients in flight. Parameters are bitwise reproducible under any slack, and all workers end with the same
+weights.
+
+A sync point evaluates and saves the mean of the workers' running statistics. Each worker then continues with its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from degan.algorithms import AllExchange
+from degan.core.runtime.connect import agreed_values, fingerprint
+from degan.core.runtime.context import Context
+from degan.core.runtime.driver import Driver
+from degan.core.runtime.meeting import Meeting, peers_met
+from degan.core.runtime.mode import Arrays, Load
+from degan.core.runtime.on_all import exchange_options
+from degan.core.runtime.on_all.exchange_options import layout_of, options_of
+from degan.core.runtime.peer_runner import PeerRunner, connect
+from degan.core.runtime.rehearsal import Rehearsal, rehearse
+from degan.core.runtime.requirements import Requirements
+from degan.core.runtime.training import Training
+from degan.data.base import Batch
+from degan.errors import UsageError
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.training.device_vector import DeviceVector
+from degan.training.protocol import Learner, Vectors
+from peers.bus.interface import Bus
+from peers.exchange.exchange import Exchange
+from peers.exchange.remote import Vector
+from peers.types import Cursor
+from peers.wire.layout import payload_sizes
+
+# An upper bound on the magnitude of an honest worker's weights.
+MAX_HONEST_WEIGHT = 1e6
+# In a checkpoint: the running statistics with which this worker continues training.
+OWN_STATISTICS = "trained.statistics"
+
+
+def check_exchange(settings: Experiment, learner: Learner, found: Rehearsal) -> None:
+    """Refuse an algorithm whose exchange does not match the settings and the learner. Raises UsageError."""
+    mode = settings.mode_as(PartialExchange)
+    if found.exchanges != 1:
+        raise UsageError(f"{mode.algorithm}: a step must call combine or agree once, not {found.exchanges} times")
+    ((kind, size),) = found.given.items()
+    if kind != mode.exchange:
+        method = "combine" if kind == "gradients" else "agree"
+        raise UsageError(f"mode.exchange: {mode.algorithm} calls {method}, which exchanges {kind}; set it to that")
+    expected = learner.size + (learner.statistics().size if kind == "parameters" else 0)
+    if size != expected:
+        raise UsageError(f"{mode.algorithm}: exchanges {size:,} values; expected all {expected:,} {kind}")
+
+
+def _overwrite_head(vector: np.ndarray, head: np.ndarray) -> np.ndarray:
+    """Overwrite the vector's first values; numpy skips the copy if `head` is a view of them."""
+    vector[: head.size] = head
+    return vector
+
+
+class AllRunner(PeerRunner[Exchange], AllExchange):
+    """See `degan.core.runtime.mode.Mode`."""
+
+    def __init__(self, context: Context, bus: Bus):
+        super().__init__(context, bus)
+        settings, learner, log = context.settings, context.learner, context.log
+        mode = self._mode = settings.mode_as(PartialExchange)
+        agreed = agreed_values(settings, learner, context.facts)
+        self._layout = layout_of(settings, learner, fingerprint(agreed))
+        self._options = options_of(settings, self._layout, learner)
+        round_bytes = sum(payload_sizes(self._layout.largest.size, self._layout.codec))
+        log(
+            f"{learner.size:,} values in {mode.parts} parts of at most {round_bytes / 1024:,.0f} KiB; "
+            f"the outbox keeps {self._options.keep_rounds} rounds; {exchange_options.needs(settings, learner)}"
+        )
+        self._training = Training(settings, learner, log)
+        self.driver = Driver(settings, bus.worker, self._training, self)
+        self._steps = 0
+        # The weights before this step; kept only for an attack, which corrupts the step's update.
+        self._weights_before = np.zeros(0, np.float32)
+        self._is_last_step = self._is_flushing = self._has_exchanged = False
+        # The mean statistics of the newest sync point, and this worker's statistics while the learner holds the mean.
+        self._mean_statistics = np.zeros(self._layout.state_size, np.float32)
+        self._own: np.ndarray | None = None
+        self.meeting = Meeting(context, bus, agreed, self._options, follows_all=True, may_replay=True)
+
+    @classmethod
+    def open(cls, context: Context) -> AllRunner:
+        return cls(context, connect(context))
+
+    @classmethod
+    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
+        check_exchange(settings, learner, rehearse(settings, learner))
+        return exchange_options.needs(settings, learner)
+
+    @property
+    def _exchange(self) -> Exchange:
+        return self.meeting.pattern
+
+    # --- beginning ----------------------------------------------------------------------------
+
+    def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
+        cursors = {int(peer): Cursor.from_plain(fields) for peer, fields in saved.get("followed", {}).items()}
+        followed = {peer: (cursor.incarnation, cursor.sequence) for peer, cursor in cursors.items()}
+        start = self.meeting.meet(checkpoints, followed)
+        initial = self._learner.parameters((0, self._learner.size))
+        self.meeting.pattern = Exchange(self.bus, self._layout, initial, self._options, self._log)
+        arrays: Vectors = {}
+        if start.kind == "join":
+            if checkpoints and self._learner.own_pass is not None:
+                # No peer can give a script its optimiser, or its privacy accountant.
+                load(checkpoints[-1])
+            with self.meeting.joining():
+                last_step = self._exchange.start(start, 0, self._learner.sizes, self.take_over)
+            self.meeting.lease.joined(last_step)
+        else:
+            if start.step:
+                arrays, values = load(start.step)
+                self._exchange.load_state(arrays, values)
+                self._mean_statistics = self._learner.statistics()
+                self._own = arrays.get(OWN_STATISTICS)
+            last_step = self._exchange.start(start, start.step)
+        self.meeting.check()
+        self.driver.start(arrays)
+        how = {"together": "begins", "replay": "replays", "join": "joins"}[start.kind]
+        self._log(f"{how} at step {last_step} with {peers_met(start)}")
+        return last_step
+
+    # --- a step -------------------------------------------------------------------------------
+
+    def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
+        if self._own is not None:
+            self._learner.load_statistics(self._own)
+        self._own, self._is_last_step = None, step == self._settings.run.steps
+        losses = self._run_step(step, next_batch)
+        self._steps += 1
+        self._exchange.serve(self._learner.state)
+        self.meeting.lease.progress(step)
+        return losses
+
+    def serve(self, step: int) -> bool:
+        self._exchange.roster.check()
+        self._exchange.serve(self._learner.state)
+        return bool(self._exchange.roster.members())
+
+    def _run_step(self, step: int, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
+        """Run one step of the algorithm. Raises UsageError: it has exchanged nothing."""
+        if self.attack:
+            self._weights_before = self._learner.parameters((0, self._learner.size)).copy()
+        self._has_exchanged = False
+        losses = self.driver.step(step, next_batch)
+        if not self._has_exchanged:
+            name = self._settings.mode.algorithm
+            raise UsageError(f"{name}: step {step} exchanges nothing; call combine or agree in every step")
+        self._training.end()
+        return losses
+
+    def combine(self, gradient: np.ndarray) -> np.ndarray:
+        """As `OnAll.combine`; changes the vector of a `zero_copy` algorithm in place."""
+        gradient = self._begin_exchange("gradients", gradient)
+        return _overwrite_head(gradient, self._combine(gradient[: self._learner.size]))
+
+    def agree(self, model: np.ndarray) -> np.ndarray:
+        """As `OnAll.agree`; changes the vector of a `zero_copy` algorithm in place."""
+        model = self._begin_exchange("parameters", model)
+        # The running statistics are averaged only at sync points.
+        return _overwrite_head(model, self._agree(model[: self._learner.size]))
+
+    def agree_in_place(self) -> bool:
+        if self.attack or self._is_flushing:
+            return False
+        with self.driver.exchanging():
+            self._count_exchange("parameters")
+            self._training.change_weights(lambda weights: self._exchange.exchange(weights, lambda: self._is_last_step))
+        return True
+
+    def combine_in_place(self) -> bool:
+        def combine(gradient: DeviceVector) -> None:
+            with self.driver.exchanging():
+                self._count_exchange("gradients")
+                self._exchange_gradient(gradient)
+
+        return not self.attack and self._training.step_on_device(combine)
+
+    def _begin_exchange(self, kind: str, vector: np.ndarray) -> np.ndarray:
+        """Count the exchange, and return a vector that it may modify. Raises as `_count_exchange`."""
+        self._count_exchange(kind)
+        return vector.copy() if self._training.copies else vector
+
+    def _count_exchange(self, kind: str) -> None:
+        """Raises ValueError: the step has exchanged already, or the kind is wrong."""
+        if kind != self._mode.exchange or self._has_exchanged:
+            raise ValueError("a step must call combine or agree once, and the same one in every step")
+        self._has_exchanged = True
+
+    def _combine(self, gradient: np.ndarray) -> np.ndarray:
+        """The combined gradient; zeros if nothing is left after the last step."""
+        if self._is_flushing:
+            combined = self._exchange.finish(gradient)
+            return np.zeros_like(gradient) if combined is None else combined
+        if self.attack:
+            gradient[:] = self.attack(gradient)
+        return self._exchange_gradient(gradient)
+
+    def _exchange_gradient(self, gradient: Vector) -> Vector:
+        # With `own: delayed` all replicas apply the same update, so only values that all workers have may decide
+        # whether to apply it.
+        self._training.has_usable_gradient &= self._mode.own == "immediate"
+        return self._exchange.exchange(gradient, lambda: self._is_last_step)
+
+    def _agree(self, weights: np.ndarray) -> np.ndarray:
+        """The weights that the workers agree on."""
+        if self._is_flushing:
+            combined = self._exchange.finish(weights)
+            return weights if combined is None else combined
+        if not self.attack:
+            return self._exchange.exchange(weights, lambda: self._is_last_step)
+        honest = weights.copy()
+        weights[:] = self._weights_before + self.attack(weights - self._weights_before)
+        combined = self._exchange.exchange(weights, lambda: self._is_last_step)
+        # A byzantine worker must keep training, so its own runaway weights are restored.
+        np.copyto(combined, honest, where=~(np.abs(combined) < MAX_HONEST_WEIGHT))
+        return combined
+
+    # --- sync points and the end --------------------------------------------------------------
+
+    def synchronise(self, step: int) -> bool:
+        self._exchange.complete()
+        own = self._learner.statistics() if self._own is None else self._own
+        mean = self._exchange.average(own)
+        # A statistic that no live worker has ever updated, such as that of a dead worker's class, keeps its last mean.
+        self._mean_statistics = np.where(mean == 0, self._mean_statistics, mean)
+        self._learner.load_statistics(self._mean_statistics)
+        self._own = own if own.size and step < self._settings.run.steps else None
+        return True
+
+    def finish(self) -> None:
+        self.meeting.lease.leaving()
+        self._is_flushing = True
+        self._run_step(self.driver.algorithm.t + 1, None)
+
+    def leave(self, is_together: bool) -> None:
+        self.meeting.lease.leaving()
+        self._exchange.leave(is_resumable=is_together)
+
+    def ask_to_stop(self, step: int) -> None:
+        self._exchange.ask_to_stop(step)
+
+    def is_first(self) -> bool:
+        return all(self.bus.worker < peer for peer in self._exchange.roster.members())
+
+    def state(self) -> tuple[Arrays, dict[str, Any]]:
+        arrays, values = self._exchange.state()
+        own = {} if self._own is None else {OWN_STATISTICS: self._own}
+        return arrays | own | self.driver.state(), values
+
+    def stats(self) -> dict[str, Any]:
+        stats = self._exchange.stats()
+        return stats | {
+            "full_exchange_bytes": self._steps * 4 * self._learner.size,
+            "dropped": self._training.guard.dropped(stats["dropped"]),
+        }

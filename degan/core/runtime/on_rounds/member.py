@@ -1,0 +1,114 @@
+"""A round as a cohort member: read the leader's vectors, call `answer`, send the result to the leader."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+from degan.algorithms import Vectors
+from degan.core.runtime.driver import Driver
+from degan.core.runtime.on_rounds.layout import scales_answers
+from degan.core.runtime.on_rounds.leader_state import LeaderState
+from degan.core.runtime.on_rounds.link import Link
+from degan.core.runtime.on_rounds.peer_fields import answer_extras
+from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS
+from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
+from degan.core.runtime.on_rounds.swaps import Swaps
+from degan.data.base import Batch
+from degan.storage.runs import outgoing
+from degan.training import scaling
+from peers.chaos.attacks import Attack
+from peers.errors import LeaseExpiredError
+from peers.types import PeerMessage
+
+
+class Member:
+    """A member's side of a round; main thread only.
+
+    Args:
+        attack: the function with which a byzantine worker corrupts its answers; None for an honest worker.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        state: LeaderState,
+        driver: Driver,
+        shared: SharedVectors,
+        swaps: Swaps,
+        attack: Attack | None,
+    ):
+        self._link, self._driver, self._training = link, driver, driver.training
+        self._shared, self._swaps, self._state = shared, swaps, state
+        self._rounds, self._me, self._log = link.rounds, link.me, link.log
+        self._sends_losses = outgoing.is_sent(link.settings, "losses")
+        self._has_scale = scales_answers(link.settings, link.rehearsal)
+        self._attack = attack
+
+    def follow(self, sender: int, received: PeerMessage, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
+        """Do this worker's part in a round that another worker has announced; returns the losses."""
+        step = received.round
+        asked = None
+        self._driver.begin(step, next_batch)
+        self._shared.receipts.settle(received.fields)
+        try:
+            cohort = self._state.note_start(received)
+            self._driver.set_cohort(cohort)
+            if self._me in cohort:
+                asked = self._shared.read_asked(received)
+            elif self._shared.is_standby(step) and not self._shared.is_separate:
+                self._shared.read(received)
+        except FETCH_ERRORS as error:
+            if not self._link.has_deadline:
+                # Without a deadline the leader waits for as long as this incarnation lives.
+                raise LeaseExpiredError(f"round {step}: {error}") from None
+            self._log(f"round {step}: {error}; not taking part in it")
+            self._skip_round(sender, received)
+        losses = {} if asked is None else self._take_part(sender, received, cohort, asked)
+        if self._shared.is_standby(step) and self._shared.is_separate:
+            # Read these after answering, so that the round does not wait for vectors that only potential leaders need.
+            try:
+                self._shared.read(received)
+            except FETCH_ERRORS as error:
+                self._log(f"round {step}: {error}")
+        self._swaps.wait(step)
+        return losses
+
+    def _skip_round(self, sender: int, received: PeerMessage) -> None:
+        """Skip a round. Nothing is sent: the leader notices at the deadline."""
+
+    def _take_part(self, sender: int, received: PeerMessage, cohort: list[int], asked: Vectors) -> dict[str, float]:
+        """Answer a leader, and then swap a network if the leader requests it; returns the losses."""
+        step = received.round
+        incarnations = self._rounds.roster.incarnations()
+        answer, losses = self.answer(asked)
+        extras = answer_extras(received, losses if self._sends_losses else {})
+        if self._has_scale:
+            answer, exponent = scaling.scale_for_float16(answer)
+            extras["exponent"] = float(exponent)
+        self._link.predicted.add(sent_bytes=self._link.layout.payload_bytes("result"))
+        self._rounds.session.send(sender, "result", step, answer, extras)
+        self._rounds.recycle([answer])
+        if self._swaps.network and received.fields.get("is_swap") is True and len(cohort) > 1:
+            self._swaps.begin(step, cohort, self._rounds.deadline.seconds, incarnations)
+        return losses
+
+    def answer(self, asked: Vectors) -> tuple[np.ndarray, dict[str, float]]:
+        """Compute this worker's answer; returns it as one vector, with the mean losses of its local steps."""
+        self._shared.release()
+        if self._link.mode.optimiser_state == "reset":
+            self._training.learner.reset_optimisers()
+        with self._training.with_optimiser_steps(self._shared.steps):
+            answer = self._driver.answer(asked)
+        self._shared.receipts.note_answer(self._driver)
+        if self._attack is not None:
+            answer = {name: _apply_attack(self._attack, vector, asked.get(name)) for name, vector in answer.items()}
+        return self._shared.joined("answer", answer, self._link.rehearsal.answer), self._training.losses
+
+
+def _apply_attack(attack: Attack, vector: np.ndarray, before: np.ndarray | None) -> np.ndarray:
+    """Apply a byzantine worker's attack to the update in a vector."""
+    if before is None or before.size != vector.size:
+        return attack(vector)
+    return np.asarray(before + attack(vector - before))

@@ -1,0 +1,458 @@
+"""The runner of `OnRounds`: a leader asks a cohort, which answers, and merges the answers.
+
+    leader: choose a cohort, `round_start`, post the shared vectors, or what `ask` makes of them
+    member: read them -> `answer` -> `result` to the leader
+    leader: `merge` the answers before the deadline -> the next shared vectors; without a quorum the round is void
+
+This module assembles `degan.core.runtime.on_rounds`: `leader` and `member` implement the two sides of a round, `aggregator`
+prepares the answers for `merge`, and `leader_state` holds what a leader knows and hands over.
+
+With `privacy.secure_sum` both sides come from `degan.features.secure_sum`.
+
+A step is a round. At a sync point (an evaluation, a snapshot, a checkpoint, the end) the leader posts the shared
+vectors (`round_end`). All live workers fetch them, and then hold the same model.
+
+A worker that may lead follows all others; the other workers follow only these. Only the cohort reads a round's model,
+and all workers do at a sync point. When the leader is gone, the next live worker of the list continues. It gets the
+newest model from the node of the dead leader, or else from a worker that has trained it. With `standby: k` the workers
+that may lead read the model in every k-th round as well. The optimisers' moments stay with their worker
+(`optimiser_state: keep`), are reset in every round (`reset`), or are averaged and sent with the model (`average`). The
+workers that may lead keep G's EMA, in which a round counts as `local_steps` steps. Rounds that a worker has not read
+are counted with the next round that it reads.
+
+A restarted worker takes part in the next round, or in its interrupted round if rounds are held open
+(`degan.settings.script.holds_rounds_open`). A worker that was too slow for a round continues with the newest round.
+A worker that has led alone while it was isolated, and then finds the others behind, begins a new incarnation with their
+state.
+
+Invariants: between two rounds there is one model. A member that dies is missing from its round only. When the
+leader dies, at most its round is lost, as long as its node or one member of that round lives. If `ask` returns
+something other than the shared vectors, the rounds since their newest state are lost (see `shared_vectors`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import time
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from degan.core.runtime.connect import agreed_values, fingerprint, limits
+from degan.core.runtime.context import Context
+from degan.core.runtime.driver import Driver
+from degan.core.runtime.meeting import Meeting, peers_met, step_to_load
+from degan.core.runtime.mode import Arrays, Load
+from degan.core.runtime.on_rounds import swaps
+from degan.core.runtime.on_rounds.announcements import Announcements
+from degan.core.runtime.on_rounds.layout import (
+    answer_kind,
+    fixed_point_of,
+    followed_peers,
+    message_kinds,
+    state_kinds,
+    swapped_network,
+    worker_requirements,
+)
+from degan.core.runtime.on_rounds.leader import Leader
+from degan.core.runtime.on_rounds.leader_state import LeaderState
+from degan.core.runtime.on_rounds.link import Link
+from degan.core.runtime.on_rounds.member import Member
+from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS, WANT, join
+from degan.core.runtime.on_rounds.reminders import DECLINE
+from degan.core.runtime.on_rounds.selection import Cohort
+from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
+from degan.core.runtime.peer_runner import PeerRunner, connect
+from degan.core.runtime.rehearsal import Rehearsal, rehearse
+from degan.core.runtime.requirements import Requirements, leaders_of
+from degan.core.runtime.sums import SumOverSites
+from degan.core.runtime.training import Training
+from degan.data.base import Batch
+from degan.errors import UsageError
+from degan.features.privacy import private_members
+from degan.features.secure_sum import sites
+from degan.features.secure_sum.aggregator import SEED
+from degan.features.secure_sum.before_training import MaskedSumOverSites
+from degan.features.secure_sum.leader import SecureLeader
+from degan.features.secure_sum.member import ATTEMPT, SecureMember
+from degan.features.secure_sum.vectors import SecureVectors
+from degan.features.study.records import contributors
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes import as_round_settings
+from degan.settings.schema.modes.optional import optional_settings
+from degan.settings.script import holds_rounds_open
+from degan.storage.runs import outgoing
+from degan.storage.runs.provenance import training_seats
+from degan.training import names
+from degan.training.protocol import Learner
+from degan.utils.seeds import spawn_seed
+from peers.bus.interface import Bus
+from peers.options import Options
+from peers.rounds.deadline import AdaptiveDeadline
+from peers.rounds.layout import RoundLayout
+from peers.rounds.leadership import Leadership
+from peers.rounds.rounds import LeaderRounds, term_of
+from peers.session.rendezvous import Start
+from peers.types import PeerMessage
+
+
+class RoundsRunner(PeerRunner[LeaderRounds]):
+    """See `degan.core.runtime.mode.Mode`.
+
+    Args:
+        found: the vectors that the algorithm sends; None to rehearse here.
+    """
+
+    # At a sync point all workers hold the same model.
+    is_shared = True
+
+    def __init__(self, context: Context, bus: Bus, found: Rehearsal | None = None):
+        super().__init__(context, bus)
+        settings, learner, log = context.settings, context.learner, context.log
+        mode = as_round_settings(settings.mode)
+        found = found or rehearse(settings, learner)
+        sent = [name for name in ("samples", "histogram") if outgoing.is_sent(settings, name)]
+        peer_info = {name: fact for name, fact in context.peer_info.items() if name in sent}
+        keyring = None
+        if settings.privacy.has_secure_sum:
+            run = None if context.home is None else context.home.parent
+            samples = context.peer_info["samples"]
+            keyring = sites.create_keyring(settings, bus.worker, samples, run, log, context.before_mask)
+        link = self._link = self._new_link(found, peer_info | (sites.peer_info_of(keyring) if keyring else {}))
+        # None without a secure sum.
+        self._sites = sites.Sites(settings, keyring, link.rendezvous, link.rounds.roster, log) if keyring else None
+        self._rounds, self._me = link.rounds, bus.worker
+
+        weak = stragglers(settings)
+        steps = weak.get(self._me, mode.local_steps)
+        model = names.model_vectors(learner.sizes, has_moments=mode.optimiser_state == "average")
+        self._training = Training(settings, learner, log, model, steps, link.rounds.buffers.take)
+        self.driver = Driver(settings, self._me, self._training)
+        if context.site is not None:
+            self.driver.provide(site=context.site, begin_with=settings.bus.begin_with)
+
+        self._cohort = Cohort(link, peer_info)
+        self._shared = (SecureVectors if keyring else SharedVectors)(link, self._training)
+        self._swaps = swaps.Swaps(link, learner, swapped_network(settings, learner))
+        state = self._state = LeaderState(self._me, link.rounds.leadership, link.rounds.deadline, self._cohort)
+        self._announcements = Announcements(link, state, self._shared)
+        self._member, self._leader = self._new_roles()
+        # Whether this worker needs the vectors of each round, so that it can prefetch them before their announcement.
+        self._reads_all = self._cohort.has_all or mode.standby == 1 and link.may_lead
+        # A round that a new leader repeats at a sync point needs data, too.
+        self._next_batch: Callable[[], Batch] | None = None
+        # The round and the term of the newest announcement of `serve`.
+        self._last_served: tuple[int, int] | None = None
+        needed = worker_requirements(settings, learner, found)
+        time_s = optional_settings(settings.mode).local_time_s
+        work = f"trains for {time_s:g} s" if time_s else f"takes {steps} local steps"
+        work = "sends its noised sums once" if settings.has_epsilon else work
+        log(
+            f"per round a worker receives {needed.step_bytes / 1e6:,.3f} MB and sends "
+            f"{link.layout.payload_bytes(answer_kind(settings)) / 1e6:,.3f} MB; {needed}; this worker {work} per round"
+            + (" (a weak worker)" if self._me in weak else "")
+        )
+
+    def _new_roles(self) -> tuple[Member, Leader]:
+        """Create this worker's `Member` and `Leader`."""
+        common = self._link, self._state, self.driver, self._shared, self._swaps
+        if self._sites is None:
+            member = Member(*common, self.attack)
+            return member, Leader(*common, self._announcements, self._cohort, member)
+        encoding = fixed_point_of(self._settings, self._learner, self._link.rehearsal)
+        member = SecureMember(self._sites.keyring, encoding, *common, self.attack)
+        return member, SecureLeader(self._sites, encoding, *common, self._announcements, self._cohort, member)
+
+    def _new_link(self, rehearsal: Rehearsal, peer_info: dict[str, Any]) -> Link:
+        """Create the `LeaderRounds` and the `Meeting`."""
+        settings, learner, bus, facts = self._settings, self._learner, self.bus, self.context.facts
+        if settings.mode.is_own:
+            facts = facts | {"mode (vectors)": str(rehearsal)}
+        agreed = agreed_values(settings, learner, facts)
+        leaders = leaders_of(settings)
+        options = Options(**limits(settings))
+        kinds = message_kinds(settings, learner, rehearsal)
+        states = state_kinds(settings, learner, rehearsal)
+        is_secure = settings.privacy.has_secure_sum
+        maps = frozenset({"stop", WANT, swaps.WANT, DECLINE, *((ATTEMPT, SEED) if is_secure else ())})
+        layout = RoundLayout(fingerprint(agreed), kinds, maps, states)
+        rounds = LeaderRounds(bus, layout, Leadership(leaders), deadline_of(settings), options, self._log)
+
+        # A worker that may lead follows all others.
+        follows_all = len(leaders) == settings.workers
+        sum_of = functools.partial(MaskedSumOverSites, self._secure_sites) if is_secure else SumOverSites
+        self.meeting = Meeting(
+            self.context, bus, agreed, options, follows_all=follows_all, peer_info=peer_info, sum_of=sum_of
+        )
+        self.meeting.pattern = rounds
+        return Link(settings, bus.worker, rehearsal, layout, rounds, self.meeting.rendezvous, self._log)
+
+    def _secure_sites(self) -> sites.Sites:
+        assert self._sites is not None, "the run has a secure sum"
+        return self._sites
+
+    @classmethod
+    def open(cls, context: Context) -> RoundsRunner:
+        rehearsal = rehearse(context.settings, context.learner)
+        return cls(context, connect(context, followed_peers(context.settings, context.worker)), rehearsal)
+
+    @classmethod
+    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
+        return worker_requirements(settings, learner, rehearse(settings, learner))
+
+    # --- beginning ----------------------------------------------------------------------------
+
+    def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:
+        start = self.meeting.meet(checkpoints)
+        # These initial shared vectors are replaced if a checkpoint or a leader has newer ones.
+        self._shared.start(self.driver)
+        self._cohort.note(start)
+        if self._sites is not None:
+            self._sites.cards(start.incarnations)
+        self._state.move_to(step_to_load(start, checkpoints))
+        if self._state.step:
+            arrays, values = load(self._state.step)
+            self._load_state(arrays, values)
+
+        self._rounds.start(start, self._state.step)
+        is_joining = start.kind == "join"
+        if is_joining:
+            self._join(start)
+        self._rounds.roster.check()
+        self._state.note_pause(time.monotonic())
+        self._log(f"{'joins' if is_joining else 'begins'} at round {self._state.step} with {peers_met(start)}")
+        return self._state.step
+
+    def _join(self, start: Start) -> None:
+        """Find the round of the other workers, and continue from there."""
+        steps = self._settings.run.steps
+        step, received = join(
+            self._rounds,
+            self.meeting.rendezvous,
+            start,
+            own=self._state.step,
+            steps=steps,
+            patience_s=self._settings.bus.lease_s,
+            may_lead=self._link.may_lead,
+            catch_up=self._catch_up,
+            log=self._log,
+        )
+        if received and self._is_awaited(received):
+            step = step - 1
+            received = None
+        self._state.note_joined(step)
+        self._rounds.note_caught_up(step)
+        self.meeting.lease.joined(step)
+        if received and step in (steps, received.fields.get("stop_at")):
+            # This round is the last one: this worker ends with the model after it.
+            self._announcements.note(received)
+            self.synchronise(step)
+
+    def _is_awaited(self, announcement: PeerMessage) -> bool:
+        """Whether this is the round in which the former incarnation has ended, and its leader holds it open."""
+        is_next = announcement.kind == "round_start" and announcement.round == self._state.step + 1
+        cohort = announcement.fields.get("cohort")
+        return holds_rounds_open(self._settings) and is_next and isinstance(cohort, list) and self._me in cohort
+
+    def _catch_up(self, sender: int, received: PeerMessage) -> None:
+        """Fetch the state needed to join a running run after this announcement. Raises one of `FETCH_ERRORS`."""
+        if self._link.may_lead:
+            self._shared.read(received)
+        if self._swaps.network:
+            # A leader that does not train has an untrained network.
+            excluded = () if self._link.mode.leader_trains else (sender,)
+            self._swaps.ask(received.round, self._rounds.deadline.seconds, excluded)
+
+    # --- a round ------------------------------------------------------------------------------
+
+    def step(self, step: int, next_batch: Callable[[], Batch], is_sync_point: bool) -> dict[str, float]:
+        self._state.move_to(step)
+        self._next_batch = next_batch
+        self.meeting.lease.progress(step)
+        self._swaps.give(step)
+        announced = self._announcements.await_start(step, None if self._sites is None else self._are_too_few)
+        self._swaps.take()
+        if announced is None:
+            return self._leader.lead(step, next_batch)
+        sender, message = announced
+        if message.kind != "round_start" or message.round > step:
+            return {}  # This worker is behind: continue with the newest round.
+        losses = self._member.follow(sender, message, next_batch)
+        if self._reads_all and not is_sync_point:
+            self._rounds.expect(message, "round_start", step + 1)
+        return losses
+
+    def serve(self, step: int) -> bool:
+        roster, leadership = self._rounds.roster, self._rounds.leadership
+        roster.check()
+        self.meeting.lease.progress(step + 1)
+        self._swaps.give(step + 1)
+        self._record_members()
+        if self._can_run_next_round(step):
+            return True
+
+        if roster.live() and self._rounds.leader() == self._me and self._last_served != (step, leadership.term):
+            # A worker that joins takes the model from an announcement.
+            self._state.move_to(step + 1)
+            self._announcements.publish_end(step, step + 1)
+            self._last_served = step, leadership.term
+        return False
+
+    def _can_run_next_round(self, step: int) -> bool:
+        """Whether the round after this one can take place."""
+        # A stage of a private recipe needs all its members, and only a leader is sure to follow all.
+        if self._settings.has_epsilon and self._rounds.leader() == self._me:
+            live = {self._me, *self._rounds.roster.members()}
+            if not private_members.are_enough(self._settings, self._shared.by_name(), live):
+                return False
+        if self._sites is None:
+            return bool(self._rounds.roster.members())
+        # The leader may see a site that this worker does not.
+        newest = self._rounds.newest()
+        return self._sites.are_enough() or newest is not None and newest[0] != self._me and newest[1].round > step
+
+    def _record_members(self) -> None:
+        """Record the sites of a private recipe that may begin without some, for the reports and the site's service."""
+        settings, home = self._settings, self.context.home
+        if settings.has_epsilon and settings.bus.begin_with and home is not None:
+            seats = training_seats(settings)
+            members = tuple(seats[one] for one in private_members.members_of(self._shared.by_name(), settings.workers))
+            if members and members != contributors.read(home):
+                contributors.write(home, members)
+
+    def _are_too_few(self) -> bool:
+        return self._secure_sites().are_too_few() and not self.company().has_finished
+
+    # --- sync points --------------------------------------------------------------------------
+
+    def synchronise(self, step: int) -> bool:
+        has_model = self._sync_model(step)
+        self._state.note_pause(time.monotonic())
+        return has_model
+
+    def _sync_model(self, step: int) -> bool:
+        tried: PeerMessage | None = None
+        while True:
+            announced = self._announcements.await_end(step, tried)
+            if announced is None:
+                self._announcements.publish_end(step, step)
+                self._rounds.session.drain()
+                return True
+            sender, received = announced
+            if received.round > step:
+                self._log(f"too late for the model of round {step}; skipping its checkpoint and evaluation")
+                return False
+            self._announcements.note_leader(sender, received)
+            if received.kind == "round_start":
+                self._log(f"worker {sender} leads round {step} once more, in term {term_of(received)}")
+                self._member.follow(sender, received, self._next_batch)
+                continue
+            try:
+                self._shared.read(received)
+                self._shared.hold()
+                self._rounds.session.drain()
+                return True
+            except FETCH_ERRORS as error:
+                self._log(f"{error}; waiting for the next round")
+                tried = received
+
+    # --- the end ------------------------------------------------------------------------------
+
+    def _hide_update(self) -> None:
+        """In a secure sum, replace this site's own update by the shared model before the networks are saved or sent."""
+        if self._sites is not None and self._shared.model.size:
+            self._shared.hold()
+
+    def finish(self) -> None:
+        self._hide_update()
+        self.meeting.lease.leaving()
+        self._rounds.finish(self._state.step)
+        if self._settings.has_epsilon:
+            from degan.features.privacy.private_rounds import check_complete
+
+            self._record_members()
+            check_complete(self.driver.algorithm, self._shared.by_name())
+
+    def leave(self, is_together: bool) -> None:
+        # The checkpoint must hold the global model of this version, not the result of this worker's last local steps.
+        self._shared.hold()
+        self.meeting.lease.leaving()
+        if is_together:
+            self._rounds.finish(self._state.step)
+        else:
+            # The leader waits for an answer to the round in the goodbye, so an unfinished round must not be in it.
+            self._rounds.session.leave(self._state.step - self._training.is_in_pass)
+
+    def close(self) -> None:
+        try:
+            # A script's next incarnation begins with these networks, and may send them as the initial weights.
+            with contextlib.suppress(UsageError):
+                self._hide_update()
+        finally:
+            super().close()
+
+    def hold_last_round(self) -> int:
+        self._shared.hold()
+        return self._shared.version[1]
+
+    def ask_to_stop(self, step: int) -> None:
+        self._state.ask_to_stop()
+        self._rounds.session.publish("stop", step, {})
+
+    @property
+    def stop_at(self) -> int | None:
+        return self._state.stop_at
+
+    def is_first(self) -> bool:
+        # Every worker follows the potential leaders, so all agree on the first of them.
+        may_lead = self._rounds.leadership.may_lead
+        return may_lead(self._me) and not any(
+            peer < self._me and may_lead(peer) for peer in self._rounds.roster.live_or_finished(self._state.step)
+        )
+
+    # --- statistics and checkpoints ---------------------------------------------------------------
+
+    def stats(self) -> dict[str, Any]:
+        stats = self._rounds.stats()
+        return stats | {
+            "dropped": self._training.guard.dropped(stats["dropped"]),
+            "exchange_s": 0.0,
+            **self._state.stats(),
+            "late": stats["dropped"].get("late", 0),
+            "predicted_sent_bytes": self._link.predicted.sent_bytes,
+            "predicted_received_bytes": self._link.predicted.received_bytes,
+            **self._swaps.stats(),
+        }
+
+    def state(self) -> tuple[Arrays, dict[str, Any]]:
+        self._hide_update()
+        arrays = self._shared.non_network_state() | self._shared.own_networks() | self.driver.state()
+        return arrays, self._shared.to_plain() | self._state.to_plain() | self._swaps.to_plain()
+
+    def _load_state(self, arrays: Arrays, values: dict[str, Any]) -> None:
+        """The inverse of `state`; called after the learner has been loaded."""
+        self._shared.resume(self.driver, arrays)
+        self._shared.load_own_networks(arrays)
+        self._shared.load_plain(values)
+        self._state.load_plain(values, term=self._shared.version[0])
+        self._swaps.load_plain(values)
+
+
+def deadline_of(settings: Experiment) -> AdaptiveDeadline:
+    """The deadline of a run's rounds, before the first answer."""
+    deadline = as_round_settings(settings.mode).deadline
+    training_s = optional_settings(settings.mode).local_time_s or 0.0
+    # Most answers come right after the training time; a slow site's last step and its upload take longer.
+    return AdaptiveDeadline(deadline.floor_s + 1.25 * training_s, deadline.ceiling_s + training_s)
+
+
+def stragglers(settings: Experiment) -> dict[int, int]:
+    """FeGAN's stragglers (weak workers) and their local steps; drawn from the seed, the same on every worker."""
+    mode = as_round_settings(settings.mode)
+    random = np.random.default_rng(spawn_seed(settings.seed, "stragglers"))
+    count = round(mode.stragglers.fraction * settings.workers)
+    configured = mode.stragglers.local_steps
+    steps = max(1, mode.local_steps // 2) if configured == "half" else min(configured, mode.local_steps)
+    return {int(worker): steps for worker in random.choice(settings.workers, count, replace=False)}

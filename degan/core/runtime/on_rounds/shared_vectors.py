@@ -1,0 +1,413 @@
+"""The shared vectors of a run, as one worker holds them: posted by the leader, read by the workers that need them.
+
+`HeldVectors` holds their values without I/O, and the arena (the simulator) uses it too; `SharedVectors` adds the
+boards.
+
+The shared vectors are sent concatenated. Usually the cohort gets them each round. If `ask` returns different vectors,
+the shared vectors are posted on a board for the potential leaders, with all that the next leader needs, every `standby`
+rounds (`on_demand`: every round).
+
+Invariants: a version has the same value on all workers, because the leader rounds it with the codec before using it.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection
+from typing import Any
+
+import numpy as np
+
+from degan.core.runtime.driver import Driver, algorithm_class
+from degan.core.runtime.on_rounds.aggregator import Aggregator
+from degan.core.runtime.on_rounds.layout import (
+    ASKED,
+    EMA,
+    KEPT_ROUNDS,
+    MODEL,
+    MOMENTS,
+    SHARED,
+    moment_names,
+    state_kinds,
+)
+from degan.core.runtime.on_rounds.link import Link
+from degan.core.runtime.on_rounds.peer_fields import read_count, read_counters
+from degan.core.runtime.on_rounds.receipts import Receipts
+from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS, ModelRecovery, Version, digest_of, version_of
+from degan.core.runtime.rehearsal import Rehearsal, Sizes, copy_vectors, returned_sizes
+from degan.core.runtime.training import Training
+from degan.errors import UsageError
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes import as_round_settings
+from degan.training import names
+from peers.codecs.base import round_trip
+from peers.session.states import Vectors
+from peers.types import PeerMessage
+
+# In a checkpoint: the networks with which this worker answers next.
+OWN_NETWORKS_PREFIX = "trained"
+
+
+class HeldVectors:
+    """The shared vectors that one worker holds.
+
+    Args:
+        settings, found: the experiment, and the vectors that its algorithm sends.
+        training: this worker's networks.
+
+    Attributes:
+        model: the concatenated shared vectors, never changed in place.
+        receipts: which answers were merged into them.
+        is_separate: whether the cohort gets the vectors of `ask` instead of the shared vectors.
+        trains_in_place: whether the leader's networks have the result of `merge` already.
+    """
+
+    def __init__(self, settings: Experiment, found: Rehearsal, training: Training):
+        self._mode = as_round_settings(settings.mode)
+        self._name = settings.mode.algorithm
+        self._found, self._training, self._learner = found, training, training.learner
+        sizes = self._learner.sizes
+        self._codec = state_kinds(settings, self._learner, found)[MODEL][1]
+        self._model_size = names.size_of(sizes, names.model_vectors(sizes, self._mode.optimiser_state == "average"))
+        self.model: np.ndarray = np.zeros(0, np.float32)
+        self.receipts = Receipts(algorithm_class(settings), settings.workers)
+        self.is_separate = found.asked is not None
+        # A `zero_copy` algorithm returns the networks that it has trained; any other algorithm may return something
+        # else.
+        self.trains_in_place = self.is_separate and found.leader_trains and not training.copies
+        # `answer` may load only a part of the shared vectors and keep the rest personal. A `zero_copy` algorithm loads
+        # all, and a leader that trains in `merge` has no networks other than the shared ones.
+        keeps_own = training.copies and not found.leader_trains
+        self._own_names = names.model_vectors(sizes, self._mode.optimiser_state == "average") if keeps_own else []
+        self._own: Vectors = {}
+
+    # --- by name and concatenated -------------------------------------------------------------
+
+    def joined(self, method: str, vectors: Any, sizes: Sizes) -> np.ndarray:
+        """Concatenate the vectors that a method has returned. Raises UsageError: they differ from the rehearsal's."""
+        if (actual := returned_sizes(self._name, method, vectors)) != sizes:
+            raise UsageError(
+                f"{self._name}.{method}: returned {sizes} at first, and now {actual}; return the same names and sizes"
+            )
+        parts = [vectors[name] for name in sizes]
+        # Only a `zero_copy` algorithm promises not to change what it has returned.
+        return parts[0] if len(parts) == 1 and not self._training.copies else np.concatenate(parts)
+
+    def split(self, values: np.ndarray, sizes: Sizes) -> Vectors:
+        """The inverse of `joined`; copies, unless the algorithm is `zero_copy`."""
+        vectors = names.split(values, sizes, sizes)
+        return copy_vectors(vectors) if self._training.copies else vectors
+
+    def by_name(self) -> Vectors:
+        """The shared vectors, for the algorithm."""
+        return self.split(self.model, self._found.given)
+
+    def join_and_round(self, method: str, vectors: Any) -> np.ndarray:
+        """Concatenate the shared vectors that a method returned, and round them by the codec. Raises as `joined`."""
+        return round_trip(self._codec, self.joined(method, vectors, self._found.given))
+
+    # --- in this worker's networks ------------------------------------------------------------
+
+    def hold(self) -> None:
+        """Load the shared vectors that are networks into the learner, until `release`. Raises as `Variances.check`."""
+        if self._own_names and not self._own:
+            self._own = self._learner.state(self._own_names)[0]
+        for name, vector in names.split(self.model, self._found.given, self._found.given).items():
+            if name == MODEL and vector.size == self._model_size:
+                self._training.load_model(vector)
+            elif self._is_network(name):
+                self._training.load(name, vector)
+        self._training.variances.check()
+
+    def release(self) -> None:
+        """Before an answer: restore the networks to how this worker's last answer left them, undoing `hold`."""
+        if self._own:
+            self._learner.load(self._own, {})
+            self._own = {}
+
+    def own_networks(self) -> Vectors:
+        """The networks that `release` would load, by their names in a checkpoint."""
+        return {f"{OWN_NETWORKS_PREFIX}.{name}": vector for name, vector in self._own.items()}
+
+    def load_own_networks(self, arrays: Vectors) -> None:
+        """The inverse of `own_networks`, among the other arrays of a checkpoint."""
+        self._own = {
+            name: arrays[f"{OWN_NETWORKS_PREFIX}.{name}"]
+            for name in self._own_names
+            if f"{OWN_NETWORKS_PREFIX}.{name}" in arrays
+        }
+
+    def _is_network(self, name: str) -> bool:
+        return bool(names.network_vectors(self._learner.sizes, name))
+
+    def non_network_state(self) -> Vectors:
+        """The shared vectors that the learner does not hold, and their receipts, by their names in a checkpoint."""
+        vectors = names.split(self.model, self._found.given, self._found.given)
+        return self.receipts.state() | {
+            f"{SHARED}.{name}": vector
+            for name, vector in vectors.items()
+            if not self._is_network(name) and not (name == MODEL and vector.size == self._model_size)
+        }
+
+    def start(self, driver: Driver) -> None:
+        """Start the algorithm, and take its first shared vectors."""
+        self.model = self.join_and_round("start", driver.start({}))
+
+    def resume(self, driver: Driver, arrays: Vectors) -> None:
+        """Start the algorithm from a checkpoint: the learner has its networks, and `arrays` has `non_network_state`."""
+        vectors = dict(driver.start(arrays))
+        for name, initial in vectors.items():
+            if f"{SHARED}.{name}" in arrays:
+                vectors[name] = arrays[f"{SHARED}.{name}"]
+            elif name == MODEL and initial.size == self._model_size:
+                vectors[name] = self._training.model()
+            elif self._is_network(name):
+                vectors[name] = self._training.network(name)
+        self.model = self.join_and_round("start", vectors)
+        self.receipts.load_state(driver, arrays)
+
+    # --- with the answers of a round ----------------------------------------------------------
+
+    def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
+        """Merge a round's answers; returns the next shared vectors, concatenated."""
+        received = aggregator.result()
+        merged = self.join_and_round("merge", driver.merge(self.by_name(), received))
+        self.receipts.note_merge(driver.algorithm.t, aggregator.counted)
+        reference = weakref.ref(received)
+        del received
+        if (retained := reference()) is not None:
+            # The memory of the answers is reused.
+            retained.keep()
+        return merged
+
+
+class SharedVectors(HeldVectors):
+    """Posts and reads the shared vectors of one worker; main thread only.
+
+    Attributes:
+        version: the model's version: the term of its leader, and the round that produced it.
+        steps: the number of sequential local steps that produced the model.
+    """
+
+    def __init__(self, link: Link, training: Training):
+        super().__init__(link.settings, link.rehearsal, training)
+        self._standby, self._may_lead = link.mode.standby, link.may_lead
+        self._rounds = link.rounds
+        self._recovery = ModelRecovery(link.rounds, link.log)
+        self._predicted, self._log = link.predicted, link.log
+        sizes = self._learner.sizes
+        self._bytes = {name: link.layout.board_layout.payload_bytes(name) for name in link.layout.states}
+        self._average_names = names.ema_vectors(sizes)
+        self._moment_names = moment_names(self._learner, self._found)
+        # Requesting any vector of a network also returns its counters.
+        statistics = [name for name in sizes if name.endswith(names.BUFFERS)]
+        self._state_names = [*statistics, *self._average_names, *self._moment_names]
+        self.version: Version = (0, 0)
+        self.steps = 0
+        # As the leader: the newest version on the board for potential leaders.
+        self._posted: Version = (0, 0)
+        # The newest vectors of `ask`, concatenated, if they are not the shared vectors.
+        self._request: np.ndarray | None = None
+
+    def adopt(self, model: np.ndarray, version: Version, steps: int) -> None:
+        """Adopt new shared vectors; a worker that may lead updates G's EMA as well."""
+        self._rounds.recycle([self.model])
+        self.model, self.version = model, version
+        new_steps, self.steps = max(0, steps - self.steps), steps
+        if self._may_lead:
+            if not self.trains_in_place:
+                self.hold()
+            self._learner.average((0, self._learner.size), new_steps)
+
+    def to_plain(self) -> dict[str, Any]:
+        """The values for a checkpoint."""
+        return {"version": list(self.version), "steps_taken": self.steps}
+
+    def load_plain(self, values: dict[str, Any]) -> None:
+        """The inverse of `to_plain`. Older MD-GAN checkpoints have no step count."""
+        term, round, *_ = map(int, values.get("version") or (0, 0))
+        self.version, self.steps = (term, round), int(values.get("steps_taken", round))
+
+    # --- a round's vectors --------------------------------------------------------------------
+
+    @property
+    def named(self) -> Version:
+        """As the leader: the version that others can read."""
+        return self._posted if self.is_separate else self.version
+
+    def ask(self, step: int, asked: Any) -> Vectors:
+        """As the leader: post the vectors of `ask` for the cohort; returns them for this worker's answer."""
+        self._settle()
+        if self._found.asked is None:
+            self._post("round_start", step, {MODEL: self.model}, KEPT_ROUNDS["round_start"])
+            return self.by_name()
+        request = self._request = self.joined("ask", asked, self._found.asked)
+        self._post("round_start", step, {ASKED: request}, KEPT_ROUNDS["round_start"])
+        return self.split(request, self._found.asked)
+
+    def read_asked(self, received: PeerMessage) -> Vectors:
+        """As a member of the cohort: read the vectors that the leader has posted. Raises one of `FETCH_ERRORS`."""
+        if self._found.asked is None:
+            self.read(received)
+            return self.by_name()
+        vectors, _ = self._fetch(received, received.kind, received.round, [ASKED])
+        self._predicted.add(received_bytes=self._bytes[ASKED])
+        self._request = vectors[ASKED]
+        return self.split(self._request, self._found.asked)
+
+    @property
+    def question(self) -> np.ndarray:
+        """The vectors sent to the cohort in the newest round, concatenated and unmodified by the algorithm."""
+        return self.model if self._request is None else self._request
+
+    def asked_vectors(self) -> Vectors:
+        """`question`, split by name; must not be modified."""
+        sizes = self._found.asked or self._found.given
+        return names.split(self.question, sizes, sizes)
+
+    def is_standby(self, step: int) -> bool:
+        """Whether this worker reads the shared vectors of a round only because it may lead."""
+        return self._may_lead and self._standby != "on_demand" and (self.is_separate or step % self._standby == 0)
+
+    def read(self, received: PeerMessage) -> None:
+        """Read and adopt the shared vectors of an announcement. Raises one of `FETCH_ERRORS`."""
+        version = version_of(received)
+        is_start = received.kind == "round_start"
+        if not is_start:
+            self.receipts.settle(received.fields)
+        if self._holds(received) and (is_start or self.is_separate):
+            return
+        if is_start and not self.is_separate:
+            steps = read_count(received.fields, "steps")
+            vectors, _ = self._fetch(received, received.kind, received.round, [MODEL])
+            self._predicted.add(received_bytes=self._bytes[MODEL])
+            self.adopt(vectors[MODEL], version, steps)
+        elif is_start:
+            self._read_state(received, SHARED, version[1])
+        else:
+            self._read_state(received, received.kind, received.round)
+        self.receipts.adopt(received.fields, version[1])
+
+    def _holds(self, received: PeerMessage) -> bool:
+        """Whether this worker has the shared vectors that an announcement names."""
+        return version_of(received) == self.version
+
+    def _settle(self) -> None:
+        """As the leader: tell the algorithm if this worker's own answer is not in the shared vectors."""
+        self.receipts.settle(self.receipts.fields())
+
+    def _fetch(
+        self, received: PeerMessage, board: str, round: int, wanted: Collection[str]
+    ) -> tuple[Vectors, dict[str, float]]:
+        return self._rounds.look_up(received, board, round, wanted)
+
+    def _post(self, board: str, step: int, vectors: Vectors, kept: int, extras: dict[str, float] | None = None) -> None:
+        self._rounds.post(board, step, vectors, kept, extras)
+        self._predicted.add(sent_bytes=sum(self._bytes[name] for name in vectors))
+
+    # --- with the EMA and the counters --------------------------------------------------------
+
+    def end(self, step: int) -> dict[str, Any]:
+        """As the leader at a sync point: post the state after a round; returns the fields that identify it."""
+        self._settle()
+        self.hold()
+        self._post_state("round_end", step, KEPT_ROUNDS["round_end"])
+        self._post_for_successors()
+        return {"model": list(self.version), "steps": self.steps}
+
+    def end_round(self, step: int) -> None:
+        """As the leader after a round: post a state for the workers that may lead, if one is due."""
+        if step % (1 if self._standby == "on_demand" else self._standby) == 0:
+            self._post_for_successors()
+
+    def _post_for_successors(self) -> None:
+        if self.is_separate and self.version != self._posted:
+            # The state before this one stays for slow workers.
+            self._post_state(SHARED, self.version[1], self.version[1] - self._posted[1] + 1)
+            self._posted = self.version
+
+    def _post_state(self, board: str, step: int, kept: int) -> None:
+        vectors, counts = self._learner.state(self._state_names)
+        state = {MODEL: self.model}
+        if self._average_names:
+            state[EMA] = names.concatenate({name: vectors[name] for name in self._average_names})
+        self._post(board, step, state, kept, {name: float(count) for name, count in counts.items()})
+        if self._moment_names:
+            moments = names.concatenate({name: vectors[name] for name in self._moment_names})
+            self._post(f"{board}.{MOMENTS}", step, {MOMENTS: moments}, kept)
+
+    def _read_state(self, received: PeerMessage, board: str, round: int) -> None:
+        """The inverse of `_post_state`. Raises one of `FETCH_ERRORS`."""
+        version = version_of(received)
+        steps = read_count(received.fields, "steps")
+        wanted = [name for name in (MODEL, EMA) if name in self._bytes]
+        vectors, extras = self._fetch(received, board, round, wanted)
+        counts = read_counters(
+            extras, self._learner.state(self._state_names)[1], f"the model of worker {received.sender}"
+        )
+        if self._moment_names and self._may_lead:
+            vectors |= self._fetch(received, f"{board}.{MOMENTS}", round, [MOMENTS])[0]
+        self._predicted.add(received_bytes=sum(self._bytes[name] for name in vectors))
+        self._rounds.recycle([self.model])
+        self.model = vectors[MODEL]
+        self.version = version
+        self.steps = steps
+        loaded = Vectors()
+        sizes = self._learner.sizes
+        if EMA in vectors:
+            loaded |= names.split(vectors[EMA], sizes, self._average_names)
+        if MOMENTS in vectors:
+            loaded |= names.split(vectors[MOMENTS], sizes, self._moment_names)
+        self._learner.load(loaded, counts)
+
+    # --- a successor --------------------------------------------------------------------------
+
+    def take_over(self, newest: PeerMessage | None, step: int, term: int, patience_s: float) -> int:
+        """Before this worker leads: get the newest shared vectors; returns how many rounds of training are lost.
+
+        Args:
+            newest: the newest announcement of a former leader's round.
+            step, term: the round and the term in which this worker begins to lead.
+            patience_s: the timeout for requesting the vectors from other workers.
+        """
+        lost = 0 if newest is None or version_of(newest) <= self.version else self._get(newest, patience_s)
+        if self.is_separate and step > 1:
+            # If this leader dies, the others continue from its initial state.
+            self.version = term, step - 1
+            self.hold()
+            self._post_for_successors()
+        return lost
+
+    def _get(self, newest: PeerMessage, timeout_s: float) -> int:
+        version = version_of(newest)
+        try:
+            # The leader's node may have outlived it.
+            self.read(newest)
+            return 0
+        except FETCH_ERRORS as error:
+            if self.is_separate:
+                self._log(f"{error}")
+                return version[1] - self.version[1]
+            self._log(f"{error}; asking the workers that trained in round {newest.round}")
+        members = [worker for worker in newest.fields["cohort"] if worker != newest.sender]
+        model = self._recovery.ask(members, str(newest.fields.get("digest")), timeout_s)
+        if model is None:
+            return newest.round - 1 - self.version[1]
+        self._predicted.add(received_bytes=self._bytes[MODEL])
+        self.adopt(model, version, read_count(newest.fields, "steps"))
+        self.receipts.adopt(newest.fields, version[1])
+        return 0
+
+    def digest(self) -> str:
+        """The digest by which a successor verifies the model."""
+        return digest_of(self.model)
+
+    def is_requested(self) -> bool:
+        """Whether a worker that begins to lead waits for this worker's model."""
+        return bool(self._recovery.requesters())
+
+    def give(self) -> int:
+        """Send this worker's model to the workers that wait for it; returns their number."""
+        count = self._recovery.give(self.model)
+        self._predicted.add(sent_bytes=count * self._bytes[MODEL])
+        return count

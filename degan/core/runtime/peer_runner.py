@@ -1,0 +1,66 @@
+"""What the runners whose workers exchange in every step have in common: connect, meet, stop and close."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Generic
+
+from degan.core.runtime.connect import injected_attack, open_bus
+from degan.core.runtime.context import Context
+from degan.core.runtime.meeting import Meeting, Pattern
+from degan.core.runtime.mode import Runner
+from degan.training.protocol import Counters, Vectors
+from peers.bus.interface import Bus
+from peers.types import MembershipView
+
+
+def connect(context: Context, peers: Sequence[int] | None = None, later: Sequence[int] = ()) -> Bus:
+    """Open a worker's bus. Arguments and errors as for `degan.core.runtime.connect.open_bus`."""
+    return open_bus(
+        context.settings, context.worker, context.log, context.may_take_over, context.needs, peers, later, context.home
+    )
+
+
+class PeerRunner(Runner, Generic[Pattern]):
+    """The base of a runner on one pattern of `peers`.
+
+    Args:
+        context, bus: this worker's context and bus; `close` closes the bus. Both are attributes.
+
+    Attributes:
+        meeting: the lease, the rendezvous and the pattern; a subclass creates it.
+        attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
+        rounds_per_step: the number of rounds of the pattern in one step of the algorithm.
+    """
+
+    ends_alike = True
+    rounds_per_step = 1
+    meeting: Meeting[Pattern]
+
+    def __init__(self, context: Context, bus: Bus):
+        self.context, self._bus = context, bus
+        self._settings, self._learner, self._log = context.settings, context.learner, context.log
+        self.attack = context.attack or injected_attack(bus, context.log)
+
+    @property
+    def bus(self) -> Bus:
+        return self._bus
+
+    def take_over(self, vectors: Vectors, counters: Counters) -> None:
+        """Load the state that a peer has sent to this joiner. Raises KeyError, ValueError."""
+        self._learner.load(vectors, {name: int(counters[name]) for name in self._learner.state(list(vectors))[1]})
+
+    @property
+    def stop_at(self) -> int | None:
+        """The step after which the workers have agreed to stop, if any."""
+        return self.meeting.pattern.roster.stop_at
+
+    def is_stopping(self, step: int) -> bool:
+        stop_at = self.stop_at
+        return stop_at is not None and step >= stop_at
+
+    def company(self) -> MembershipView:
+        return self.meeting.pattern.roster.company(self._settings.run.steps * self.rounds_per_step)
+
+    def close(self) -> None:
+        self.meeting.close()

@@ -1,0 +1,150 @@
+"""Stand-in networks for a rehearsal: they have the sizes of a learner, compute nothing, and return constants."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import nn
+
+from degan.data.base import Batch
+from degan.settings.schema.experiment import Experiment
+from degan.training.protocol import Counters, Learner, Part, Section, Step, Vectors
+
+# The value of everything that a stand-in returns. Zeros would cause divisions by zero.
+CONSTANT = np.float32(1e-3)
+
+
+class StandIn(Learner):
+    """A learner without networks that also supplies dummy batches; it has the methods that an algorithm can reach.
+
+    Attributes:
+        drawn: the number of batches that were asked for, or used again.
+    """
+
+    def __init__(self, settings: Experiment, learner: Learner):
+        self.size, self.sizes, self.losses = learner.size, learner.sizes, learner.losses
+        self.sample_shape, self.local_networks = learner.sample_shape, learner.local_networks
+        self._statistics, self._sections = learner.statistics().size, learner.sections
+        self._constants = np.full(learner.size, CONSTANT)
+        self.classes, self.latent = learner.classes, learner.latent
+        self._batch_size = settings.data.batch_size
+        self._has_ratings = settings.data.name == "movielens"
+        self.samples, self._layers, self._rate = learner.samples, learner.layers, learner.rate
+        self.own_pass = None if learner.own_pass is None else dict
+        self.drawn = 0
+
+    @property
+    def trained_modules(self) -> dict[str, nn.Module]:
+        return {}
+
+    @property
+    def layers(self) -> dict[str, tuple[int, ...]]:
+        return self._layers
+
+    @property
+    def rate(self) -> float:
+        return self._rate
+
+    def extend(self, build: Callable[[Any], Part]) -> Part:
+        return cast(Part, GanStandIn(self))
+
+    def mix(self, generators: Sequence[Vectors], weights: Sequence[float]) -> None:
+        pass
+
+    def repeat(self) -> None:
+        self.drawn += 1
+
+    def next_batch(self) -> Batch:
+        self.drawn += 1
+        labels = torch.zeros(self._batch_size, dtype=torch.int64)
+        if self._has_ratings:
+            return Batch(torch.zeros(self._batch_size, len(self.sample_shape), dtype=torch.int64), labels)
+        return Batch(torch.zeros(self._batch_size, *self.sample_shape), labels)
+
+    def sections(self, updates: str) -> list[Section]:
+        return self._sections(updates)
+
+    def gradients(self, section: Section, batch: Batch | None) -> Step:
+        return np.full(section[1] - section[0], CONSTANT), dict.fromkeys(self.losses, 0.0)
+
+    def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
+        if gradient.shape != (section[1] - section[0],):
+            raise ValueError(f"expected a gradient of {section[1] - section[0]:,} values, got shape {gradient.shape}")
+
+    def set_rate(self, network: str, rate: float) -> None:
+        pass
+
+    def parameters(self, section: Section) -> np.ndarray:
+        return self._constants[slice(*section)]
+
+    def load_parameters(self, section: Section, values: np.ndarray) -> None:
+        pass
+
+    def statistics(self) -> np.ndarray:
+        return np.full(self._statistics, CONSTANT)
+
+    def snapshot(self) -> np.ndarray:
+        return self.statistics()
+
+    def load_statistics(self, values: np.ndarray | torch.Tensor) -> None:
+        pass
+
+    def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
+        pass
+
+    def local_gradients(self) -> list[torch.Tensor]:
+        return []
+
+    def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
+        return {name: np.full(self.sizes[name], CONSTANT) for name in names or self.sizes}, {}
+
+    def view(self, name: str) -> np.ndarray:
+        return np.full(self.sizes[name], CONSTANT)
+
+    def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
+        pass
+
+
+class GanStandIn:
+    """Stands in for both `degan.core.runtime.split_step.SplitStep` and `degan.features.cellular.opponents.Rivals`."""
+
+    def __init__(self, learner: StandIn):
+        self._sizes, self._sample_shape = learner.sizes, learner.sample_shape
+
+    def make_fakes(self, batches: int, size: int, labels: np.ndarray | None = None) -> list[torch.Tensor]:
+        return [torch.ones(size, *self._sample_shape)] * batches
+
+    def discriminator_gradient(
+        self, real: Batch, fake: np.ndarray, labels: np.ndarray | None = None
+    ) -> tuple[np.ndarray, float]:
+        return self.duel("discriminator", real, None, None)
+
+    def feedback(self, fake: np.ndarray, labels: np.ndarray | None = None) -> tuple[np.ndarray, float]:
+        return fake, 0.0
+
+    def generator_gradient(self, fakes: list[torch.Tensor], feedbacks: list[np.ndarray]) -> np.ndarray:
+        return np.full(self._sizes.get("generator", 0), CONSTANT)
+
+    def renew(self, seed: int) -> None:
+        pass
+
+    def duel(self, network: str, real: Batch, rival: Vectors | None, loss: str | None) -> tuple[np.ndarray, float]:
+        return np.full(self._sizes.get(network, 0), CONSTANT), 0.0
+
+    def loss_of(
+        self, network: str, real: Batch, latents: torch.Tensor, rival: Vectors | None, loss: str | None
+    ) -> float:
+        return 0.0
+
+    def losses_of_all(
+        self,
+        generators: Sequence[Vectors],
+        discriminators: Sequence[Vectors],
+        real: Batch | None,
+        latents: torch.Tensor,
+        loss: str | None,
+    ) -> tuple[np.ndarray, np.ndarray]:
+        return np.ones((len(generators), len(discriminators))), np.ones((len(discriminators), len(generators)))

@@ -1,0 +1,231 @@
+"""An all-reduce (sum) before the first step: each worker contributes one vector, its term, and all get the total.
+
+    offer     before the rendezvous, post this worker's term (after a resume, the saved total)
+    gather    after the rendezvous, sum the terms in worker order or copy a peer's total; then save and post it
+
+A worker that cannot read all others takes the total from one that can, such as a leader. On a graph the workers pass
+the terms on. A worker that joins late or restarts takes the total that the others have.
+
+Under a site's service a total may omit the seats that are absent (`contributors.may_omit_seats`). It then has at
+least `bus.begin_with` terms, on which the workers vote (`degan.core.runtime.contributors_vote`).
+
+Invariants: any other total has exactly one term from every seat. Nobody trains without a total: a worker waits, logs
+whom it waits for, and fails at its deadline. Terms and totals are float64, and are sent losslessly.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from degan.core.runtime.connect import begin_with, fingerprint
+from degan.core.runtime.context import Context
+from degan.core.runtime.contributors_vote import ContributorsVote
+from degan.core.runtime.final_model import StopRequestedError
+from degan.errors import UsageError
+from degan.features.study.records import contributors
+from degan.storage.runs.provenance import training_seats
+from degan.training.summed import Summed, Total, digest_of
+from degan.utils.service_terms import ABSENT, absent_workers
+from peers.bus.interface import Bus
+from peers.errors import AbsentError, BusError, MessageError
+from peers.session.rendezvous import Start
+from peers.session.states import fetch_state, post_state, state_layout
+from peers.types import RoundQuery
+
+# The board of the total. A term's board is `sums.WORKER`.
+BOARD = "sums"
+VECTOR = "values"
+MIN_POLL_S, MAX_POLL_S = 0.01, 0.5
+MIN_LOG_INTERVAL_S, MAX_LOG_INTERVAL_S = 5.0, 600.0
+
+
+class SumOverSites:
+    """One worker's side of the sum. Only the main thread calls it.
+
+    Args:
+        agreed: the values on which all workers agree; a term with other values is never read.
+        summed: provides this worker's term, and receives the total.
+    """
+
+    def __init__(self, context: Context, bus: Bus, agreed: dict[str, Any], summed: Summed):
+        assert summed.term is not None, "there is something to add"
+        self._context, self._bus, self._summed, self._own = context, bus, summed, summed.term
+        self._seats = training_seats(context.settings)
+        self._layout = state_layout(fingerprint(agreed), {VECTOR: 2 * self._own.size})
+        self._terms = {bus.worker: self._own}
+        self._total: Total | None = None
+
+        self._sees_all = sum(map(len, bus.servers)) == len(self._seats) - 1
+        self._forwards = context.settings.mode.traits.gossips
+        self._incarnations: dict[int, str] = {}
+        self._first_beats: dict[str, int] = {}
+
+        settings = context.settings
+        self._is_served = ABSENT in os.environ
+        self._least = begin_with(settings) or len(self._seats)
+        may_omit = self._is_served and contributors.may_omit_seats(settings) and self._least < len(self._seats)
+        self._vote = ContributorsVote(bus, self._layout.fingerprint) if may_omit else None
+
+    def offer(self, is_resumed: bool) -> None:
+        """Post this worker's term or saved total. Call it after the claim. Raises BusError, UsageError."""
+        home = self._context.home
+        # After a vote the total holds even without a checkpoint, because another site may have trained with it.
+        stored = Total.read(home) if (is_resumed or self._vote) and home is not None else None
+        if stored is not None and stored.values.shape == self._own.shape:
+            self._total = stored
+            self._post_total(stored)
+        else:
+            if self._is_served and home is not None:
+                contributors.write(home, [] if self._vote else self._seats, contributors.AWAITED)
+            self._post_own_term()
+        if self._vote and not self._sees_all:
+            self._vote.abstain()
+
+    def _post_own_term(self) -> None:
+        self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
+
+    def _post_total(self, total: Total) -> None:
+        self._post(BOARD, total.values, {"terms": total.terms})
+
+    def gather(self, start: Start, check: Callable[[], None]) -> None:
+        """After the rendezvous: wait for the total, and pass it to the network.
+
+        Args:
+            check: called between two polls; raises the failure of another thread.
+
+        Raises:
+            AbsentError: a term has not come in time.
+            StopRequestedError: this worker is asked to stop meanwhile.
+            UsageError: a term is not finite, the total cannot be saved, or a peer's total is over other sites.
+        """
+        self._incarnations = dict(start.incarnations)
+        if self._total is None:
+            self._total = self._await(start.kind == "together" and not self._vote, check)
+            self._keep(self._total)
+        elif self._vote and (theirs := self._fetch_peer_total()) and theirs.terms.keys() != self._total.terms.keys():
+            raise UsageError(
+                f"{self._summed.what} are over {', '.join(self._total.terms)} here, and over "
+                f"{', '.join(theirs.terms)} at the other sites; ask the organiser to submit the experiment again"
+            )
+        if self._is_served and (home := self._context.home) is not None:
+            if self._vote:
+                contributors.write(home, [seat for seat in self._seats if seat in self._total.terms])
+            (home / contributors.AWAITED).unlink(missing_ok=True)
+        self._summed.take(self._total.values)
+
+    def _await(self, begins_together: bool, check: Callable[[], None]) -> Total:
+        context, settings = self._context, self._context.settings
+        # If bus.begin_with is in effect, wait for every contribution without a timeout.
+        timeout_s = settings.connect_timeout_s if begin_with(settings) is None else math.inf
+        began_s, poll_s, next_log_s = time.monotonic(), MIN_POLL_S, MIN_LOG_INTERVAL_S
+        while True:
+            check()
+            self._poll_leases()
+            # If others are already training, their total applies, even if the data has changed since.
+            sources = (
+                (self._sum_terms, self._fetch_peer_total)
+                if begins_together
+                else (self._fetch_peer_total, self._sum_terms)
+            )
+            if total := next(filter(None, (source() for source in sources)), None):
+                return total
+
+            awaited = f"{self._summed.what} of worker {self._describe_missing()}"
+            waited_s = time.monotonic() - began_s
+            if context.is_leaving() or self._bus.is_asked_to_stop:
+                raise StopRequestedError(f"{awaited} have not arrived yet")
+            if waited_s > timeout_s:
+                raise AbsentError(
+                    f"worker {self._bus.worker} waited {timeout_s:g} s for {awaited}, and trains on no partial sum; "
+                    "start all workers, or raise connect_timeout_s"
+                )
+            if waited_s > next_log_s:
+                context.log(f"waiting for {awaited}; training begins when all sites have sent theirs")
+                next_log_s += min(next_log_s, MAX_LOG_INTERVAL_S)
+            time.sleep(poll_s)
+            poll_s = min(1.5 * poll_s, MAX_POLL_S)
+
+    def _describe_missing(self) -> str:
+        if not self._sees_all and not self._forwards:
+            return f"{' or '.join(str(peer) for peers in self._bus.servers for peer in peers)}, which adds them up"
+        missing = [worker for worker in range(len(self._seats)) if worker not in self._terms]
+        return ", ".join(map(str, missing or sorted(self._terms.keys() - {self._bus.worker})))
+
+    def _poll_leases(self) -> None:
+        """Record peers that joined after the rendezvous. An unrenewed lease may be left from an earlier run."""
+        for server in range(len(self._bus.servers)):
+            try:
+                leases = self._bus.leases(server)
+            except BusError:
+                continue
+            for peer, lease in leases.items():
+                if lease is not None and self._first_beats.setdefault(lease.incarnation, lease.beat) != lease.beat:
+                    self._incarnations[peer] = lease.incarnation
+
+    def _sum_terms(self) -> Total | None:
+        """The total of the terms; None while one is missing, or the vote is open. Raises UsageError."""
+        absent = set(absent_workers()) - {self._bus.worker} if self._vote else set()
+        workers = [worker for worker in range(len(self._seats)) if worker not in absent]
+        for worker in workers if self._sees_all or self._forwards else ():
+            holders = self._incarnations if self._forwards else self._incarnations.keys() & {worker}
+            for peer in sorted(holders, key=lambda peer: peer != worker):
+                if worker not in self._terms and (posted := self._read(peer, f"{BOARD}.{worker}")):
+                    self._terms[worker] = posted[0]
+                    if self._forwards:
+                        self._post(f"{BOARD}.{worker}", posted[0], {})
+        if not self._terms.keys() >= set(workers):
+            return None
+        may_add = self._sees_all and len(workers) >= self._least
+        if self._vote and not (may_add and self._vote.is_unanimous(workers, self._incarnations)):
+            return None
+
+        values = np.zeros_like(self._own)
+        for worker in workers:
+            values += self._terms[worker]
+        return Total(values, {self._seats[worker]: digest_of(self._terms[worker]) for worker in workers})
+
+    def _fetch_peer_total(self) -> Total | None:
+        for peer in sorted(self._incarnations):
+            if (posted := self._read(peer, BOARD)) and isinstance(terms := posted[1].get("terms"), dict):
+                return Total(posted[0], {str(seat): str(digest) for seat, digest in terms.items()})
+        return None
+
+    def _keep(self, total: Total) -> None:
+        """Save a new total, offer it, and log what it contains."""
+        home, log, what = self._context.home, self._context.log, self._summed.what
+        try:
+            if home is not None:
+                total.write(home)
+        except OSError as error:
+            raise UsageError(f"cannot save {what} in {home}: {error.strerror or error}") from None
+        self._post_total(total)
+
+        without = ", ".join(seat for seat in self._seats if seat not in total.terms)
+        log(f"{what} are added up over {len(total.terms)} workers" + f", without {without}" * bool(without))
+        own_digest = total.terms.get(self._seats[self._bus.worker])
+        if own_digest != digest_of(self._own):
+            which = "none of this worker's data" if own_digest is None else "this worker's data as it was then"
+            log(f"warning: {what} were added up when the run began, and have {which}; a new run adds them up again")
+
+    def _post(self, board: str, values: np.ndarray, fields: dict[str, Any]) -> None:
+        post_state(self._bus, self._layout, board, 0, {VECTOR: values.astype("<f8").view("<f4")}, fields)
+
+    def _read(self, peer: int, board: str) -> tuple[np.ndarray, dict[str, Any]] | None:
+        """The values and the fields of a peer's board; None while they cannot be read. Raises UsageError."""
+        try:
+            state = fetch_state(self._bus, self._layout, peer, RoundQuery(self._incarnations[peer], 0, 0, board))
+        except (BusError, MessageError):
+            return None
+        if state is None:
+            return None
+
+        values = state[0][VECTOR].copy().view("<f8")
+        if not np.isfinite(values).all():
+            raise UsageError(f"{self._summed.what} from worker {peer} are not finite; ask its site to check its data")
+        return values, state[1]

@@ -1,0 +1,395 @@
+"""The local side of an algorithm: its networks as vectors, its data, and its local steps.
+
+`Training` serves every call of `degan.algorithms.Algorithm` that involves no other worker. Every gradient passes the
+non-finite guard: a step without a usable gradient changes nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import FrameType
+from typing import Any
+
+import numpy as np
+import torch
+
+from degan.algorithms import Correct, Layer
+from degan.core.runtime.in_place_writes import NetworkVector, WriteTracker
+from degan.core.runtime.variances import Variances
+from degan.data.base import Batch
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.optional import optional_settings
+from degan.training import names
+from degan.training.accumulation import with_accumulation
+from degan.training.device_vector import DeviceVector
+from degan.training.flat import to_numpy
+from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
+from degan.training.protocol import Counters, Learner, Section, refuse_steps
+from degan.training.transfers import any_nonzero, vector_to_device
+
+
+def empty_vector(size: int) -> np.ndarray:
+    return np.empty(size, np.float32)
+
+
+class Training:
+    """The local steps of one worker.
+
+    Args:
+        settings: the experiment; its mode has `updates` or `order`, and may have `local_steps`.
+        learner: the networks that are trained.
+        log: called with each log message.
+        vectors: the names of the learner's vectors that `model` has; None for all trained values and statistics.
+        steps: local steps of one `train`; None for the configured number.
+        allocate: returns memory that the runner reuses, for the vectors of a `zero_copy` algorithm.
+
+    Attributes:
+        steps, time_s: how many local steps one `train` takes or, if `time_s` is not None, for how long it trains.
+        vectors: as given.
+        size, samples, sample_shape: the learner's attributes of these names.
+        on_repeat: called when a batch is used again, which the arena (the simulator) counts as work.
+        guard: counts the gradients that could not be used.
+        losses: the metrics of this step by name; a value from `Algorithm.note` replaces the training metric of the same
+            name.
+        noted: the names of all notes so far.
+        optimiser_steps: how many each section has taken in this step of the algorithm.
+        has_usable_gradient: whether this worker's newest gradient was usable; then a zero gradient is applied too.
+        is_in_pass: whether the user's training loop (`Learner.own_pass`) is running.
+        counters: the step counts to load with a `model` that includes the optimisers' moments.
+        copies: whether arrays are copied on their way to and from the algorithm; False for a `zero_copy` class.
+        is_loading: whether `load` and `load_model` change the networks; False while `start` runs again at a resume.
+        loads: how many times they have changed the networks.
+        variances: checks the running variances that were loaded.
+        writes: loads what the algorithm writes into its copies of the networks.
+    """
+
+    def __init__(
+        self,
+        settings: Experiment,
+        learner: Learner,
+        log: Callable[[str], None],
+        vectors: Sequence[str] | None = None,
+        steps: int | None = None,
+        allocate: Callable[[int], np.ndarray] = empty_vector,
+    ):
+        mode = settings.mode
+        self.learner = learner
+        self.guard = NonFiniteGuard(learner, log)
+        self.size, self.sample_shape = learner.size, learner.sample_shape
+        self.samples = learner.samples
+        self.on_repeat: Callable[[], None] = lambda: None
+        self._batch: Batch | None = None
+        self.vectors, self._full_section = vectors, (0, learner.size)
+        options = optional_settings(mode)
+        self._sections = learner.sections(options.local_updates)
+        self.steps: int = steps or options.local_steps
+        self.time_s = options.local_time_s
+        self.copies = True
+        self._allocate = allocate
+        self.is_loading, self.loads = True, 0
+        self.variances = Variances(mode, learner, log)
+        self.writes = WriteTracker(log)
+        self._next_batch: Callable[[], Batch] | None = None
+        self.losses: dict[str, float] = {}
+        self._accumulate = settings.optimiser.accumulate
+        self.noted: set[str] = set()
+        self._notes: dict[str, float] = {}
+        self.optimiser_steps: Counter[Section] = Counter()
+        self.has_usable_gradient = self.is_in_pass = False
+        self.counters: Counters = {}
+
+    def begin(self, next_batch: Callable[[], Batch] | None) -> None:
+        """Begin a step of the algorithm; without a function for the next batch it has no data."""
+        self._next_batch = with_accumulation(next_batch, self._accumulate, not self.sample_shape)
+        self._batch = None
+        self.losses = {}
+        self.has_usable_gradient = False
+        self.optimiser_steps.clear()
+        self._notes = {}
+
+    def note(self, figures: Mapping[str, float]) -> None:
+        """As `Algorithm.note`. Raises ValueError, TypeError: a value is not a number."""
+        for name, value in figures.items():
+            if isinstance(value, str | complex | np.complexfloating) or np.ndim(value):
+                raise ValueError(f"{name} is a {type(value).__name__}; expected a number")
+            self.losses[name] = self._notes[name] = float(value)
+            self.noted.add(name)
+
+    # --- the networks as vectors --------------------------------------------------------------
+
+    def allocate(self, size: int) -> np.ndarray:
+        """Memory for a vector that the algorithm reads."""
+        if (spare := self.writes.spare(size)) is not None:
+            return spare
+        return empty_vector(size) if self.copies else self._allocate(size)
+
+    def model(self, caller: FrameType | None = None) -> np.ndarray:
+        """As `Algorithm.model`, float32 (values,); `caller` is the frame of user code, which may write into it."""
+        if caller is not None:
+            return self.writes.watched(self.model(), NetworkVector(self._pieces, self.load_model), caller)
+        if self.vectors is not None:
+            size = names.size_of(self.learner.sizes, self.vectors)
+            return np.concatenate([empty_vector(0), *self._pieces()], out=self.allocate(size))
+        weights, statistics = self._pieces()
+        return np.concatenate([weights, statistics], out=self.writes.spare(weights.size + statistics.size))
+
+    def _pieces(self) -> list[np.ndarray]:
+        """The values of `model`; the weights are a view."""
+        if self.vectors is not None:
+            return [self.learner.view(name) for name in self.vectors]
+        return [self.learner.parameters(self._full_section), self.learner.statistics()]
+
+    def load_model(self, values: np.ndarray) -> None:
+        """The inverse of `model`. Raises ValueError: the vector has another type or size."""
+        check_vector(values)
+        if not self._begin_load(values):
+            return
+        if self.vectors is not None:
+            vectors = names.split(_writable(values), self.learner.sizes, self.vectors)
+            self.learner.load(vectors, self.counters)
+            return
+        size, statistics = self.learner.size, self._statistics_size
+        if values.shape != (size + statistics,):
+            raise ValueError(f"expected a model of {size + statistics:,} values, got shape {values.shape}")
+        self.learner.load_parameters(self._full_section, _writable(values[:size]))
+        if statistics:
+            self.learner.load_statistics(values[size:])
+
+    @functools.cached_property
+    def _statistics_size(self) -> int:
+        return self.learner.statistics().size
+
+    def change_weights(self, change: Callable[[np.ndarray | DeviceVector], object]) -> None:
+        """Let a function change the parameters in place."""
+        if (on_device := self.learner.device_tensors()) is not None:
+            change(DeviceVector(on_device[0]))
+            return
+        weights = self.learner.parameters(self._full_section)
+        change(weights)
+        self.learner.load_parameters(self._full_section, weights)
+
+    def to_device(self, values: np.ndarray) -> Any:
+        """As `Algorithm.to_device`. Raises ValueError: this is not a vector."""
+        check_vector(values)
+        on_device = self.learner.device_tensors()
+        return values.copy() if on_device is None else vector_to_device(values, on_device[0].device)
+
+    def to_host(self, values: Any) -> np.ndarray:
+        """As `Algorithm.to_host`."""
+        return values.detach().to("cpu", copy=True).numpy() if isinstance(values, torch.Tensor) else np.array(values)
+
+    @contextlib.contextmanager
+    def with_optimiser_steps(self, steps: int) -> Iterator[None]:
+        """Within this context, loading a `model` with optimiser state sets the optimisers' step counts to `steps`."""
+        self.counters = {names.network_of(name): steps for name in self.vectors or () if names.is_moment(name)}
+        try:
+            yield
+        finally:
+            self.counters = {}
+
+    @property
+    def networks(self) -> list[str]:
+        """As `Algorithm.networks`."""
+        return list(dict.fromkeys(map(names.network_of, self.learner.sizes)))
+
+    @property
+    def layers(self) -> dict[str, Layer]:
+        """As `Algorithm.layers`."""
+        found = {}
+        start = 0
+        for name, shape in self.learner.layers.items():
+            found[name] = Layer(slice(start, start + math.prod(shape)), shape)
+            start += math.prod(shape)
+        return found
+
+    @property
+    def lr(self) -> float:
+        """As `Algorithm.lr`."""
+        self._require_step_access()
+        return self.learner.rate
+
+    def network(self, name: str, caller: FrameType | None = None) -> np.ndarray:
+        """As `Algorithm.network`; `caller` as for `model`. Raises ValueError: there is no such network."""
+        if caller is not None:
+            vector = NetworkVector(
+                lambda: list(map(self.learner.view, self._vector_names(name))), functools.partial(self.load, name)
+            )
+            return self.writes.watched(self.network(name), vector, caller)
+        return names.concatenate(self.learner.state(self._vector_names(name))[0])
+
+    def load(self, name: str, values: np.ndarray) -> None:
+        """As `Algorithm.load`. Raises ValueError: there is no such network, or it has another type or size."""
+        check_vector(values)
+        if self._begin_load(values):
+            self.learner.load(names.split(_writable(values), self.learner.sizes, self._vector_names(name)), {})
+
+    def _begin_load(self, values: np.ndarray) -> bool:
+        self.writes.before_change(values)
+        if self.is_loading:
+            self.loads += 1
+            self.variances.note_load()
+        return self.is_loading
+
+    def _vector_names(self, name: str) -> list[str]:
+        vectors = names.network_vectors(self.learner.sizes, name, has_moments=False)
+        if not vectors:
+            raise ValueError(f"there is no network {name!r}; this run has {', '.join(self.networks)}")
+        return vectors
+
+    # --- local steps --------------------------------------------------------------------------
+
+    def _require_step_access(self) -> None:
+        """Refuse access to single steps if the user's code runs the training loop. Raises ValueError."""
+        if self.learner.own_pass is not None:
+            refuse_steps()
+
+    def data(self, batches: int) -> Iterator[Batch]:
+        """As `Algorithm.data`; samples are moved to the CPU, unless the algorithm is `zero_copy`."""
+        for batch in self._batches(batches):
+            is_on_device = self.copies and self.sample_shape and not batch.samples.is_cpu
+            yield Batch(batch.samples.cpu(), batch.labels) if is_on_device else batch
+
+    def _batches(self, batches: int) -> Iterator[Batch]:
+        self._require_step_access()
+        if self._next_batch is not None:
+            for _ in range(batches):
+                self._batch = self._next_batch()
+                yield self._batch
+
+    def _data_for(self, seconds: float) -> Iterator[Batch]:
+        """The next batches, until `seconds` have passed; at least one."""
+        started_s = time.monotonic()
+        yield from self._batches(1)
+        while time.monotonic() - started_s < seconds:
+            yield from self._batches(1)
+
+    def train(self, correct: Correct | None = None, on_device: bool = False) -> int:
+        """As `Algorithm.train`; the losses are the means over the steps."""
+        if self._next_batch is None:
+            return 0
+        self.writes.before_change()
+        if self.learner.own_pass is not None and correct is None:
+            self.is_in_pass = True
+            self.losses.update(self.learner.own_pass() | self._notes)
+            self.is_in_pass = False
+            return 1
+        sums: dict[str, float] = {}
+        steps = skipped = 0
+        for batch in self._batches(self.steps) if self.time_s is None else self._data_for(self.time_s):
+            steps += 1
+            for section in self._sections:
+                gradient, losses, is_usable = self.guard.gradients(section, batch)
+                if is_usable and correct is not None and on_device and isinstance(gradient, torch.Tensor):
+                    gradient = self._correct_on_device(correct, gradient, section)
+                elif is_usable and correct is not None:
+                    weights = self._readable(self.learner.parameters(section))
+                    gradient = correct(self._readable(to_numpy(gradient)), weights, slice(*section))
+                    check_vector(gradient, "the corrected gradient")
+                    is_usable = self.guard.allows(gradient)
+                if is_usable:
+                    self.learner.apply(section, gradient)
+                    self.optimiser_steps[section] += 1
+                elif self.learner.has_skipped:
+                    self.learner.skip_step()
+                    skipped += 1
+                for name, value in losses.items():
+                    sums[name] = sums.get(name, 0.0) + value / self.steps
+        if self.time_s is not None or skipped:
+            sums = {name: total * self.steps / (steps - skipped) for name, total in sums.items()}
+        self.losses.update(sums | self._notes)
+        return steps
+
+    def _correct_on_device(self, correct: Callable[..., Any], gradient: torch.Tensor, section: Section) -> torch.Tensor:
+        """Apply `correct`. Raises ValueError: the result differs from the gradient in type, shape or device."""
+        on_device = self.learner.device_tensors()
+        assert on_device is not None, "the gradient is on an accelerator"
+        weights = on_device[0][slice(*section)]
+        if self.copies:
+            gradient, weights = gradient.clone(), weights.clone()
+        corrected = correct(gradient, weights, slice(*section))
+        if not isinstance(corrected, torch.Tensor) or _describe_tensor(corrected) != _describe_tensor(gradient):
+            actual = (
+                _describe_tensor(corrected) if isinstance(corrected, torch.Tensor) else f"a {type(corrected).__name__}"
+            )
+            raise ValueError(
+                f"the corrected gradient is {actual}; expected {_describe_tensor(gradient)}, as from self.to_device"
+            )
+        return self.guard.zero_unless_usable(corrected)
+
+    def gradient(self, same_batch: bool = False) -> np.ndarray:
+        """As `Algorithm.gradient`; zeros if there is no data, or if the gradient cannot be used."""
+        self._require_step_access()
+        if self._next_batch is None:
+            return np.zeros(self.learner.size, np.float32)
+        # The gradient leaves the GPU only here, where peers need it.
+        return self._readable(to_numpy(self._gradient(same_batch)))
+
+    def _gradient(self, same_batch: bool = False) -> np.ndarray | torch.Tensor:
+        assert self._next_batch is not None, "this step has data"
+        self.writes.before_change()
+        if not same_batch:
+            self._batch = self._next_batch()
+        elif self._batch is None:
+            raise ValueError("this step has had no batch yet; call gradient() before gradient(same_batch=True)")
+        else:
+            self.on_repeat()
+        gradient, losses, self.has_usable_gradient = self.guard.gradients(self._full_section, self._batch)
+        self.losses.update(losses, **self._notes)
+        return gradient
+
+    def step_on_device(self, change: Callable[[DeviceVector], object]) -> bool:
+        """Compute, `change` and apply a gradient on the device; returns False without an accelerator or data."""
+        if self.learner.device_tensors() is None or self._next_batch is None:
+            return False
+        gradient = self._gradient()
+        assert isinstance(gradient, torch.Tensor), "it is on the accelerator"
+        vector = DeviceVector(gradient, self.guard.largest)
+        change(vector)
+        assert vector.bound is not None, "it had one before"
+        # Synchronise with the device only if the bound is inconclusive.
+        is_usable = vector.bound < MAX_MAGNITUDE / 2 or self.guard.allows_combined(gradient)
+        if is_usable and (self.has_usable_gradient or vector.bound):
+            self.learner.apply(self._full_section, gradient)
+            self.optimiser_steps[self._full_section] += 1
+        return True
+
+    def _readable(self, values: np.ndarray) -> np.ndarray:
+        """Copy the learner's memory for the algorithm, unless the algorithm is `zero_copy`."""
+        return values.copy() if self.copies else values
+
+    def apply(self, gradient: np.ndarray) -> None:
+        """As `Algorithm.apply`. Zeros cause no step, unless they are this worker's own gradient."""
+        self._require_step_access()
+        check_vector(gradient)
+        self.writes.before_change(gradient)
+        if self.guard.allows_combined(gradient) and (self.has_usable_gradient or any_nonzero(gradient)):
+            self.learner.apply(self._full_section, _writable(gradient))
+            self.optimiser_steps[self._full_section] += 1
+
+    def end(self) -> None:
+        """Update the EMA after the steps that were taken. Raises as `Variances.check`."""
+        for section, steps in self.optimiser_steps.items():
+            self.learner.average(section, steps)
+        self.variances.check()
+
+
+def check_vector(vector: object, name: str = "this") -> None:
+    """Refuse anything but a float32 array of one dimension. Raises ValueError."""
+    if isinstance(vector, np.ndarray) and vector.dtype == np.float32 and vector.ndim == 1:
+        return
+    actual = f"{vector.dtype} {vector.shape}" if isinstance(vector, np.ndarray) else f"a {type(vector).__name__}"
+    raise ValueError(f"{name} is {actual}; expected a float32 array of one dimension")
+
+
+def _describe_tensor(values: torch.Tensor) -> str:
+    return f"{values.dtype} {tuple(values.shape)} on {values.device}"
+
+
+def _writable(values: np.ndarray) -> np.ndarray:
+    """Copy a read-only array, about which torch would warn; return any other array unchanged."""
+    return values if values.flags.writeable else values.copy()

@@ -1,0 +1,1 @@
+"""One worker: its setup, the training loop, its records and checkpoints."""

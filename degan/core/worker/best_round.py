@@ -1,0 +1,138 @@
+"""Selects the best round by the validation metric.
+
+Workers that end with the same model choose together (`degan.core.runtime.validation_board`). Any other worker chooses by its
+own metric, as does a worker that must not send its metrics because the run has noise.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from degan import user_code
+from degan.core.runtime import final_model
+from degan.core.runtime.mode import Mode
+from degan.core.runtime.validation_board import ValidationBoard
+from degan.core.worker.setup import Setup
+from degan.metrics.metric import Metric
+from degan.storage.runs import choice as choices
+from degan.storage.runs import outgoing
+from degan.storage.runs.choice import BestRoundChoice, ValidationRecord, ValidationScore
+from degan.storage.runs.metrics import kind_of
+from degan.storage.runs.provenance import BEST
+from degan.storage.runs.verdict import MAX_MAGNITUDE
+from peers.bus.interface import Bus
+
+
+class BestRound:
+    """Tracks the best round for one worker. Not thread-safe.
+
+    Args:
+        home: the worker's folder.
+        is_stopped: whether the user has asked this worker to leave.
+
+    Attributes:
+        choice: the latest choice of the best round.
+    """
+
+    def __init__(
+        self,
+        setup: Setup,
+        mode: Mode,
+        home: Path,
+        log: Callable[[str], None],
+        is_stopped: Callable[[], bool],
+    ):
+        self._setup = setup
+        self._settings = setup.settings
+        self._home = home
+        self._log = log
+        is_shared = mode.bus is not None and outgoing.is_sent(self._settings, "validation")
+        self._board = ValidationBoard(mode.bus, self._settings, log, is_stopped) if is_shared and mode.bus else None
+        self._curve: dict[int, float] = {}
+        self.choice = BestRoundChoice()
+
+    def begin(self, step: int) -> None:
+        """Start after `step`, with the `choice` of the loaded checkpoint. Raises BusError."""
+        record = choices.read(self._home)
+        self._curve = {at: value for at, value in record.curve.items() if at <= step} if record else {}
+        if record is not None:
+            self._write()
+        if self._board is not None:
+            self._board.begin(step, self.choice, has_figures=bool(self._setup.found.valid))
+
+    def judge(self, step: int, metric: Metric | None) -> None:
+        """Update the choice after a step's evaluation; `metric` is this worker's, if it has one. Raises BusError."""
+        score = None
+        previous = self.choice
+        if metric is not None and isinstance(metric.value, float):
+            kind = kind_of(metric.name)
+            previous = msgspec.structs.replace(previous, metric=kind.word, better=kind.better)
+            if abs(metric.value) < math.sqrt(MAX_MAGNITUDE):
+                score = ValidationScore(self._setup.worker, metric.value, sum(self._setup.found.valid))
+                self._curve[step] = metric.value
+            else:
+                user_code.warn(
+                    f"{kind.word} is not finite on this worker's validation data, so it cannot select the best model"
+                )
+
+        if previous.step >= step:
+            # A resumed run evaluates its last step again, and a slow worker may already have a later round's choice.
+            return
+        if self._board is not None:
+            self.choice = self._board.judge(step, previous, score)
+        elif metric is not None:
+            self.choice = previous.after(step, [score] if score else [], self._settings.run.patience)
+        if previous.is_outdated(self.choice.figures):
+            unit = self._settings.unit
+            self._log(f"warning: the validation data has changed, so the best {unit} is chosen from {unit} {step:,} on")
+        if self.choice.step:
+            self._write()
+
+    def has_ended(self, step: int) -> bool:
+        """Whether `run.patience` ends the run after this step."""
+        return self.choice.ended is not None and step >= self.choice.ended
+
+    def end(self) -> None:
+        """Log the best round after the last step."""
+        choice = self.choice
+        unit = self._settings.unit
+        if self._board is not None:
+            self._board.end()
+        if choice.ended:
+            self._log(
+                f"ended early at {unit} {choice.ended:,}: {choice.stale} evaluations without progress (run.patience)"
+            )
+        if choice.best is not None:
+            suffix = f", the mean of {len(choice.figures)} workers" if len(choice.figures) > 1 else ""
+            self._log(f"the best {unit} is {choice.best:,}: validation {choice.metric} {choice.value:.4g}{suffix}")
+        elif self._settings.run.patience:
+            self._log("warning: run.patience has had no effect, because no worker had a validation metric")
+
+    @property
+    def values(self) -> dict[str, Any]:
+        """The choice, as entries for `Checkpoint.values`."""
+        return {choices.CHECKPOINT_KEY: msgspec.to_builtins(self.choice)} if self.choice.step else {}
+
+    def _write(self) -> None:
+        with contextlib.suppress(OSError):
+            choices.write(self._home, ValidationRecord(self.choice, self._curve))
+
+    def holders(self) -> frozenset[int]:
+        """The live workers that have the best round's model, because they evaluated it."""
+        return frozenset(one.worker for one in self.choice.figures) & (self._board.present() if self._board else set())
+
+    def learn(self, bus: Bus, last_step: int) -> None:
+        """Adopt the best round that the finished workers report; for a worker that was absent at the end."""
+        votes = final_model.vote(bus, self._settings, BEST)
+        if (best := votes.step) is not None and best != self.choice.best:
+            self.choice = BestRoundChoice(step=last_step, best=best)
+        if last_step < self._settings.run.steps:
+            self.choice = msgspec.structs.replace(self.choice, step=last_step, ended=last_step)
+        if self.choice.step:
+            self._write()

@@ -1,0 +1,351 @@
+"""One worker's training loop, from the rendezvous to the final checkpoint.
+
+The mode trains and communicates, `Stop` decides on an early end, and `Monitor` records statistics, metrics and images.
+
+At a sync point (an evaluation, a snapshot, a checkpoint, the end) the mode first synchronises the workers' running
+statistics, so that images, metrics and checkpoints describe the same model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import degan.settings
+from degan.core.runtime.mode import Arrays, HasRounds, Mode
+from degan.core.runtime.on_rounds.link import DesertedError
+from degan.core.worker import describe
+from degan.core.worker.best_round import BestRound
+from degan.core.worker.hand_over import HandOver
+from degan.core.worker.isolation import IsolatedError, RecoverableIsolationError
+from degan.core.worker.membership import Membership
+from degan.core.worker.monitor import Monitor
+from degan.core.worker.process.cores import Cores
+from degan.core.worker.process.signals import Signals, ThreadSignals
+from degan.core.worker.progress import StepReport
+from degan.core.worker.setup import Setup
+from degan.core.worker.stop import Stop, StopDecision
+from degan.errors import UsageError
+from degan.metrics.metric import Metric
+from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
+from degan.storage.runs import attendance, choice
+from degan.training.protocol import LeftError
+from degan.utils.command_names import resume_option
+from peers.bus.interface import Bus
+from peers.errors import BusError, LeaseExpiredError, StalledError
+
+
+class Loop:
+    """Runs one worker from its start, or a checkpoint, to the last step.
+
+    Args:
+        setup: the worker's data, learner and evaluator.
+        mode: the training mode.
+        run: the run folder.
+        checkpoints: the worker's checkpoints.
+        resume_from: steps of usable checkpoints; empty for a fresh start.
+        signals: the signals that the process received.
+        before_step: called with the number of each step before it begins.
+        report: called with the worker's progress after each step.
+        evaluating: returns the context in which each evaluation runs.
+    """
+
+    def __init__(
+        self,
+        setup: Setup,
+        mode: Mode,
+        run: Path,
+        checkpoints: Checkpoints,
+        resume_from: list[int],
+        signals: Signals | ThreadSignals,
+        log: Callable[[str], None],
+        before_step: Callable[[int], None] = lambda step: None,
+        report: Callable[[StepReport], None] = lambda moment: None,
+        evaluating: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+    ):
+        self._setup = setup
+        self._settings = setup.settings
+        self._mode = mode
+        self._run_folder = run
+        self._checkpoints = checkpoints
+        self._resume_from = resume_from
+        self._log = log
+        self._before_step = before_step
+        self._stop = Stop(setup.settings, mode, signals, log)
+        home = run / f"w{setup.worker}"
+        self._best = BestRound(setup, mode, home, log, lambda: signals.is_leaving)
+        self._monitor = Monitor(setup, mode, self._best, run, log, report, evaluating)
+        self._membership = Membership(setup.settings, mode, home, log)
+        self._hand_over = HandOver(
+            setup, mode, checkpoints, self._best, home, log, lambda: self._membership.alone_steps
+        )
+        self._cores = Cores(log, pool_threads=setup.settings.bus.threads)
+        # Time in steps and synchronisations, over all incarnations; without evaluations and saves.
+        self._trained_s = 0.0
+        # Whether the worker has left the run before its end.
+        self.has_left = False
+        # Whether the data changed after the run had finished, so that nothing is trained on the new data.
+        self.is_outdated = False
+
+    def run(self, may_be_late: bool = False) -> int:
+        """Train; returns the last step.
+
+        Args:
+            may_be_late: whether the others may have finished the run before this worker's first checkpoint.
+
+        Raises:
+            UsageError, peers.errors.PeersError: raised by the mode or the data.
+            IsolatedError: the worker has lost all its peers.
+        """
+        steps = self._settings.run.steps
+        newest = max(self._resume_from, default=0)
+        has_finished = newest >= steps or choice.from_checkpoint(self._newest_values()).ended is not None
+        trained_on = self._newest_values().get("data_digest")
+        self.is_outdated = has_finished and trained_on not in (None, self._setup.found.digest)
+        if self._mode.bus is not None and self._mode.ends_alike:
+            if has_finished and attendance.has_dynamic_membership(self._settings):
+                return self._offer_result(self._mode.bus, newest)
+            if not has_finished and (may_be_late or self._resume_from) and (last := self._fetch_result(self._mode.bus)):
+                return last
+
+        step = self._begin()
+        self.is_outdated &= step == newest
+        if not has_finished or step != newest:
+            describe.write_contents(self._setup, self._run_folder, bool(step and self._resume_from), self._log)
+        try:
+            with self._monitor.tracking(step):
+                step = self._train(step)
+        except LeftError as error:
+            return self._drop_step(error)
+        except (BusError, LeaseExpiredError):
+            self._save_last_round()
+            raise
+        except StalledError as error:
+            if self._settings.bus.on_isolation == "wait":
+                self._save_last_round()
+                raise RecoverableIsolationError(str(error)) from None
+            if not self._mode.company().is_isolated:
+                raise
+            fix = f"start all workers again with {resume_option()}"
+            raise IsolatedError(f"{error}, and no peer is left; {fix}") from None
+        finally:
+            self._membership.write()
+        self._stop.end(step)
+        return step
+
+    def _train(self, step: int) -> int:
+        """Train the steps after `step`; returns the last one."""
+        settings = self._settings
+        mode = self._mode
+        stop = self._stop
+        monitor = self._monitor
+        steps = settings.run.steps
+        periods = [settings.run.evaluate_every, settings.run.snapshot_every, settings.checkpoint_every]
+
+        self._share_cores()
+        if step == 0:
+            monitor.show(step)
+        monitor.begin_stats(step, self._trained_s)
+        if stop.is_agreed:
+            # The run that this worker has joined stops at exactly this step.
+            return self._leave(step, StopDecision.STOP_TOGETHER)
+
+        while step < steps and not self._best.has_ended(step):
+            stop.ask_peers(step)
+            if not self._membership.wait(step, self._save_for_wait, lambda: stop.is_requested):
+                return self._leave(step, StopDecision.LEAVE)
+            step += 1
+            self._share_cores()
+            self._before_step(step)
+            self._setup.begin_step(step)
+
+            # Train, and exchange with the peers.
+            began_s = time.monotonic()
+            is_sync_point = step == steps or any(every and step % every == 0 for every in periods)
+            drawn = self._setup.shard.drawn
+            try:
+                losses = mode.step(step, self._setup.shard.next_batch, is_sync_point)
+            except DesertedError as error:
+                self._log(str(error))
+                step -= 1
+                continue
+            membership = mode.company()
+            self._membership.note(step, membership, has_trained=bool(losses) or self._setup.shard.drawn != drawn)
+            stop.note_step(step, membership, time.monotonic())
+            monitor.note_step(step, losses, membership)
+            has_model = (is_sync_point or stop.is_agreed) and mode.synchronise(step)
+            self._trained_s += time.monotonic() - began_s
+
+            # After the synchronisation, so that the statistics include its bytes.
+            if step % settings.run.log_every == 0 or step == steps or stop.answer(step) is StopDecision.GIVE_UP:
+                monitor.write_stats(step, self._trained_s, stop.isolation.alone_steps)
+                self._membership.write()
+
+            # Continue, stop together, or leave.
+            if (decision := stop.answer(step)) is not StopDecision.CONTINUE:
+                return self._leave(step, decision)
+            if step == steps:
+                break
+
+            # Evaluate, save sample images and checkpoint.
+            monitor.save_early_samples(step, self._trained_s)
+            if has_model:
+                monitor.show(step)
+                is_best = settings.run.keep_best and self._best.choice.best == step
+                if is_best or settings.checkpoint_every and step % settings.checkpoint_every == 0:
+                    self._try_to_save(step)
+            elif is_sync_point:
+                monitor.skip(step)
+            if self._best.has_ended(step) and step % settings.run.log_every:
+                monitor.write_stats(step, self._trained_s, stop.isolation.alone_steps)
+        return self._finish(step)
+
+    def _finish(self, step: int) -> int:
+        """After the last step: hand the model over, evaluate it and save it."""
+        mode = self._mode
+        monitor = self._monitor
+        mode.finish()
+        self._hand_over.give_final(step)
+        if step < self._settings.run.steps:
+            # The round was evaluated, but the final exchange may have changed the model since.
+            monitor.evaluate_early_end(step)
+        else:
+            monitor.show(step)
+        # So that the log also warns of symptoms in the last evaluation.
+        monitor.note_step(step, {}, mode.company())
+        if not self.is_outdated:
+            self._save(step)
+        self._best.end()
+        self._hand_over.publish_best(step)
+        self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
+        return step
+
+    # --- start and early stop -----------------------------------------------------------------
+
+    def _begin(self) -> int:
+        """Rendezvous with the peers and load the newest checkpoint that all have; returns its step."""
+        if self._newest_values().get("is_taken"):
+            # The run was extended after its end. A final model fetched from a peer lacks the mode's state.
+            self._resume_from = self._resume_from[:-1]
+
+        step = self._mode.begin(self._resume_from, self._newest_values().get("mode", {}), self._load)
+        self._membership.begin(step)
+        self._monitor.forget_after(step)
+        self._checkpoints.forget_after(step)
+        self._stop.begin(step)
+        self._best.begin(step)
+
+        # Only after the rendezvous: a refused start must not write settings that the next start would inherit.
+        describe.write_files(self._setup, self._run_folder, self._mode.is_first(), is_start=step == 0)
+        if self._setup.privacy is not None:
+            has_joined = step not in (self._resume_from or [0])
+            describe.write_privacy(self._setup.privacy, self._run_folder, step, has_joined, self._log)
+        return step
+
+    def _leave(self, step: int, decision: StopDecision) -> int:
+        """Leave the run before its end, and save."""
+        # After a goodbye, a peer that still receives from this worker would not count it as lost.
+        if decision is not StopDecision.GIVE_UP:
+            self._mode.leave(is_together=decision is StopDecision.STOP_TOGETHER)
+        self._save(step)
+        self.has_left = True
+        self._log(f"stopped after {self._settings.unit} {step}, {decision.value}; continue with {resume_option()}")
+        return step
+
+    def _drop_step(self, error: LeftError) -> int:
+        """Leave during a step without saving it; returns the step of the newest checkpoint."""
+        self._mode.leave(is_together=False)
+        self.has_left = True
+        step = max(self._checkpoints.steps(), default=0)
+        self._log(
+            f"{error}, so this worker leaves the others; {resume_option()} continues after {self._settings.unit} {step}"
+        )
+        return step
+
+    def record(self, step: int, metrics: list[Metric]) -> None:
+        """Write metrics that a script has measured, during `run` or after it."""
+        self._monitor.record(step, metrics)
+
+    def _share_cores(self) -> None:
+        """Divide the cores again, because more workers may have started on this host."""
+        if self._setup.shares_cores:
+            self._cores.share(1 + (len(self._mode.bus.here) if self._mode.bus is not None else 0))
+
+    # --- checkpoints --------------------------------------------------------------------------
+
+    def _save(self, step: int) -> None:
+        """Save a checkpoint. Raises UsageError: it cannot be written."""
+        self._membership.write()
+        values = {"trained_s": self._trained_s, **self._best.values}
+        if (score := self._monitor.score_at(step)) is not None:
+            values["score"] = score
+        checkpoint = self._setup.checkpoint(step, self._mode.state(), **values)
+        self._checkpoints.save(checkpoint, self._stop.isolation.may_prune)
+
+    def _try_to_save(self, step: int) -> None:
+        try:
+            self._save(step)
+        except UsageError as error:
+            self._log(f"{error}; continuing without it")
+
+    def _save_last_round(self) -> None:
+        """Before waiting for Redis, save the newest shared model, which is consistent even during a step."""
+        if self._settings.bus.on_isolation == "wait" and isinstance(self._mode, HasRounds):
+            step = self._mode.hold_last_round()
+            if max(self._checkpoints.steps(), default=0) < step < self._settings.run.steps:
+                self._try_to_save(step)
+
+    def _save_for_wait(self, step: int) -> None:
+        if isinstance(self._mode, HasRounds):
+            self._save_last_round()
+        elif step > max(self._checkpoints.steps(), default=0):
+            self._try_to_save(step)
+
+    def _load(self, step: int) -> tuple[Arrays, dict[str, Any]]:
+        checkpoint = self._checkpoints.load(step)
+        where = str(self._checkpoints.folder / f"{step:06d}")
+        check_same_experiment(checkpoint, degan.settings.agreed(self._settings), where)
+        self._trained_s = float(checkpoint.values.get("trained_s", 0.0))
+        self._best.choice = choice.from_checkpoint(checkpoint.values)
+        return self._setup.restore(checkpoint)
+
+    def _newest_values(self) -> dict[str, Any]:
+        """The values of the newest usable checkpoint; empty at a fresh start."""
+        return self._checkpoints.values(self._resume_from[-1]) if self._resume_from else {}
+
+    # --- a worker that was absent at the end, or is started again after it ---------------------
+
+    def _offer_result(self, bus: Bus, step: int) -> int:
+        """Offer the final model again. A finished worker skips the rendezvous."""
+        saved, _ = self._load(step)
+        is_taken = bool(self._newest_values().get("is_taken"))
+        if self._hand_over.offer_again(bus, step, saved, is_taken, partial(self._fetch_result, bus)):
+            self._log(f"finished after {step} {self._settings.unit}s and {self._trained_s:.1f} s")
+        return step
+
+    def _fetch_result(self, bus: Bus) -> int | None:
+        """Finish with the others' final model; returns its step, or None if they have not finished."""
+        restore = partial(self._load, self._resume_from[-1]) if self._resume_from else None
+        if (result := self._hand_over.fetch_final(bus, restore)) is None:
+            return None
+        origin, steps = result
+
+        describe.write_files(self._setup, self._run_folder, is_first=False)
+        describe.write_contents(self._setup, self._run_folder, bool(self._resume_from), self._log)
+        self._best.learn(bus, steps)
+        with self._monitor.tracking(steps):
+            self._monitor.evaluate(steps)
+            self._monitor.draw(steps, is_for_run=False)
+
+        self._checkpoints.save(
+            self._setup.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **self._best.values)
+        )
+        self._hand_over.fetch_best(bus, steps)
+        self._membership.note_fetched(origin)
+        self._hand_over.mark_fetched(bus, steps)
+        self._log(f"finished after {steps} {self._settings.unit}s and {self._trained_s:.1f} s")
+        return steps

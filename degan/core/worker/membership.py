@@ -1,0 +1,132 @@
+"""For runs in which peers may be absent: waits instead of training alone, and records the worker's attendance."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol, runtime_checkable
+
+from degan.core.runtime import final_model
+from degan.core.runtime.mode import HasRounds, Mode
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs import attendance
+from peers.errors import BusError
+from peers.types import MembershipView
+
+POLL_S = 0.05
+
+
+@runtime_checkable
+class AdmitsJoiners(Protocol):
+    """A mode that other workers can join while this one does not train."""
+
+    def serve(self, step: int) -> bool:
+        """After a step, send the state to joining workers; returns whether any peer is training."""
+
+
+class Membership:
+    """Waits for peers, and records in which steps the worker took part (`attendance`). Not thread-safe.
+
+    Args:
+        home: the worker's folder.
+    """
+
+    def __init__(self, settings: Experiment, mode: Mode, home: Path, log: Callable[[str], None]):
+        self._settings = settings
+        self._mode = mode
+        self._home = home
+        self._log = log
+        self._is_tracked = attendance.has_dynamic_membership(settings)
+        self._record = attendance.read(home, settings.run.log_every) if self._is_tracked else attendance.Attendance()
+        self._is_changed = self._had_peers = False
+        self._watch: final_model.FinishWatch | None = None
+
+    @property
+    def alone_steps(self) -> int:
+        """The number of this model's steps that a single worker trained, as far as this worker knows."""
+        return max(attendance.size(self._record.alone), self._record.giver_alone_steps)
+
+    def begin(self, step: int) -> None:
+        """Start recording after `step`."""
+        self._record.forget_after(step)
+        self._is_changed = True
+
+        bus = self._mode.bus
+        if self._is_tracked and bus is not None:
+            self._had_peers = bool(self._mode.company().live)
+            if bus.worker in final_model.marks(bus, self._settings):
+                # The run starts again, so the finish mark is outdated.
+                with contextlib.suppress(BusError):
+                    bus.mark_finished(b"", 0)
+            self._watch = final_model.FinishWatch(bus, self._settings)
+
+    def wait(self, step: int, save: Callable[[int], None], is_stopped: Callable[[], bool]) -> bool:
+        """Between steps, wait for a peer if the worker must not train alone; returns False if the user stops it.
+
+        Args:
+            save: called with the step, once before the wait.
+
+        Raises:
+            peers.errors.PeersError: the worker's node has failed, or the run has finished elsewhere.
+        """
+        mode = self._mode
+        steps = self._settings.run.steps
+        unit = self._settings.unit
+        if not self._settings.bus.waits_when_alone(self._settings.workers) or self._watch is None:
+            return True
+        if not isinstance(mode, AdmitsJoiners) or mode.serve(step):
+            return True
+
+        may_train_alone = not self._settings.privacy.has_secure_sum
+
+        # Peers that are ahead may have reached the end, or an agreed stop.
+        def is_ending() -> bool:
+            return mode.company().has_finished or mode.is_stopping(steps) and may_train_alone
+
+        if not is_ending():
+            save(step)
+            if self._settings.has_epsilon:
+                self._log(f"a site is missing after {unit} {step}; waiting for all (privacy.epsilon)")
+            elif (privacy := self._settings.privacy).has_secure_sum:
+                min_sites = privacy.min_sites(self._settings.workers)
+                self._log(
+                    f"fewer than {min_sites} sites are here after {unit} {step}; waiting for more (privacy.secure_sum)"
+                )
+            else:
+                self._log(f"no other worker is here after {unit} {step}; waiting for one (bus.on_isolation: wait)")
+        while not is_ending() and not mode.serve(step):
+            if is_stopped() or mode.is_stopping(steps) and not may_train_alone:
+                return False
+            self._watch()
+            time.sleep(POLL_S)
+        self._had_peers = True
+        return True
+
+    def note(self, step: int, company: MembershipView, has_trained: bool) -> None:
+        """Record a step; `company` is the membership after it."""
+        if not self._is_tracked:
+            return
+        is_alone = not company.live and not company.has_finished and self._settings.workers > 1
+        if is_alone:
+            # A peer that has just left may have taken part in this step.
+            has_rounds = isinstance(self._mode, HasRounds)
+            is_alone = self._mode.stats()["answered"] == 1 if has_rounds else not self._had_peers
+        self._had_peers = bool(company.live)
+        if has_trained:
+            self._record.note(step, is_alone)
+            self._is_changed = True
+
+    def note_fetched(self, origin: final_model.ModelOrigin) -> None:
+        """Record that the worker ends with a final model fetched from another worker."""
+        self._record.giver, self._record.giver_alone_steps = origin
+        self._is_changed = True
+        self.write()
+
+    def write(self) -> None:
+        """Write the record. With a full disk it stays as it was, and the next call tries again."""
+        if self._is_tracked and self._is_changed:
+            with contextlib.suppress(OSError):
+                self._record.write(self._home)
+                self._is_changed = False

@@ -1,0 +1,386 @@
+"""Builds one worker's data, shard, learner and evaluator from the settings."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import json
+import logging
+import secrets
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import torch
+
+import degan.settings
+from degan import assemble, models, user_code
+from degan.core.runtime.mode import Arrays
+from degan.core.runtime.task_check import check_task
+from degan.core.worker.process import inherited
+from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
+from degan.data.base import Source
+from degan.data.dataset_summary import DatasetSummary
+from degan.data.history import History
+from degan.data.pixels import WIDE_KINDS
+from degan.data.shard import Shard
+from degan.data.sources import dataset
+from degan.data.splits import check_all_held, class_counts, split
+from degan.errors import UsageError
+from degan.features.study.site import given_model
+from degan.metrics.evaluate import Evaluator
+from degan.metrics.evaluators import create_evaluator
+from degan.metrics.metric import Metric
+from degan.metrics.task_evaluator import TaskEvaluator
+from degan.models import classifiers
+from degan.models.custom import check_range
+from degan.settings.across_sites import check_model_given
+from degan.settings.code_option import HOOKS
+from degan.settings.schema.data import Own
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.models import AnyOwn, OwnModel
+from degan.storage.artifacts import learner_state
+from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, WORKER_COUNT_KEY, Checkpoint, data_identity
+from degan.storage.artifacts.image_grids import is_drawable
+from degan.storage.runs.named_classes import CLASS_NAMES
+from degan.training import build, class_digest, class_weights, initial_weights, keep_local
+from degan.training.device import pick_device
+from degan.training.flat import count_parameters
+from degan.training.learner import GradientLearner
+from degan.training.loader import Loader
+from degan.training.names import DISCRIMINATOR, GENERATOR
+from degan.training.protocol import Learner
+from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
+from degan.training.schedule import share
+from degan.utils.allocator import reuse_large_blocks
+from degan.utils.seeds import seed_libraries, spawn_seed
+
+log = logging.getLogger(__name__)
+
+# The number of leading weights by which workers check that custom networks are initialised identically.
+COMPARED_WEIGHTS = 1000
+
+
+class LoadedData(NamedTuple):
+    """The loaded dataset.
+
+    Attributes:
+        found: the dataset's summary.
+        source: the training set; the test set for a worker that only tests.
+        generators: the process's random generators, if it has run user code.
+        history, changes, valid: see `degan.data.data_set.DataSet`.
+    """
+
+    found: DatasetSummary
+    source: Source
+    generators: Sequence[Any] = ()
+    history: History | None = None
+    changes: str = ""
+    valid: Source | None = None
+
+
+def read(settings: Experiment) -> LoadedData:
+    """Read the data. Raises UsageError: the data is missing or not readable."""
+    check_model_given(settings)
+    data_set = dataset(settings.data)
+    summary = data_set.record(settings.data.name, with_contents=True)
+    source = data_set.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
+    has_user_code = _has_custom_networks(settings) or settings.data.name == "own"
+    generators = inherited.generators(source, data_set, *map(user_code.optional_part, HOOKS)) if has_user_code else ()
+    valid = None if data_set.valid is None else data_set.valid.resized(settings.image_size)
+    return LoadedData(summary, source, generators, data_set.history, data_set.changes, valid)
+
+
+def check_fit(settings: Experiment, source: Source) -> int:
+    """Check the mode, each worker's shard, and that the networks fit the data; returns their parameter count.
+
+    Raises:
+        UsageError: one of the workers could not train with this data.
+    """
+    assemble.check(settings)
+    parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
+
+    shape = source.sample_shape
+    classes = len(source.classes)
+    _check_classes(settings, source, parts)
+    if settings.classifier is not None:
+        networks = {"classifier": classifiers.build(settings.classifier, shape, classes)}
+    else:
+        networks = dict(zip((GENERATOR, DISCRIMINATOR), models.pair_of(settings, shape, classes), strict=True))
+    keep_local.check(settings, networks)
+    return sum(map(count_parameters, networks.values()))
+
+
+def build_learner(
+    settings: Experiment,
+    source: Source,
+    found: DatasetSummary,
+    worker: int,
+    device: torch.device,
+    log: Callable[[str], None],
+) -> GradientLearner:
+    """Build the learner with its initial weights, or with the model of `run.evaluate_only`. Raises UsageError."""
+    if not settings.run.evaluate_only:
+        return build.of_source(settings, source, worker, device, log)
+    learner = build.of_source(msgspec.structs.replace(settings, init_from=None), source, worker, device, log)
+    log(f"the model to evaluate: {given_model.load(learner, settings, source, found)}")
+    return learner
+
+
+@dataclass
+class Setup:
+    """A worker's data, learner and evaluator.
+
+    Attributes:
+        counts: each worker's samples per class; empty for a worker whose data is on another host.
+        facts: values other than settings on which all workers must agree.
+        found: the dataset's summary.
+        sample_reals: returns k training samples for reals.png, float32 (k, *sample_shape); the same ones for the same
+            data. None for samples that cannot be plotted, such as ratings.
+        origin: what the worker inherits from its process.
+        privacy: the privacy guarantee, if this worker is the one that records it.
+        generators: the random generators of `LoadedData` that this worker seeds; None if it seeds none.
+        history, changes: see `degan.data.data_set.DataSet`.
+        write_privacy_record: with `privacy.epsilon`, writes `degan.features.privacy.privacy_record`.
+    """
+
+    settings: Experiment
+    worker: int
+    shard: Shard
+    learner: Learner
+    evaluator: Evaluator | TaskEvaluator
+    classes: tuple[str, ...]
+    counts: list[list[int]]
+    facts: dict[str, Any]
+    found: DatasetSummary
+    sample_reals: Callable[[int], torch.Tensor] | None
+    origin: ProcessContext = OWN_PROCESS
+    privacy: dict[str, Any] | None = None
+    generators: Sequence[Any] | None = None
+    history: History | None = None
+    changes: str = ""
+    write_privacy_record: Callable[[], None] | None = None
+
+    @classmethod
+    def build(
+        cls, settings: Experiment, worker: int, inception: Path | None = None, origin: ProcessContext = OWN_PROCESS
+    ) -> Setup:
+        """Load the data, select the shard, build the networks.
+
+        Raises:
+            UsageError: the data or the initial weights are missing, or the device does not exist.
+        """
+        device = pick_device(settings.device, settings.local_rank(worker))
+        log.info("starting: reading the data")
+        # Threads share one custom dataset, which may hold an open file with a shared position, so they read it in turn.
+        is_serialised = origin.is_thread and settings.data.name == "own"
+        with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
+            summary, source, generators, history, changes, valid = origin.data or read(settings)
+        if is_serialised:
+            source = copy.copy(source)
+        parts = split(settings.data.split, source.labels, settings.places, settings.seed, source.people)
+        _check_classes(settings, source, parts)
+        trains = not settings.data.is_test_only
+        # With a reproducible batch order, a resume would repeat this site's update in a sum with different sites.
+        order_seed = secrets.randbits(128) if settings.privacy.has_secure_sum else settings.seed
+        shard = Shard(source, parts[worker], order_seed, worker, settings.data.batch_size)
+        if trains and len(shard) < settings.data.batch_size:
+            log.info(
+                "data: %d samples do not fill a batch of %d, so they are repeated", len(shard), settings.data.batch_size
+            )
+        log.info("starting: building the networks")
+        learner = build_learner(settings, source, summary, worker, device, log.info)
+        if trains:
+            with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
+                learner.adapt_to(shard)
+        learner.samples = len(shard)
+        evaluator = create_evaluator(settings, inception, device, source, valid, generators or ())
+        if trains and origin.data is None:
+            # The fork server has already run this check.
+            with seeded(settings.seed):
+                check_task(learner, shard, evaluator)
+        shared_classes = class_weights.shared_classes(learner, settings, source)
+        # Dropout uses torch's global generator, and user code may use any.
+        seed = spawn_seed(settings.seed, "global", worker)
+        if origin.is_thread:
+            generator = WorkerRandomState(seed, device)
+            learner.wrap(generator.hold)
+            if is_serialised:
+                generator.hold(source)
+        else:
+            torch.manual_seed(seed)
+        if origin.is_thread and origin.data is None:
+            # Threads in the user's program take turns on that program's own generators.
+            generators = None
+        else:
+            # The lock prevents reseeding during another thread's batch, which uses the same generators.
+            with RNG_LOCK:
+                seed_libraries(seed, generators)
+        shard.reader = Loader(settings, worker, source, device, generators or ())
+        if device.type == "cpu":
+            reuse_large_blocks()
+
+        counts = class_counts(source.labels, parts, len(source.classes)).tolist()
+        if isinstance(settings.data.split, Own):
+            # Only the other hosts know their own shards.
+            counts = [row if number == worker and trains else [] for number, row in enumerate(counts)]
+
+        def sample_reals(size: int) -> torch.Tensor:
+            random = np.random.default_rng(spawn_seed(settings.seed, "reals"))
+            return source.take(random.choice(len(source), min(size, len(source)), replace=False))
+
+        if isinstance(settings.model, OwnModel):
+            check_range(learner.modules, sample_reals(64))
+        return cls(
+            settings=settings,
+            worker=worker,
+            shard=shard,
+            learner=learner,
+            evaluator=evaluator,
+            classes=tuple(source.classes),
+            counts=counts,
+            facts=_facts(settings, summary, source, learner, shared_classes),
+            found=summary,
+            sample_reals=sample_reals if trains and is_drawable(source.sample_shape) else None,
+            origin=origin,
+            generators=generators,
+            history=history,
+            changes=changes,
+        )
+
+    @property
+    def peer_info(self) -> dict[str, Any]:
+        """The shard's size and class counts, for the peers."""
+        return {"samples": len(self.shard), "histogram": self.counts[self.worker]}
+
+    def checkpoint(self, step: int, mode_state: tuple[Arrays, dict[str, Any]], **values: Any) -> Checkpoint:
+        """A checkpoint with everything needed to continue from this step."""
+        arrays, mode_values = mode_state
+        optimiser = {
+            **learner_state.optimiser_tensors(self.learner),
+            **{f"mode.{name}": torch.from_numpy(array) for name, array in arrays.items()},
+        }
+        all_values = {
+            "counters": learner_state.counters(self.learner),
+            "data": self.shard.state(),
+            **data_identity(self.found),
+            "mode": mode_values,
+            "sample_shape": list(self.learner.sample_shape),
+            **values,
+        }
+        if self.settings.classifier or self.settings.conditional:
+            all_values |= {"classes": len(self.classes), CLASS_NAMES: list(self.shard.source.class_names)}
+        frozen = learner_state.frozen_tensors(self.learner)
+        saved_once = {}
+        if frozen and self.learner.frozen is not None:
+            all_values[FROZEN_DIGEST_KEY] = self.learner.frozen.digest(frozen)
+            saved_once = frozen if self.learner.frozen.is_saved_once else {}
+        model = learner_state.model_tensors(self.learner, frozen)
+        return Checkpoint(step, model, optimiser, all_values, degan.settings.agreed(self.settings), saved_once)
+
+    def begin_step(self, step: int) -> None:
+        """Apply the learning-rate schedule before a step."""
+        optimiser = self.settings.optimiser
+        if optimiser.schedule or optimiser.warm_up:
+            self.learner.scale_rates(share(optimiser, step, self.settings.run.steps))
+
+    def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
+        """Receive the function that records a step's metrics. Only a script's setup uses it."""
+
+    def finish(self, step: int | None, report: Callable[[], None]) -> None:
+        """A hook after the loop.
+
+        Args:
+            step: the final model's step, or None if the worker left early.
+            report: sends the site's report ahead of work that may take long.
+        """
+
+    @property
+    def patients(self) -> int:
+        """The number of patients that the worker trains on; without patient IDs, each sample counts."""
+        return len(np.unique(self.shard.groups))
+
+    @property
+    def shares_cores(self) -> bool:
+        """Whether the worker sets its own number of threads. Workers that are threads compute one at a time."""
+        return not self.origin.is_thread
+
+    def _has_same_shard(self, checkpoint: Checkpoint) -> bool:
+        previous_workers = checkpoint.agreed.get(WORKER_COUNT_KEY, self.settings.workers)
+        return previous_workers == self.settings.workers or not self.settings.splits_one_dataset
+
+    def restore(self, checkpoint: Checkpoint) -> tuple[Arrays, dict[str, Any]]:
+        """The inverse of `checkpoint`; returns the mode's state.
+
+        Raises:
+            UsageError: the checkpoint does not fit the networks.
+        """
+        try:
+            counters = checkpoint.values["counters"]
+            model = checkpoint.with_frozen(next(iter(self.learner.modules.values())))
+            learner_state.load(self.learner, model, checkpoint.optimiser, counters)
+            # After a change of the data or the number of workers, the shard has different samples and a new order.
+            if checkpoint.values.get("data_digest", self.found.digest) != self.found.digest:
+                self.shard.continue_after(checkpoint.values["data"])
+            elif self._has_same_shard(checkpoint):
+                self.shard.load_state(checkpoint.values["data"])
+            if self.generators is not None:
+                # The checkpoint restores torch's generator; without reseeding, the other generators would repeat the
+                # first steps' numbers.
+                seed = spawn_seed(self.settings.seed, "global", self.worker, checkpoint.step)
+                with RNG_LOCK:
+                    seed_libraries(seed, self.generators)
+        except (ValueError, KeyError) as error:
+            which = f"{self.settings.unit} {checkpoint.step}"
+            fix = "resume with the run's own settings and code, or choose another --out"
+            raise UsageError(f"the checkpoint of {which} does not fit: {error}; {fix}") from None
+        arrays = {n.removeprefix("mode."): t.numpy() for n, t in checkpoint.optimiser.items() if n.startswith("mode.")}
+        return arrays, checkpoint.values["mode"]
+
+
+def _check_classes(settings: Experiment, source: Source, parts: Sequence[np.ndarray]) -> None:
+    """Refuse a class that no worker holds, in a run whose result is a generator of all classes. Raises DataError."""
+    if settings.splits_one_dataset and (settings.tracks_classes or "utility" in settings.run.metrics):
+        check_all_held(class_counts(source.labels, parts, len(source.classes)), source.classes)
+
+
+def _has_custom_networks(settings: Experiment) -> bool:
+    return isinstance(settings.model or settings.classifier, AnyOwn)
+
+
+def _data_facts(settings: Experiment, found: DatasetSummary, source: Source, classes: Sequence[str]) -> dict[str, Any]:
+    """The data properties that must match across workers. Each value names the setting that fixes a mismatch."""
+    has_own_data = isinstance(settings.data.split, Own)
+    facts = class_digest.as_fact(classes, has_own_data)
+    if not has_own_data:
+        return facts | {"data (samples)": len(source), "data (digest)": found.digest}
+
+    facts["data (channels)"] = f"{found.channels} (declare them in data.channels)"
+    if not settings.data.is_declared:
+        fix = "declare data.window, or data.channels to scale by bit depth"
+        facts |= {f"data (range of {kind})": f"{found.scales.get(kind, 'none')} ({fix})" for kind in WIDE_KINDS}
+    return facts
+
+
+def _facts(
+    settings: Experiment, found: DatasetSummary, source: Source, learner: GradientLearner, classes: Sequence[str]
+) -> dict[str, Any]:
+    """The values other than settings on which all workers must agree; they must stay small."""
+    facts = _data_facts(settings, found, source, classes)
+    if settings.init_from:
+        facts["model (init_from)"] = initial_weights.digest(learner)
+    facts |= user_code.code_metadata()
+    if _has_custom_networks(settings):
+        # Custom networks may be initialised differently on each host. Rounding errors are ignored.
+        first = learner.parameters((0, min(learner.size, COMPARED_WEIGHTS)))
+        facts["model (sum of the first weights)"] = round(float(first.sum(dtype=np.float64)), 4)
+        facts |= learner.untrained_metadata()
+    return facts
+
+
+def shards_json(setup: Setup) -> str:
+    """The class counts of all workers' shards, for the report."""
+    return json.dumps({"classes": list(setup.classes), "counts": setup.counts})

@@ -1,0 +1,1 @@
+"""Optional features, one package each. `degan.assemble` decides which of them a run has."""

@@ -1,0 +1,287 @@
+"""Simulated `OnRounds`: the cohorts, deadlines, update filter and merges of a real run, one round after the other.
+
+A member that has died blocks its round until its lease expires. A leader's death costs the same time, but no training,
+because its successor has its vectors. If all workers that may lead are dead, the run ends.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+
+import numpy as np
+
+from degan.core.runtime.connect import begin_with, norm_gate
+from degan.core.runtime.driver import Driver
+from degan.core.runtime.on_rounds import swaps
+from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
+from degan.core.runtime.on_rounds.layout import (
+    ASKED,
+    MODEL,
+    answer_kind,
+    message_kinds,
+    moment_names,
+    scales_answers,
+    state_kinds,
+    swapped_network,
+)
+from degan.core.runtime.on_rounds.runner import deadline_of, stragglers
+from degan.core.runtime.on_rounds.selection import CohortPolicy
+from degan.core.runtime.on_rounds.shared_vectors import HeldVectors
+from degan.core.runtime.on_rounds.swaps import derangement
+from degan.core.runtime.requirements import leaders_of
+from degan.errors import UsageError
+from degan.features.arena.world.secure_sums import SecureSums
+from degan.features.arena.world.workers import SimulatedWorker, World
+from degan.settings.schema.modes import as_round_settings
+from degan.training import names, scaling
+from peers.codecs.base import round_trip
+from peers.types import PeerMessage
+from peers.vectors.buffers import BufferPool
+from peers.vectors.update_filter import UpdateFilter
+from peers.wire.layout import payload_sizes
+
+
+def play(world: World) -> None:
+    """Train the workers of an `OnRounds`."""
+    world.clock.start(SimulatedRounds(world).run)
+    world.clock.run()
+
+
+class SimulatedMember:
+    """A simulated worker of an `OnRounds`.
+
+    Attributes:
+        shared: the newest shared vectors that it has.
+    """
+
+    def __init__(self, world: World, worker: SimulatedWorker, local_steps: int):
+        settings = world.settings
+        self._world, self.worker = world, worker
+        self._optimiser_state = as_round_settings(settings.mode).optimiser_state
+        world.enter(worker)
+        self._names = names.model_vectors(world.learner.sizes, self._optimiser_state == "average")
+        self.training = world.training_of(worker, self._names, local_steps)
+        # The simulated clock decides how many steps fit into the time.
+        self._time_s = self.training.time_s
+        self.training.time_s = None
+        self.driver = Driver(settings, worker.number, self.training)
+        self.shared = HeldVectors(settings, world.rehearsed, self.training)
+        self.shared.model = self.shared.join_and_round("start", self.driver.start({}))
+
+    def hold(self, model: np.ndarray) -> None:
+        """Load shared vectors into this worker's networks."""
+        self._world.enter(self.worker)
+        self.shared.model = model
+        self.shared.hold()
+
+    def settle(self, leader: SimulatedMember) -> None:
+        """Tell the algorithm if its newest answer is not in the leader's shared vectors."""
+        self._world.enter(self.worker)
+        self.shared.receipts.settle(leader.shared.receipts.fields())
+
+    def begin(self, step: int) -> None:
+        """Begin this worker's part in a round."""
+        self._world.begin_step(self.worker, step)
+        self.driver.begin(step, self.worker.next_batch)
+
+    def answer(self, question: np.ndarray, steps: int) -> np.ndarray:
+        """Compute the answer as one vector; `steps` is the number of local steps merged so far."""
+        world, rehearsed = self._world, self._world.rehearsed
+        self.shared.release()
+        if self._optimiser_state == "reset":
+            world.learner.reset_optimisers()
+        if self._time_s is not None:
+            self.training.steps = math.ceil(self._time_s * self.worker.timeline.at(self.worker.time_s).speed)
+        self.training.counters = {names.network_of(name): steps for name in self._names if names.is_moment(name)}
+        answer = self.driver.answer(self.shared.split(question, rehearsed.asked or rehearsed.given))
+        self.training.counters = {}
+        self.shared.receipts.note_answer(self.driver)
+        return self.shared.joined("answer", answer, rehearsed.answer).copy()
+
+
+class SimulatedRounds:
+    """All rounds of a run."""
+
+    def __init__(self, world: World):
+        settings, learner = world.settings, world.learner
+        self._world = world
+        self._mode = as_round_settings(settings.mode)
+        straggler_steps = stragglers(settings)
+        self._members = [
+            SimulatedMember(world, worker, straggler_steps.get(worker.number, self._mode.local_steps))
+            for worker in world.workers
+        ]
+        self._leaders = [self._members[number] for number in leaders_of(settings)]
+        self._leader = self._leaders[0]
+        # The number of local steps that have been merged into the shared vectors.
+        self._steps = 0
+
+        peer_infos = [{"samples": sum(row), "histogram": row} for row in world.counts.tolist()]
+        self._cohort_policy = CohortPolicy(settings, dict(enumerate(peer_infos)))
+        self._deadline = deadline_of(settings)
+        update_filter = UpdateFilter(
+            0, norm_gate(settings), settings.bus.offences, gates_early=begin_with(settings) is not None
+        )
+        self._aggregation = Aggregation(settings, world.rehearsed, update_filter, self._cohort_policy, BufferPool())
+        self._unmerged = Counter[str]()
+        world.left_out += [update_filter.counts, self._unmerged]
+        states = state_kinds(settings, learner, world.rehearsed)
+        self._question_codec = states.get(ASKED, states[MODEL])[1]
+        size, self._answer_codec = message_kinds(settings, learner, world.rehearsed)[answer_kind(settings)]
+        self._answer_bytes = sum(payload_sizes(size, self._answer_codec))
+        self._secure = SecureSums(world, self._aggregation) if settings.privacy.has_secure_sum else None
+        swapped = swapped_network(settings, learner)
+        self._swapped_names = swaps.vector_names(learner, settings, swapped) if swapped else []
+
+    def run(self) -> None:
+        """Run all rounds."""
+        world = self._world
+        for step in range(1, world.settings.run.steps + 1):
+            self._apply_outages(step)
+            if not self._leader.worker.is_here and not self._promote_successor():
+                return
+            self._round(step)
+            for member in self._members:
+                if member.worker.is_here:
+                    world.end_step(member.worker, step, member.training.losses)
+                    member.training.losses = {}
+            if world.is_sync_point(step):
+                self._synchronise(step)
+
+    def _synchronise(self, step: int) -> None:
+        """Give all workers the leader's state, as a real run does before it saves. This costs no time and no bytes."""
+        world, leader, learner = self._world, self._leader, self._world.learner
+        leader.settle(leader)
+        leader.hold(leader.shared.model)
+        average, counters = learner.state(names.ema_vectors(learner.sizes))
+        counters |= learner.state([name for name in learner.sizes if name.endswith(names.BUFFERS)])[1]
+        for member in self._members:
+            if member.worker.is_here:
+                member.settle(leader)
+                member.hold(leader.shared.model)
+                learner.load(average, counters)
+                world.mark(member.worker, step)
+
+    def _apply_outages(self, step: int) -> None:
+        for worker in self._world.workers:
+            if self._world.is_up(worker, step):
+                worker.lease_expiry_s = None
+            elif worker.is_here:
+                self._world.kill(worker)
+
+    def _promote_successor(self) -> bool:
+        """Make the next live candidate the leader; returns False if there is none."""
+        world, dead = self._world, self._leader
+        successor = next((member for member in self._leaders if member.worker.is_here), None)
+        if successor is None:
+            return False
+        world.await_peer(dead.worker)
+        extra_vectors = [*names.ema_vectors(world.learner.sizes), *moment_names(world.learner, world.rehearsed)]
+        world.hand_over(dead.worker, successor.worker, extra_vectors)
+        successor.hold(dead.shared.model)
+        successor.shared.receipts.rounds = list(dead.shared.receipts.rounds)
+        self._leader = successor
+        return True
+
+    def _round(self, step: int) -> None:
+        world, leader, shared = self._world, self._leader, self._leader.shared
+        leader.begin(step)
+        leader.settle(leader)
+        cohort = self._choose(step)
+        asked = leader.driver.ask(shared.by_name())
+        sizes = world.rehearsed.asked
+        question = shared.model if sizes is None else shared.joined("ask", asked, sizes)
+
+        answers = self._gather(step, cohort, question)
+        if self._secure is not None:
+            aggregator: Aggregator = self._secure.take(step, leader.worker, cohort, question, answers)
+        else:
+            aggregator = self._aggregation.begin(shared.model, len(cohort))
+            for worker, answer in answers.items():
+                aggregator.add(PeerMessage("result", worker, "", step, values=answer))
+        world.enter(leader.worker)
+        if aggregator.close():
+            shared.model = shared.merge(leader.driver, aggregator)
+            if not shared.trains_in_place:
+                shared.hold()
+            world.learner.average((0, world.learner.size), self._mode.local_steps)
+            self._steps += self._mode.local_steps
+        else:
+            self._unmerged["void"] += len(aggregator.counted)
+        if self._swapped_names and self._cohort_policy.swaps_after(step, len(cohort)):
+            self._swap(step, cohort)
+
+    def _choose(self, step: int) -> list[int]:
+        """The cohort, out of the workers that the leader believes to be alive."""
+        leader, now_s = self._leader, self._world.clock.now_s
+        live = [
+            worker.number
+            for worker in self._world.workers
+            if (worker.lease_expiry_s is None or worker.lease_expiry_s > now_s)
+            and (self._mode.leader_trains or worker is not leader.worker)
+        ]
+        if not live:
+            return []
+        cohort = sorted(set(live).intersection(leader.driver.choose(live, self._cohort_policy)))
+        if not cohort:
+            raise UsageError(f"{self._mode.algorithm}.choose returns no live worker; choose among `live`")
+        leader.driver.set_cohort(cohort)
+        return cohort
+
+    def _gather(self, step: int, cohort: list[int], question: np.ndarray) -> dict[int, np.ndarray]:
+        """Let the cohort answer, and wait; returns the answers that came before the deadline, in worker order."""
+        world, leader = self._world, self._leader.worker
+        began_s = leader.time_s
+        own_answer = {leader.number: self._leader.answer(question, self._steps)} if leader.number in cohort else {}
+        deadline_s = max(began_s + self._deadline.seconds, leader.time_s + self._mode.deadline.floor_s)
+
+        decoded = round_trip(self._question_codec, question.copy())
+        answers = {}
+        ends_s = [leader.time_s]
+        for member in (self._members[number] for number in cohort if number != leader.number):
+            worker = member.worker
+            if worker.lease_expiry_s is not None or worker.time_s >= deadline_s:
+                ends_s.append(worker.lease_expiry_s or deadline_s)
+                continue
+            asked_s = world.send(leader, worker, sum(payload_sizes(decoded.size, self._question_codec)), began_s)
+            worker.time_s = max(worker.time_s, asked_s)
+            answers[worker.number] = self._answer(member, step, cohort, decoded)
+
+        for number in sorted(answers, key=lambda number: world.workers[number].time_s):
+            worker = world.workers[number]
+            ends_s.append(world.send(worker, leader, self._answer_bytes, worker.time_s))
+            self._deadline.note(ends_s[-1] - began_s)
+            if ends_s[-1] > deadline_s:
+                del answers[number]
+                self._unmerged["late"] += 1
+        world.clock.sleep_until(min(deadline_s, max(ends_s)))
+        return dict(sorted((answers | own_answer).items()))
+
+    def _answer(self, member: SimulatedMember, step: int, cohort: list[int], question: np.ndarray) -> np.ndarray:
+        """A member's answer as the leader reads it."""
+        member.begin(step)
+        member.settle(self._leader)
+        member.driver.set_cohort(cohort)
+        if self._steps and not member.shared.is_separate and member in self._leaders:
+            member.hold(self._leader.shared.model)
+        answer = member.answer(question, self._steps)
+        if not scales_answers(self._world.settings, self._world.rehearsed):
+            return round_trip(self._answer_codec, answer)
+        scaled, exponent = scaling.scale_for_float16(answer)
+        return scaling.unscale(round_trip(self._answer_codec, scaled), float(exponent))
+
+    def _swap(self, step: int, cohort: list[int]) -> None:
+        """Swap networks among the members of the cohort."""
+        world = self._world
+        sent = []
+        for source, target in derangement(world.settings.seed, step, cohort).items():
+            sender, receiver = world.workers[source], world.workers[target]
+            if sender.is_here and receiver.is_here:
+                world.enter(sender)
+                sent.append((sender, receiver, world.learner.state(self._swapped_names)))
+        size_bytes = 4 * names.size_of(world.learner.sizes, self._swapped_names)
+        for sender, receiver, (vectors, counters) in sent:
+            world.enter(receiver)
+            world.learner.load(vectors, counters)
+            receiver.time_s = max(receiver.time_s, world.send(sender, receiver, size_bytes, world.clock.now_s))

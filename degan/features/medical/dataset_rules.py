@@ -1,0 +1,266 @@
+"""Dataset-level rules for DICOM and NIfTI: which files are samples, and one common range for all CT."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+from degan.data.dataset_summary import LeftOut
+from degan.data.declared import UNUSED_PLANE
+from degan.data.folder.check import ImageMetadata
+from degan.data.folder.parts import OTHER_CLASS, ImageRecord, LabelledFiles
+from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, MASK, SCREEN, SECTION, Reading
+from degan.data.folder.tree import DICOM, PILLOW, ImageFile
+from degan.data.names import shown
+from degan.data.pixels import CT, HOUNSFIELD, WIDE_KINDS, Scale, to_pixels
+from degan.errors import DataError
+from degan.features.medical import dicom, nifti
+from degan.settings.schema.data import Data, Own
+
+# The reason for skipping each image type. A dataset without acquired images uses the first of these types that it has.
+REASONS = {
+    CAPTURE: "secondary capture",
+    LOCALISER: "localiser",
+    MASK: "mask by its header",
+    SCREEN: "dose screen or other screen capture",
+}
+OTHER_PLANE = "image of another plane than data.plane"
+
+
+def select(
+    labelled: LabelledFiles, facts: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading, left_out: LeftOut
+) -> LabelledFiles:
+    """Drop the files whose headers mark them as non-samples, and any class that consists only of such files.
+
+    Args:
+        facts: the metadata of all DICOM and NIfTI files.
+
+    Raises:
+        DataError: no image is in `data.plane`.
+    """
+    images = _images(labelled.records, facts)
+    extras = _auxiliary_images(images, data)
+    if reading.is_first:
+        return labelled._replace(warnings=[*labelled.warnings, *_version_1_warnings(extras, data)])
+
+    reasons = _skip_reasons(images, extras, data)
+    if images and len(reasons) == len(images):
+        raise DataError(f"data.plane: none of the images is {data.plane}; set it to their plane, or remove it")
+    records = _drop_records(labelled.records, reasons, left_out)
+
+    emptied = {record.label for record in labelled.records} - {record.label for record in records}
+    kept_labels = [label for label in range(len(labelled.names)) if data.classes or label not in emptied]
+    new_labels = {label: number for number, label in enumerate(kept_labels)}
+    valid = _drop_records(
+        labelled.valid,
+        {record.file: OTHER_CLASS for record in labelled.valid if record.label not in new_labels},
+        left_out,
+    )
+    samples = {file: header for file, header in images.items() if header and file not in reasons}
+    return labelled._replace(
+        names=tuple(labelled.names[label] for label in kept_labels),
+        records=[record._replace(label=new_labels[record.label]) for record in records],
+        valid=[record._replace(label=new_labels[record.label]) for record in valid],
+        warnings=[*labelled.warnings, *_type_warnings(samples, extras, facts, data), *_plane_warnings(samples, data)],
+    )
+
+
+def select_valid(
+    labelled: LabelledFiles, facts: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading, left_out: LeftOut
+) -> LabelledFiles:
+    """Like `select`, for the validation set. Call it afterwards, so that it cannot affect the other splits.
+
+    Args:
+        facts: the metadata of the files of all splits.
+    """
+    if reading.is_first:
+        return labelled
+    images = _images([*labelled.records, *labelled.valid], facts)
+    return labelled._replace(
+        valid=_drop_records(labelled.valid, _skip_reasons(images, _auxiliary_images(images, data), data), left_out)
+    )
+
+
+def ct_scale(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> dict[str, Scale]:
+    """Return the common scale of all CT in DICOM, unless `data.window` sets it.
+
+    This is the files' window if all have the same one. A site cannot know the other sites' windows, so it uses the full
+    Hounsfield range.
+    """
+    windows = {metadata.window for metadata in files.values() if metadata.window}
+    if not windows or data.window or reading.is_first:
+        return {}
+    return {CT: HOUNSFIELD if len(windows) > 1 or isinstance(data.split, Own) else Scale(*windows.pop())}
+
+
+def digest_suffix(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> bytes:
+    """Return what the decoding rules add to the data's digest; nothing if version 1 gives the same samples."""
+    scale = ct_scale(files, data, reading).get(CT)
+    is_rescaled = scale and any(metadata.window and Scale(*metadata.window) != scale for metadata in files.values())
+    is_revised = is_rescaled or any(metadata.is_revised for metadata in files.values())
+    return f"reading {reading.version} {reading.plane}\0".encode() if is_revised else b""
+
+
+def check_units(files: Mapping[ImageFile, ImageMetadata], data: Data) -> None:
+    """Refuse CT that would get the Hounsfield range although it holds another quantity. Raises DataError."""
+    others = [file for file, facts in files.items() if facts.other_unit in dicom.NOT_HOUNSFIELD]
+    if others and not data.window:
+        raise DataError(
+            f"data.window: {_in_other_unit(others)}, so their range is unknown; set data.window to the values that are "
+            "black and white, or list the files in data.exclude"
+        )
+
+
+def of_units(files: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterator[str]:
+    """Warn of CT in another unit that is scaled like Hounsfield units: in a stored run, or if the unit is unknown."""
+    others = [file for file, facts in files.items() if facts.other_unit]
+    if others and not data.window:
+        yield (
+            f"{_in_other_unit(others)}, but are scaled as Hounsfield units; if that is wrong, start a run with "
+            "data.window, or list them in data.exclude"
+        )
+    elif others and any(facts.window and not facts.other_unit for facts in files.values()):
+        yield f"{_in_other_unit(others)}, but share data.window with CT in Hounsfield units; data.exclude omits them"
+
+
+def _in_other_unit(files: Sequence[ImageFile]) -> str:
+    return f"{len(files):,} CT files ({shown(files[0].path)}) have no window, and their RescaleType is not HU"
+
+
+def range_warnings(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str, Scale], data: Data) -> Iterator[str]:
+    """Yield warnings about ranges that `data.window` should replace."""
+    if data.window:
+        return
+    windows = {Scale(*metadata.window) for metadata in files.values() if metadata.window}
+    is_site = isinstance(data.split, Own)
+    if CT in scales and windows - {scales[CT]}:
+        yield (
+            f"all CT images are scaled by {scales[CT]} HU, and not by the windows in their files; data.window selects "
+            "a range, such as [-160, 240] for soft tissue"
+        )
+    elif CT not in scales and len(windows) > 1:
+        yield f"the CT images have {len(windows):,} different windows; set data.window to use the same one for all"
+    elif CT not in scales and is_site and windows - {HOUNSFIELD}:
+        yield "CT is scaled by the window of this site's files; a new run would scale it identically at all sites"
+
+    for kind in WIDE_KINDS if is_site else ():
+        if kind in scales and not scales[kind].is_usual:
+            yield (
+                f"{kind} are scaled by {scales[kind]}, the range of this site's images, but other sites have other "
+                "ranges; set data.window to use the same one everywhere"
+            )
+
+
+def decode(
+    path: Path,
+    reader: str,
+    frames: list[int],
+    sample_shape: tuple[int, ...],
+    scales: dict[str, Scale],
+    reading: Reading,
+) -> list[np.ndarray]:
+    """Decode frames of a file, each as uint8 `sample_shape`. The decoders may raise any exception."""
+    channels, size, _ = sample_shape
+    images = (dicom.images if reader == DICOM else nifti.images)(path, scales, frames, reading)
+    return [to_pixels(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
+
+
+def _images(
+    records: Sequence[ImageRecord], metadata: Mapping[ImageFile, ImageMetadata]
+) -> dict[ImageFile, ImageMetadata | None]:
+    """Return the files that have pixels, with their metadata; None for ordinary images, which are scanned later."""
+    by_file = {one.file: None if one.file.reader == PILLOW else metadata[one.file] for one in records}
+    return {file: header for file, header in by_file.items() if header is None or header.frames}
+
+
+def _skip_reasons(
+    images: Mapping[ImageFile, ImageMetadata | None], extras: Mapping[ImageFile, str], data: Data
+) -> dict[ImageFile, str]:
+    off_plane = [
+        file for file, metadata in images.items() if data.plane and metadata and set(metadata.planes) - {data.plane}
+    ]
+    return dict.fromkeys(off_plane, OTHER_PLANE) | {file: REASONS[image_type] for file, image_type in extras.items()}
+
+
+def _drop_records(
+    records: Sequence[ImageRecord], reasons: Mapping[ImageFile, str], left_out: LeftOut
+) -> list[ImageRecord]:
+    for record in records:
+        if record.file in reasons:
+            left_out.add(reasons[record.file], record.file.path)
+    return [record for record in records if record.file not in reasons]
+
+
+def _auxiliary_images(images: Mapping[ImageFile, ImageMetadata | None], data: Data) -> dict[ImageFile, str]:
+    """Return the image type of each file that is not a sample."""
+    types = {file: metadata.image_type if metadata else ACQUIRED for file, metadata in images.items()}
+    present = set(types.values())
+    main = next((each for each in (SECTION, ACQUIRED, *REASONS) if each in present), ACQUIRED)
+    sample_types = {SECTION, ACQUIRED, main, *data.extra_images}
+    extras = {file: image_type for file, image_type in types.items() if image_type not in sample_types}
+    if main != ACQUIRED:
+        return extras
+
+    # Converted radiographs and photos are secondary captures too; keep those whose patient has no acquired image.
+    acquired = {
+        patient
+        for file, metadata in images.items()
+        if metadata and types[file] == ACQUIRED
+        for patient in _patient_ids(metadata)
+    }
+    for file, metadata in images.items():
+        if metadata and extras.get(file) == CAPTURE and acquired.isdisjoint(_patient_ids(metadata)):
+            del extras[file]
+    return extras
+
+
+def _patient_ids(metadata: ImageMetadata) -> list[str]:
+    """Return a DICOM file's patient and study IDs. All files that have neither count as one patient."""
+    return list(filter(None, metadata.identifiers[:2])) or [""] * bool(metadata.identifiers)
+
+
+def _type_warnings(
+    samples: Mapping[ImageFile, ImageMetadata],
+    extras: Mapping[ImageFile, str],
+    metadata: Mapping[ImageFile, ImageMetadata],
+    data: Data,
+) -> Iterator[str]:
+    """Warn if selecting by image type may be wrong: a patient loses all images, or auxiliary images are samples."""
+    patients = {patient for header in samples.values() for patient in _patient_ids(header)}
+    is_mixed = any(header.image_type != CAPTURE for header in samples.values())
+    for image_type, reason in REASONS.items():
+        patients_by_file = {file: _patient_ids(metadata[file]) for file in extras if extras[file] == image_type}
+        lost = [file for file, patient in patients_by_file.items() if patient and patients.isdisjoint(patient)]
+        if lost:
+            yield (
+                f"{len(lost):,} files of the type {reason} are left out, and their patients have no other image "
+                f"({shown(lost[0].path)}); if they are samples, set data.extra_images: [{image_type}]"
+            )
+        used = [file for file, header in samples.items() if header.image_type == image_type]
+        if used and image_type not in data.extra_images and (image_type != CAPTURE or is_mixed):
+            yield (
+                f"{len(used):,} files of the type {reason} are samples, because no acquired image accompanies them "
+                f"({shown(used[0].path)}); check that they show no names, and set data.extra_images: [{image_type}]"
+            )
+
+
+def _plane_warnings(samples: Mapping[ImageFile, ImageMetadata], data: Data) -> Iterator[str]:
+    planes = Counter(plane for metadata in samples.values() for plane in metadata.planes)
+    if len(planes) > 1:
+        counts = ", ".join(f"{count:,} {plane}" for plane, count in planes.most_common())
+        yield f"the files have slices of several planes ({counts}); data.plane selects one"
+    if data.plane and not planes:
+        yield UNUSED_PLANE
+
+
+def _version_1_warnings(extras: Mapping[ImageFile, str], data: Data) -> Iterator[str]:
+    why = "this run reads its data by the rules of its first start"
+    if extras:
+        counts = ", ".join(f"{count:,} {REASONS[each]}" for each, count in Counter(extras.values()).items())
+        yield f"{why}, so it trains on files that may show names ({counts}); a new run leaves them out"
+    if data.plane:
+        yield f"{why}, so data.plane is not applied"

@@ -1,0 +1,1 @@
+"""The privacy accountant of gossip noise."""

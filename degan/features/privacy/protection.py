@@ -1,0 +1,150 @@
+"""Describes in plain words what an experiment hides and from whom.
+
+`degan join`, `degan privacy`, the record, the report and the page for a site's approver all use this text. Before a
+run the unit of epsilon is stated as a rule; afterwards it comes from the run's records (`run_units`).
+"""
+
+from __future__ import annotations
+
+import math
+
+from degan.features.privacy.privacy_record import RunUnit
+from degan.features.privacy.run_units import RunUnits
+from degan.features.secure_sum import statement as secure_sum_text
+from degan.features.study.records import absence
+from degan.settings.schema.data import NONE
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs import outgoing
+
+NOT_REVIEWED = "No cryptographer has reviewed the protocol."
+FALSE_POSITIVE_RATE = 0.01
+_UNITS: dict[RunUnit, str] = {
+    "patient": "for each patient; an image without a patient counts as one",
+    "image": "for each image or volume, not for a patient who has several",
+    "mixed": "for each image or volume; for a patient who has several, it does not hold at every site",
+    "unknown": "for each patient where a site has grouped its images by patient, and else for each image or volume",
+}
+
+
+def statement(settings: Experiment, units: RunUnits | None = None, is_group_by_own: bool | None = None) -> list[str]:
+    """The privacy statement, as a list of paragraphs.
+
+    Args:
+        units: those of the run or its dry run; None before either.
+        is_group_by_own: whether the site has set `data.group_by` itself; by default, outside of a study.
+    """
+    if settings.has_epsilon or settings.privacy.has_secure_sum:
+        dp_paragraphs = _dp_paragraphs(settings, units, is_group_by_own) if settings.has_epsilon else []
+        return [*dp_paragraphs, *secure_sum_text.statement(settings), NOT_REVIEWED]
+    if outgoing.has_noise(settings):
+        return ["The vectors have noise, which protects a worker's data as a whole; `degan privacy` says how much."]
+    if not outgoing.allowed_kinds(settings):
+        return ["Nothing leaves a worker, but the model can reveal something about single samples."]
+    return [
+        "Nothing is hidden from those who can read the messages: no noise is added, and each site's update can be read "
+        "on its own. It can reveal the site's classes and their shares, and something about single samples. So can "
+        "the model itself."
+    ]
+
+
+def guarantee(settings: Experiment, unit: RunUnit) -> str:
+    """State the differential privacy guarantee of a run with `privacy.epsilon`, and what it means."""
+    return _guarantee(settings, _UNITS[unit], is_per_image=unit in ("image", "mixed"))
+
+
+def _planned_guarantee(settings: Experiment, is_group_by_own: bool) -> str:
+    """Like `guarantee`, before the data has been read."""
+    group_by = settings.data.group_by
+    if is_group_by_own and group_by == NONE:
+        text = guarantee(settings, "image") + " This site has chosen that unit, by data.group_by: none."
+    elif is_group_by_own and group_by is not None:
+        text = guarantee(settings, "patient") + f" This site names its patients by data.group_by: {group_by}."
+    else:
+        unit = "for each patient where a site's data names patients, and else for each image or volume"
+        text = _guarantee(settings, unit, is_per_image=False)
+        text += " No setting of the organiser makes this site's unit smaller." * (not is_group_by_own)
+    return text + " Copies of an image count once."
+
+
+def _guarantee(settings: Experiment, unit: str, is_per_image: bool) -> str:
+    privacy = settings.privacy
+    assert privacy.epsilon is not None, "the run has an epsilon"
+    max_tpr = _max_true_positive_rate(privacy.epsilon, privacy.delta)
+    who = "the images that were used" if is_per_image else "the patients who took part"
+    meaning = f"At 1% false alarms, no test finds more than {math.ceil(100 * max_tpr)}% of {who}."
+    return f"Differential privacy with epsilon {privacy.epsilon:g} and delta {privacy.delta:g}, {unit}. " + (
+        meaning if max_tpr < 0.9 else "An epsilon this large is a weak guarantee."
+    )
+
+
+def assumption(settings: Experiment) -> str:
+    """State the trust assumption of the guarantee."""
+    colluders = settings.privacy.colluders
+    if colluders is None:
+        return (
+            "Each site adds the full noise itself, so it trusts neither the other sites, the organiser nor the relay."
+        )
+    return (
+        f"The sites share the noise, so the guarantee needs the secure sum, and holds only while at most {colluders} "
+        f"of the {settings.workers} sites leave out or reveal their noise."
+    )
+
+
+def _max_true_positive_rate(epsilon: float, delta: float) -> float:
+    """The largest true positive rate that (epsilon, delta) allows at `FALSE_POSITIVE_RATE`."""
+    factor = math.exp(min(epsilon, 100))
+    return min(factor * FALSE_POSITIVE_RATE + delta, 1 - (1 - FALSE_POSITIVE_RATE - delta) / factor)
+
+
+def _dp_paragraphs(settings: Experiment, units: RunUnits | None, is_group_by_own: bool | None) -> list[str]:
+    privacy = settings.privacy
+    if units is None:
+        is_own = settings.security.study is None if is_group_by_own is None else is_group_by_own
+        promise = _planned_guarantee(settings, is_own)
+    else:
+        promise = " ".join([guarantee(settings, units.unit), *units.sentences()])
+    simulated = (
+        "The workers divide one dataset, and that division depends on all of it: the guarantee is for the sums over "
+        "all workers and for the model, not for one worker's messages."
+    )
+    return [
+        f"{promise} The guarantee covers the model and all that is computed from it. {assumption(settings)}",
+        *[simulated] * (settings.splits_one_dataset and settings.workers > 1),
+        "Sample counts, losses, metrics and error texts stay at the site. A ledger there charges every release, also "
+        "repeated ones and those of other experiments with an epsilon, and stops the site at its budget, epsilon "
+        f"{privacy.budget or privacy.epsilon:g}. So after a crash a site's messages may have spent more than the "
+        "model's epsilon; its log has the ledger's total.",
+        "It does not hide what holds for many patients: differences between the sites' cohorts, a class that one site "
+        "holds, or a site's approximate size. Nor does it hide the model itself, the settings and class names, when a "
+        "site connects and answers, or that it stops. A patient at two sites counts twice.",
+    ]
+
+
+def rows(settings: Experiment) -> list[tuple[str, str, str]]:
+    """One row per message kind that this experiment may send: its names in the audit log, content and readers."""
+    organiser = " and the organiser" * (settings.security.study is not None)
+    return [
+        (
+            ", ".join(kind.names),
+            kind.words(settings),
+            kind.reader.value + organiser * (kind.reader is outgoing.Audience.WORKERS),
+        )
+        for kind in outgoing.allowed_kinds(settings)
+    ]
+
+
+def page(settings: Experiment, units: RunUnits | None = None, is_group_by_own: bool | None = None) -> str:
+    """The page for whoever approves a site's participation in this experiment, in Markdown; see `statement`."""
+    table = [("in the record", "content", "who can read it"), ("---",) * 3, *rows(settings)]
+    blocks = [
+        f"# Data protection: {settings.name}",
+        "## What is hidden, and what is not",
+        *statement(settings, units, is_group_by_own),
+        "## What leaves the site",
+        "The list is complete: every message passes one gate, which refuses any other kind.",
+        "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in table),
+        *outgoing.closing_lines(settings),
+        "## If the site stops",
+        f"A site can stop at any time. If it trains, {absence.others_without(settings)}.",
+    ]
+    return "\n\n".join(blocks) + "\n"

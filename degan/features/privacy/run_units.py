@@ -1,0 +1,75 @@
+"""The unit of epsilon at each site of a run that has begun, from its workers' records or its sites' finish marks."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from degan.errors import UsageError
+from degan.features.privacy import privacy_record
+from degan.features.privacy.privacy_record import PrivacyRecord, RunUnit, Unit
+from degan.features.study.records import contributors, sites
+from degan.settings.schema.data import NONE
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.provenance import training_seats
+
+_WORDS = {"patient": "each patient", "image": "each image or volume", None: "not recorded here"}
+
+
+class RunUnits(NamedTuple):
+    """The units of a run.
+
+    Attributes:
+        kinds: by the name of each site whose data the model may have; None if its unit is unknown.
+        records: by name, those that the run folder has.
+    """
+
+    kinds: Mapping[str, Unit | None]
+    records: Mapping[str, PrivacyRecord]
+
+    @property
+    def unit(self) -> RunUnit:
+        kinds = set(self.kinds.values())
+        if "image" in kinds:
+            return "image" if len(kinds) == 1 else "mixed"
+        return "patient" if kinds == {"patient"} else "unknown"
+
+    def sentences(self) -> list[str]:
+        """State each site's unit, unless `unit` says it all."""
+        counted = {
+            name: " and, after a change of the data, ".join(map(str, record.units))
+            for name, record in self.records.items()
+            if record.units
+        }
+        if not counted and len(set(self.kinds.values())) <= 1:
+            return []
+        by_site = {name: counted.get(name, _WORDS[kind]) for name, kind in self.kinds.items()}
+        if len(set(by_site.values())) == 1 < len(by_site):
+            return [f"The unit at each worker: {next(iter(by_site.values()))}."]
+        return [f"The unit at {name}: {words}." for name, words in by_site.items()]
+
+
+def read(folder: Path, settings: Experiment) -> RunUnits:
+    """Read the units in the folder of a run, a site or an organiser. A damaged record counts as missing."""
+    study = sites.read(folder)
+    reported = {site.name: site.provenance.unit for site in study.sites if site.provenance} if study else {}
+    homes = [folder / f"w{worker}" for worker in range(settings.workers)]
+    summed = {seat for home in homes for seat in contributors.read(home) or ()}
+    summed.update(seat for site in (study.sites if study else ()) for seat in site.contributors)
+
+    kinds: dict[str, Unit | None] = {}
+    records = {}
+    for worker, (seat, home) in enumerate(zip(training_seats(settings), homes, strict=True)):
+        if summed and seat not in summed:
+            continue
+        name = settings.name_of(worker)
+        kinds[name] = reported.get(seat)
+        with contextlib.suppress(UsageError):
+            if (record := privacy_record.read(home)) is not None:
+                kinds[name], records[name] = record.kind, record
+            elif study is None and any(home.glob("checkpoints/[0-9]*")) and settings.data.group_by == NONE:
+                # An earlier release has obeyed this setting.
+                kinds[name] = "image"
+    return RunUnits(kinds, records)

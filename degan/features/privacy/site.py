@@ -1,0 +1,246 @@
+"""One site's part in a private recipe: its images as rows, its patients, and its ledger."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from degan.data.base import batch_size_for
+from degan.data.census import own_settings
+from degan.data.dataset_summary import DatasetSummary
+from degan.data.history import History
+from degan.data.shard import Shard
+from degan.errors import SettingsError, UsageError
+from degan.features.privacy import privacy_record, units
+from degan.features.privacy.gaussian import mu_of
+from degan.features.privacy.ledger import BUDGET_TOLERANCE, Ledger, released_digests
+from degan.features.privacy.noisy_sum import NoisySum, noise_std, patient_weights
+from degan.features.privacy.privacy_record import PrivacyRecord
+from degan.features.privacy.recipe import PrivateRecipe, State, SumSpec
+from degan.features.study.records import contributors
+from degan.settings import parse
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.privacy import Epsilon
+from degan.storage.runs.provenance import seats_of
+from degan.utils.paths import LEDGER_VARIABLE
+from degan.utils.service_terms import POLICY, own_keys
+
+log = logging.getLogger(__name__)
+
+BATCH_SIZE = 128
+# The interval between progress lines.
+LOG_INTERVAL_S = 30.0
+# How long a worker waits for another run to give up its reservation, and how often it asks.
+RIVAL_TIMEOUT_S, RIVAL_POLL_S = 30.0, 0.2
+
+
+class _Policy(msgspec.Struct):
+    budget: Epsilon | None
+
+
+class PrivateSite:
+    """The only path from a worker's data to a message.
+
+    Args:
+        history: the dataset's history; None for a built-in dataset.
+        home: the worker's folder.
+
+    Attributes:
+        counts: the units of its weights.
+        noise_sites, tick_s: from the settings.
+        deviation: the standard deviation of this site's noise in a release with all of the run's budget.
+
+    Raises:
+        UsageError: the images cannot be read, or their intensity range would be derived from the data.
+    """
+
+    def __init__(
+        self,
+        settings: Experiment,
+        worker: int,
+        recipe: PrivateRecipe,
+        shard: Shard,
+        found: DatasetSummary,
+        history: History | None,
+        home: Path,
+    ):
+        privacy, source = settings.privacy, shard.source
+        assert privacy.epsilon is not None, "only such a run has a recipe"
+        if found.scales and not settings.data.window:
+            raise SettingsError(
+                "data.window: these images have more than 8 bits, and with privacy.epsilon their range must not follow "
+                "from the data; declare it, such as [0, 4095]"
+            )
+        self.recipe = recipe
+        self._shard = shard
+        self._settings = settings
+        self.noise_sites = privacy.noise_sites(settings.workers)
+        self.tick_s = privacy.tick_s
+
+        self._home = home
+        self._worker = worker
+        self._mu = mu_of(privacy.epsilon, privacy.delta)
+        self._step = max((int(path.name) for path in home.glob("checkpoints/*") if path.name.isdecimal()), default=None)
+        stored = None if self._step is None else privacy_record.read(home)
+        self._record = stored or PrivacyRecord(secrets.token_hex(16), has_released_units=bool(self._step))
+
+        released = released_digests()
+        own = settings.data if settings.security.study is None else own_settings(settings.data, own_keys())
+        found_units = units.find(settings.data, own, source, history, released)
+        images = found_units.images
+        division = [settings.data.split, settings.workers, settings.seed, found.digest]
+        self.ledger = Ledger(
+            images.digests,
+            images.units,
+            msgspec.json.encode(division).decode() if settings.splits_one_dataset else "",
+            worker,
+            privacy.budget or privacy.epsilon,
+            privacy.delta,
+        )
+        if not released.isdisjoint(images.digests.ravel().tolist()):
+            self.ledger.remember_images(images.images)
+
+        if self._record.has_released_units:
+            # Later stages divide by the counts of the first, so the weights must stay as they were.
+            found_units = units.as_released(found_units, source)
+        self._patients, self.counts = found_units.of_sample, found_units.counts
+        # If the workers divide one dataset, a patient's weights add up to 1 over all of them.
+        self._sum = NoisySum(patient_weights(self._patients)[shard.indices], self._mu, self.noise_sites, self._charge)
+        self.deviation = noise_std(self._mu, 1.0, self.noise_sites)
+
+    @property
+    def patients(self) -> int:
+        """The number of units among this worker's samples."""
+        return len(np.unique(self._patients[self._shard.indices]))
+
+    def lines(self) -> list[str]:
+        """Lines for the site's log: what is protected, and how much budget is spent. Raises UsageError."""
+        privacy, counts = self._settings.privacy, self.counts
+        hint = "; if a patient has several, name the patients with data.group_by" * (not counts.is_patient)
+        lines = [
+            f"privacy: epsilon {privacy.epsilon:g}, delta {privacy.delta:g} for {counts}{hint}",
+            f"privacy: epsilon {self.ledger.epsilon():.2f} of the budget {self.ledger.budget:g} has been spent on this "
+            f"data; the ledger is {self.ledger.folder}",
+        ]
+        if self._unknown_charges():
+            lines.append(
+                "warning: this ledger lacks charges of this run, which are entered again; it may lack those of other "
+                f"runs too, so if the run began with another ledger, stop it and set {LEDGER_VARIABLE} to that"
+            )
+        if privacy.delta * counts.units > 1:
+            lines.append(
+                f"warning: privacy.delta is above 1 / {counts.units:,}, which allows a patient to be exposed; lower it"
+            )
+        return lines
+
+    def check_budget(self) -> None:
+        """Refuse a run that the budget cannot cover, and reserve nothing. Raises UsageError."""
+        if needed := self._needed():
+            self.ledger.check(needed + self._unknown_charges())
+
+    @contextlib.contextmanager
+    def reserving_budget(self, check_cancelled: Callable[[], None]) -> Iterator[None]:
+        """A context that holds the budget for the rest of the run. Raises UsageError: too little is left."""
+        if unknown := self._unknown_charges():
+            self.ledger.restore(unknown, self._record.receipt)
+        if self._record.has_released_units and not self._record.units and self._has_contributed():
+            self._record = msgspec.structs.replace(self._record, units=(self.counts,))
+        with contextlib.closing(self.ledger):
+            if needed := self._needed():
+                self._reserve(needed, check_cancelled)
+            yield
+
+    def write_record(self) -> None:
+        """Write the worker's record; call it before the first checkpoint of this start. Raises UsageError."""
+        privacy_record.write(self._home, self._record)
+
+    def _reserve(self, amount: float, check_cancelled: Callable[[], None]) -> None:
+        # Two runs that start together may each get some of their workers' budget. Only worker 0 gives up at once, which
+        # ends one run and frees the rest for the other.
+        deadline_s = time.monotonic() + RIVAL_TIMEOUT_S * (self._worker > 0)
+        while time.monotonic() < deadline_s and self.ledger.is_available(amount):
+            if self.ledger.try_reserve(amount):
+                return
+            check_cancelled()
+            time.sleep(RIVAL_POLL_S)
+        self.ledger.reserve(amount)
+
+    def _needed(self) -> float:
+        """The mu^2 that the run needs at least; a repeated round needs more."""
+        if self._step is None:
+            return self._mu**2
+        # An earlier release has no record of whether it had answered the round after its checkpoint.
+        later = self._share(self.recipe.stages[self._step + self._record.has_released_units :])
+        needed = min(later * self._mu**2, self._mu**2 - self._record.charged)
+        return needed if needed > BUDGET_TOLERANCE * self._mu**2 else 0.0
+
+    def _unknown_charges(self) -> float:
+        """The mu^2 that this worker has spent in this run, and that the ledger lacks."""
+        record, spent = self._record, self.ledger.spent()
+        unknown = record.charged - min(spent, self.ledger.charged(record.receipt))
+        if record.has_released_units and not spent and self._has_contributed():
+            unknown = max(unknown, self._share(self.recipe.stages[: self._step]) * self._mu**2)
+        return unknown if unknown > BUDGET_TOLERANCE * self._mu**2 else 0.0
+
+    def _has_contributed(self) -> bool:
+        seats = contributors.read(self._home)
+        return seats is None or seats_of(self._settings)[self._worker] in seats
+
+    def _charge(self, amount: float, planned: float) -> None:
+        record = self._record
+        self._follow_policy()
+        self.ledger.charge(amount, planned, record.receipt)
+        counts = tuple(dict.fromkeys([*record.units, self.counts]))
+        self._record = msgspec.structs.replace(record, charged=record.charged + amount, units=counts)
+        self.write_record()
+
+    def _follow_policy(self) -> None:
+        """Take the budget from a service's policy. While that is invalid, the last budget holds."""
+        if not (path := os.environ.get(POLICY)):
+            return
+        with contextlib.suppress(OSError, ValueError, UsageError, msgspec.MsgspecError):
+            policy = msgspec.convert(parse(Path(path).read_text(encoding="utf-8"), path), _Policy)
+            self.ledger.budget = policy.budget or self._settings.privacy.epsilon or self.ledger.budget
+
+    @staticmethod
+    def _share(stages: Sequence[Sequence[SumSpec]]) -> float:
+        return sum(one.share for stage in stages for one in stage)
+
+    @functools.cached_property
+    def inputs(self) -> np.ndarray:
+        """The recipe's row of each image. A worker computes them before the rendezvous."""
+        shard = self._shard
+        rows = []
+        next_log_s = time.monotonic() + LOG_INTERVAL_S
+        size = batch_size_for(BATCH_SIZE, shard.source.sample_shape)
+        for start in range(0, len(shard), size):
+            if time.monotonic() > next_log_s:
+                log.info("starting: computing the features, %d of %d images", start, len(shard))
+                next_log_s += LOG_INTERVAL_S
+            rows.append(self.recipe.inputs(shard.take(np.arange(start, min(start + size, len(shard)))).samples))
+        return np.concatenate(rows)
+
+    def release(self, stage: int, state: State) -> np.ndarray:
+        """The noised sums of a stage padded with zeros, float32 (`answer_size`,); all zeros after the last stage.
+
+        Raises:
+            UsageError: the ledger refuses.
+        """
+        answer = np.zeros(self.recipe.answer_size, np.float32)
+        stages = self.recipe.stages
+        if stage < len(stages):
+            # No state that a leader sends may cause a warning or an error that depends on the data.
+            with np.errstate(all="ignore"):
+                terms = self.recipe.terms(stage, state, self.inputs, self._shard.labels)
+            values = self._sum.release(terms, self._share(stages[stage + 1 :]))
+            answer[: values.size] = values
+        return answer

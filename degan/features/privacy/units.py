@@ -1,0 +1,157 @@
+"""The units of differential privacy in a site's training set: the groups of images that share one weight.
+
+Two training images are in one unit if a chain of these relations joins them:
+
+* they are slices of one volume, or `data.group_by` gives them one patient;
+* the site's data names one patient for them, read with the site's own settings alone (`degan.data.census`);
+* they are copies: their decoded pixels are the same (`degan.data.fingerprints`).
+
+So no setting of a study's organiser can make a unit smaller. A blank image identifies nobody, so it counts only for a
+patient who has no other image.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import xxhash
+from scipy.sparse import coo_matrix
+from scipy.sparse.csgraph import connected_components
+
+from degan.data import npz, npz_census
+from degan.data.base import Source
+from degan.data.census import Census
+from degan.data.data_set import root_of
+from degan.data.fingerprints import Fingerprint, digest_of_name
+from degan.data.folder import census as folder_census
+from degan.data.history import History
+from degan.data.sources import dataset
+from degan.errors import DataError
+from degan.features.privacy.privacy_record import UnitCounts
+from degan.settings.schema.data import NONE, Data
+
+
+class Images(NamedTuple):
+    """The digests of a dataset, uint64 (digests, 1), with the image and the unit of each, integers (digests,)."""
+
+    digests: np.ndarray
+    images: np.ndarray
+    units: np.ndarray
+
+
+class Units(NamedTuple):
+    """The units of a training set.
+
+    Attributes:
+        of_sample: int (samples,), equal within a unit.
+        images: for the ledger, all images of these units' patients, also those that the run does not train on.
+    """
+
+    of_sample: np.ndarray
+    images: Images
+    counts: UnitCounts
+
+
+def find(data: Data, own: Data, source: Source, history: History | None, released: Collection[int]) -> Units:
+    """Determine the units of a training set. Raises DataError: an image is unreadable, or the layout unclear.
+
+    Args:
+        own: `data` without the settings of an invitation.
+        released: the digests in the ledger's accounts from earlier releases.
+    """
+    census, item_of = _census(data, own, source)
+    size = len(census.origins)
+    groups = range(len(source)) if source.groups is None else source.groups.tolist()
+    names = [
+        (item, (way, name)) for way, naming in enumerate(census.namings) for item, name in enumerate(naming) if name
+    ]
+    trained = set(item_of.tolist())
+    # Without any names, the groups are files or copies, which are joined below.
+    is_grouped = bool(names) or source.people is not None or data.group_by not in (None, NONE)
+    patient_of = _components(size, [*names, *(zip(item_of.tolist(), groups, strict=True) if is_grouped else ())])
+
+    items = np.flatnonzero(np.isin(patient_of, patient_of[item_of])).tolist()
+    found = dict(zip(items, census.fingerprints(items, bool(released)), strict=True))
+    if unreadable := [item for item in sorted(trained) if not (found[item].pixels or found[item].blank)]:
+        raise DataError(f"data.root: {census.origins[unreadable[0]]} cannot be decoded; replace or remove it")
+    has_pixels = {patient_of[item] for item in trained if found[item].pixels}
+    digests = {
+        item: one.pixels or (set() if patient_of[item] in has_pixels else one.blank) for item, one in found.items()
+    }
+
+    copies = [(item, digest) for item in trained for digest in digests[item]]
+    unit_of = _components(size, [*((item, ("patient", one)) for item, one in enumerate(patient_of.tolist())), *copies])
+    counts = UnitCounts(
+        is_patient=any(item in trained for item, _ in names) or source.people is not None,
+        units=len(np.unique(unit_of[item_of])),
+        images=len(source),
+        unnamed=0 if source.people is not None else int((~np.isin(item_of, [item for item, _ in names])).sum()),
+        joined=len(np.unique(patient_of[item_of])) - len(np.unique(unit_of[item_of])),
+    )
+
+    # Earlier releases, which may share the ledger, know an image by the digests of its history.
+    known = {item: own | found[item].released.intersection(released) for item, own in digests.items() if own}
+    for item, digest in _released_digests(history, item_of):
+        if item in known:
+            known[item].add(digest)
+    rows = np.array([(digest, item, int(unit_of[item])) for item, own in known.items() for digest in own], np.uint64)
+    return Units(unit_of[item_of], Images(rows[:, :1], rows[:, 1], rows[:, 2]), counts)
+
+
+def as_released(found: Units, source: Source) -> Units:
+    """Return the units with which earlier releases weighted the samples: the groups of `data.group_by` alone."""
+    groups = np.arange(len(source)) if source.groups is None else source.groups
+    count = len(np.unique(groups))
+    if count == found.counts.units:
+        return found
+    # Copies are apart; if the groups are more than that explains, they divide patients.
+    is_patient = found.counts.is_patient and count == found.counts.units + found.counts.joined
+    unnamed = found.counts.unnamed
+    return Units(
+        groups, found.images, UnitCounts(is_patient=is_patient, units=count, images=len(source), unnamed=unnamed)
+    )
+
+
+def _census(data: Data, own: Data, source: Source) -> tuple[Census, np.ndarray]:
+    """Return the census, and the index in it of each training sample."""
+    if source.origins is None:
+        return _built_in_census(dataset(data).read("train")), np.arange(len(source))
+    root = root_of(data, "images")
+    archive = npz.find(root)
+    group_bys = list({data.group_by, own.group_by})
+    census = folder_census.census(root, data, own) if archive is None else npz_census.census(archive, group_bys)
+    index = {origin: number for number, origin in enumerate(census.origins)}
+    if missing := next((origin for origin in source.origins if origin not in index), None):
+        raise DataError(f"data.root: {missing} has been removed since the start; start again")
+    return census, np.array([index[origin] for origin in source.origins])
+
+
+def _built_in_census(source: Source) -> Census:
+    def fingerprint(index: int, with_released: bool) -> Fingerprint:
+        image = source.take([index]).numpy()
+        found = Fingerprint()
+        found.add(((image + 1) * 127.5).round().astype(np.uint8).transpose(0, 2, 3, 1), with_released)
+        # This is the digest of earlier releases, which may share the ledger.
+        (found.pixels or found.blank).add(xxhash.xxh3_64_intdigest(image.tobytes()))
+        return found
+
+    origins = [f"sample {index}" for index in range(len(source))]
+    return Census(origins, [], lambda indices, with_released: [fingerprint(one, with_released) for one in indices])
+
+
+def _released_digests(history: History | None, item_of: np.ndarray) -> list[tuple[int, int]]:
+    """Return each training sample's index in the census with the digests that earlier releases compute for it."""
+    if history is None:
+        return []
+    contents = zip(item_of.tolist(), history.training_contents(len(item_of)), strict=True)
+    return [(item, digest_of_name(name)) for item, one in contents for name in (one, history.pixels.get(one, one))]
+
+
+def _components(size: int, keys: Sequence[tuple[int, Hashable]]) -> np.ndarray:
+    """Number the items from 0 to `size`, so that those which share a key get one number; int (size,)."""
+    first: dict[Hashable, int] = {}
+    edges = np.array([(item, first.setdefault(key, item)) for item, key in keys], np.int64).reshape(-1, 2)
+    graph = coo_matrix((np.ones(len(edges), bool), edges.T), shape=(size, size))
+    return np.asarray(connected_components(graph, directed=False)[1])

@@ -1,0 +1,56 @@
+"""Tells the other workers and a study's organiser that a script has failed before its loop."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+
+from degan.core.runtime import connect, failure_notice
+from degan.errors import UsageError
+from degan.features.script import environment
+from degan.features.script.site import ScriptSite
+from degan.features.study.site import site_report
+from degan.settings import Experiment
+from degan.settings.script import MAX_PASS_S
+from degan.storage.runs import outgoing
+from degan.utils.pid_files import holder
+from peers.errors import PeersError
+
+
+def announce(site: ScriptSite) -> None:
+    """Leave the notice and the report; neither has the error's text. An unreachable Redis gets none."""
+    settings = site.settings
+    # A second start may fail only because the first one is training.
+    if not _has_peers(settings) or holder(site.home / "pid") is not None:
+        return
+    with contextlib.suppress(PeersError, UsageError, OSError):
+        # For the record of what is sent.
+        site.home.mkdir(parents=True, exist_ok=True)
+        with contextlib.closing(connect.open_briefly(settings, site.worker, site.home)) as bus:
+            if outgoing.is_sent(settings, "report"):
+                site_report.send_failure(bus, settings, site.home)
+            bus.leave_notice(failure_notice.of(settings, site.worker), _lifetime_s(site))
+
+
+def withdraw(site: ScriptSite) -> None:
+    """Delete a site's notice of an earlier start, so that the others wait while the script reads its data."""
+    if site.settings.security.study is None or not _has_peers(site.settings):
+        return
+    with (
+        contextlib.suppress(PeersError, UsageError),
+        contextlib.closing(connect.open_briefly(site.settings, site.worker)) as bus,
+    ):
+        bus.withdraw_notice()
+
+
+def _has_peers(settings: Experiment) -> bool:
+    return isinstance(settings.peers, list) and outgoing.is_sent(settings, "notice")
+
+
+def _lifetime_s(site: ScriptSite) -> int | None:
+    """How long the notice lasts; None for a few seconds. A lasting notice would mislead the next attempt."""
+    if site.settings.security.study is not None:
+        return math.ceil(site.settings.connect_timeout_s)
+    # A launcher's Redis ends with the run.
+    return int(MAX_PASS_S) if site.console.is_launched or environment.LAUNCHED in os.environ else None

@@ -1,0 +1,225 @@
+"""The learner whose training is one pass of the user's own loop.
+
+    runtime <-> vectors, float32 <-> the script's tensors, of any type, device and memory format
+
+The runtime sees only the vectors. They are copied into the script's tensors before a pass and after the last one, and
+out of them after a pass, so a parameter keeps its memory. All networks together are one vector, named `classifier` like
+a task's network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from degan.errors import UsageError
+from degan.features.script.tensors import Layout, ScriptTensors, SharedTensor, Tensors
+from degan.training.names import BUFFERS, CLASSIFIER
+from degan.training.protocol import Counters, Learner, Section, State, Vectors
+
+STATISTICS = f"{CLASSIFIER}.{BUFFERS}"
+
+
+class SharedWeights(Learner):
+    """The shared tensors of a script without its networks, as the organiser of a study has them.
+
+    Attributes:
+        layout, is_personal: as given.
+    """
+
+    starts_alike = False
+    losses = ()
+    classes = 1
+    sample_shape = ()
+    device = torch.device("cpu")
+
+    def __init__(self, layout: Layout, is_personal: bool = False):
+        self.layout = layout
+        self._is_personal = is_personal
+        self.local_networks = []
+        self._entries = {CLASSIFIER: layout.trained, STATISTICS: layout.statistics}
+        self.sizes = {name: sum(one.size for one in entries) for name, entries in self._entries.items()}
+        self.size = self.sizes[CLASSIFIER]
+        self._vectors = {name: np.zeros(size, np.float32) for name, size in self.sizes.items()}
+        # Keyed by index, because the counters' names would not fit into a header.
+        self._counts = dict.fromkeys(map(str, range(len(layout.counters))), 0)
+
+    def _parts(self) -> Iterator[tuple[SharedTensor, torch.Tensor]]:
+        """Each shared tensor with its view of the vectors, float32 or complex64."""
+        for name, entries in self._entries.items():
+            parts = torch.from_numpy(self._vectors[name]).split([one.size for one in entries]) if entries else ()
+            for entry, part in zip(entries, parts, strict=True):
+                yield entry, part.view(*entry.shape, 2) if entry.dtype.startswith("complex") else part.view(entry.shape)
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        return {
+            "model (number of values)": self.size,
+            "model (digest of the layers)": self.layout.digest,
+            "model (digest of the frozen parameters)": self.layout.frozen or "none",
+        }
+
+    @property
+    def is_personal(self) -> bool:
+        return self._is_personal
+
+    @property
+    def blueprint(self) -> bytes:
+        return self.layout.packed()
+
+    @property
+    def layers(self) -> dict[str, tuple[int, ...]]:
+        return {
+            one.names[0]: (*one.shape, 2) if one.dtype.startswith("complex") else one.shape
+            for one in self.layout.trained
+        }
+
+    def parameters(self, section: Section) -> np.ndarray:
+        return self._vectors[CLASSIFIER][section[0] : section[1]]
+
+    def load_parameters(self, section: Section, values: np.ndarray) -> None:
+        self._vectors[CLASSIFIER][section[0] : section[1]] = values
+
+    def statistics(self) -> np.ndarray:
+        return self._vectors[STATISTICS].copy()
+
+    def load_statistics(self, values: np.ndarray | torch.Tensor) -> None:
+        self._vectors[STATISTICS][:] = values
+
+    def view(self, name: str) -> np.ndarray:
+        return self._vectors[name]
+
+    def state(self, names: Iterable[str] | None = None) -> tuple[Vectors, Counters]:
+        vectors = {name: self._vectors[name].copy() for name in (self.sizes if names is None else names)}
+        return vectors, dict(self._counts) if vectors else {}
+
+    def load(self, vectors: Mapping[str, np.ndarray], counters: Counters) -> None:
+        for name, values in vectors.items():
+            if values.size != self.sizes.get(name):
+                raise ValueError(f"expected {name} of {self.sizes.get(name, 0)} values, got {values.size}")
+        if unknown := counters.keys() - self._counts.keys():
+            raise ValueError(f"there is no counter {min(unknown)}")
+        for name, values in vectors.items():
+            self._vectors[name][:] = values
+        self._counts |= {name: int(count) for name, count in counters.items()}
+
+    def model_tensors(self, but: Iterable[str] = ()) -> State:
+        """The shared tensors by name, in their own types; copies."""
+        state: State = {}
+        for entry, part in self._parts():
+            values = torch.view_as_complex(part.clone()) if entry.dtype.startswith("complex") else part
+            state |= {name: values.to(getattr(torch, entry.dtype), copy=True) for name in entry.names}
+        counts = zip(self.layout.counters, self._counts.values(), strict=True)
+        state |= {name: torch.tensor(count) for name, count in counts}
+        return {name: state[name] for name in state.keys() - set(but)}
+
+
+class ScriptLearner(SharedWeights):
+    """The networks of a running script.
+
+    Args:
+        tensors: the script's tensors; also an attribute.
+        samples: the number of samples that it trains on.
+        own_pass: lets the script take one pass, between `push` and `pull`; returns its losses.
+        is_alone: whether the run has no other worker. Tensors more precise than float32 are then not rounded.
+
+    Attributes:
+        keep_initial: receives the shared tensors with which the run has begun.
+
+    Raises:
+        UsageError: a shared value is not finite.
+    """
+
+    def __init__(
+        self, tensors: ScriptTensors, samples: int, own_pass: Callable[[], dict[str, float]], is_alone: bool = False
+    ):
+        super().__init__(tensors.layout)
+        self.tensors, self.samples, self.own_pass, self._is_alone = tensors, samples, own_pass, is_alone
+        self.keep_initial: Callable[[State], None] = lambda tensors: None
+        self.pull()
+
+    def note_initial(self) -> None:
+        if not self._is_alone:
+            self.keep_initial(super().model_tensors())
+
+    @property
+    def modules(self) -> dict[str, nn.Module]:
+        return self.tensors.networks
+
+    @torch.no_grad()
+    def pull(self) -> None:
+        """Copy the script's shared tensors into the vectors. Raises UsageError: they cannot be shared any more."""
+        tensors = self.tensors.now()
+        self.tensors.check_frozen(tensors)
+        for entry, part in self._parts():
+            part.copy_(_as_real(tensors[entry.names[0]]))
+        self._counts = {str(number): int(tensors[name]) for number, name in enumerate(self.layout.counters)}
+
+        if not all(np.isfinite(vector).all() for vector in self._vectors.values()):
+            name = next(entry.names[0] for entry, part in self._parts() if not part.isfinite().all())
+            raise UsageError(
+                f"{name} has NaN or infinite values, which are not sent; check the data and the learning rate"
+            )
+
+    @torch.no_grad()
+    def push(self) -> None:
+        """Copy the vectors into the script's tensors. Raises UsageError: their shapes have changed."""
+        tensors = self.tensors.now()
+        for entry, part in self._parts():
+            tensor = _as_real(tensors[entry.names[0]])
+            if not self._has_more_precision(tensor, part):
+                tensor.copy_(part)
+        for name, count in zip(self.layout.counters, self._counts.values(), strict=True):
+            tensors[name].fill_(count)
+
+    def _has_more_precision(self, tensor: torch.Tensor, part: torch.Tensor) -> bool:
+        """Whether this is the only worker, and the tensor equals its slice of the vector at a higher precision."""
+        return self._is_alone and tensor.element_size() > 4 and torch.equal(tensor.cpu().float(), part)
+
+    def model_tensors(self, but: Iterable[str] = ()) -> State:
+        """All tensors but the frozen parameters, as the next pass would find them; copies on the CPU."""
+        tensors = self.tensors.now()
+        state = super().model_tensors(but)
+        for entry, part in self._parts():
+            if self._has_more_precision(_as_real(tensors[entry.names[0]].detach()), part):
+                state = {name: one for name, one in state.items() if name not in entry.names}
+        local = tensors.keys() - state.keys() - {*self.tensors.frozen, *but}
+        return state | {
+            name: tensors[name].detach().cpu().clone(memory_format=torch.contiguous_format) for name in local
+        }
+
+    @property
+    def is_rounded(self) -> bool:
+        """Whether `model_tensors` has a lower precision than the vectors."""
+        entries = (*self.layout.trained, *self.layout.statistics)
+        return any(one.dtype not in ("float32", "float64", "complex64", "complex128") for one in entries)
+
+    def load_tensors(self, saved: Tensors) -> None:
+        """The inverse of `model_tensors`. Raises UsageError: the tensors belong to different networks."""
+        copy_into(self.tensors.now(), saved, optional=self.tensors.frozen)
+        self.pull()
+
+
+@torch.no_grad()
+def copy_into(tensors: Tensors, saved: Tensors, optional: Sequence[str] = ()) -> None:
+    """Copy the saved values into the tensors by name, all or nothing.
+
+    Raises:
+        UsageError: a tensor is missing, unknown, or has a different shape.
+    """
+    for name in sorted(saved.keys() | (tensors.keys() - set(optional))):
+        model_shape, saved_shape = (tuple(one[name].shape) if name in one else "missing" for one in (tensors, saved))
+        if model_shape != saved_shape:
+            raise UsageError(
+                f"{name} is {model_shape} in your model and {saved_shape} in the checkpoint; use the same layers"
+            )
+    for name, values in saved.items():
+        tensors[name].copy_(values)
+
+
+def _as_real(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.view_as_real(tensor) if tensor.is_complex() else tensor

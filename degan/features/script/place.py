@@ -1,0 +1,92 @@
+"""Source locations for errors: where a script has called `degan.rounds`, or has failed."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Mapping
+from types import FrameType
+
+from torch import nn
+
+from degan.core.runtime.driver import innermost_user_line, is_user_code
+from degan.errors import UsageError
+from degan.features.script.tensors import unwrap
+
+
+def error_at_line(frames: traceback.StackSummary, text: str, script: str = "") -> UsageError:
+    """Build an error that cites the innermost line of user code, or the script's name if there is none."""
+    text = " ".join(text.split())
+    if (location := innermost_user_line(frames)) is None:
+        return UsageError(f"{script}: {text}" if script else text)
+    return UsageError(f"{location.file}, line {location.line}: {text}; in: {location.text}")
+
+
+class RoundsCall:
+    """The current call of `degan.rounds`, with the caller's variables that hold the networks.
+
+    Args:
+        model: the argument of the call.
+    """
+
+    def __init__(self, model: object):
+        self._frames = traceback.extract_stack()
+        self._model = model
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and not is_user_code(frame.f_code.co_filename):
+            frame = frame.f_back
+        self._frame = frame
+
+        self._networks = [_as_network(one) for one in (model.values() if isinstance(model, Mapping) else [model])]
+        self._holders = {
+            name: one for name, one in self._variables().items() if one is not None and one in self._networks
+        }
+        self._initial_entries = self._entries()
+
+    def _variables(self) -> dict[str, nn.Module | None]:
+        variables = {**self._frame.f_globals, **self._frame.f_locals} if self._frame else {}
+        return {name: _as_network(one) for name, one in variables.items()}
+
+    def _entries(self) -> dict[str, nn.Module | None]:
+        return {name: _as_network(one) for name, one in self._model.items()} if isinstance(self._model, Mapping) else {}
+
+    def check_not_replaced(self, is_idle: bool) -> None:
+        """Refuse a network that the script has replaced: degan would send the old one.
+
+        A single rebound variable may hold a copy of the best model. So a network counts as replaced only if all its
+        variables are rebound, or if any is and the pass has left the model unchanged (`is_idle`).
+
+        Raises:
+            UsageError: names a variable, or an entry of the dict.
+        """
+        variables = self._variables()
+        entries = self._entries()
+        replaced = [
+            f"the network {name!r}" for name, one in self._initial_entries.items() if entries.get(name) is not one
+        ]
+        for network in self._networks:
+            names = [name for name, one in self._holders.items() if one is network]
+            changed = [name for name in names if self._is_replacement(variables.get(name), network)]
+            replaced += changed if is_idle or changed == names else []
+        if replaced:
+            raise UsageError(
+                f"{replaced[0]} is replaced inside the loop, and degan.rounds shares the network that it was given; "
+                "modify that network in place, as load_state_dict does"
+            )
+
+    def _is_replacement(self, candidate: nn.Module | None, network: nn.Module | None) -> bool:
+        # A loop over the networks, or a custom wrapper around one, replaces nothing.
+        return (
+            candidate is not None
+            and candidate not in self._networks
+            and all(one is not network for one in candidate.modules())
+        )
+
+    def refusal(self, error: UsageError) -> UsageError:
+        """Add the source line of this call to an error."""
+        return error_at_line(self._frames, str(error))
+
+
+def _as_network(value: object) -> nn.Module | None:
+    # Not `isinstance`, which asks a lazy proxy among the variables for its class.
+    return unwrap(value) if issubclass(type(value), nn.Module) and isinstance(value, nn.Module) else None

@@ -1,0 +1,96 @@
+"""Run the user's script in a worker's process, as `python train.py` would, and derive the worker's exit code."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import signal
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from degan.core.worker.incarnation import Incarnation
+from degan.errors import UsageError
+from degan.features.script import early_failure, environment, rounds, site
+from degan.features.script.execute import error_of, execute
+from degan.features.script.other_ranks import OtherRanks, run_rank
+from degan.features.script.site import ScriptSite
+from degan.features.script.starting import StartupLock
+
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+
+
+def follow(first: Incarnation, command: Sequence[str]) -> int:
+    """Run the script as a rank other than 0; returns the exit code."""
+    os.environ.update(environment.site_variables(first.settings, first.worker))
+    # torchrun forwards a signal to all ranks, and rank 0 ends the others after the pass.
+    for number in SIGNALS:
+        signal.signal(number, lambda number, frame: None)
+    _reset_signals_in_forks({})
+    return run_rank(first.folder, command)
+
+
+def run(first: Incarnation, command: Sequence[str], startup_lock: StartupLock, is_dry: bool = False) -> int:
+    """Run the script as the worker; returns the exit code. Raises as `Incarnation.run`, and the script's errors."""
+    # The script may change the working directory.
+    first = dataclasses.replace(first, out=first.out.absolute())
+    script_site = ScriptSite(first, [os.path.abspath(command[0]), *command[1:]], startup_lock, is_dry)
+    with contextlib.nullcontext() if is_dry else _announcing_failure(script_site):
+        return _run(script_site, first, command, startup_lock)
+
+
+def _run(script_site: ScriptSite, first: Incarnation, command: Sequence[str], startup_lock: StartupLock) -> int:
+    settings = first.settings
+    script = command[0]
+    os.environ.update(environment.site_variables(settings, first.worker))
+    # A process that the script starts must find the modules beside it, as without a launcher.
+    os.environ.pop("PYTHONSAFEPATH", None)
+    first.console.records_warnings = True
+    rounds.forget()
+    site.install(script_site)
+
+    handlers = {number: signal.getsignal(number) for number in SIGNALS}
+    first.signals.install(is_site=settings.security.study is not None)
+    _reset_signals_in_forks(handlers)
+    first.console.write("stage", f"starting: running {Path(script).name}")
+    other_ranks = OtherRanks(script_site)
+    with other_ranks.running():
+        exception = execute(command)
+        cause = other_ranks.first_error()
+        startup_lock.end()
+        if isinstance(exception, KeyboardInterrupt) and not script_site.has_started:
+            raise exception
+        error = script_site.failure
+        if error is None and (variables := error_of(exception, script)) is not None:
+            error = cause or variables
+        if error is None and not script_site.has_started:
+            unused = "never iterates over" if rounds.current() else "never calls"
+            error = UsageError(
+                f"{Path(script).name} {unused} degan.rounds, so nothing was shared; write its loop over epochs as: "
+                "for epoch in degan.rounds(model, samples=len(data), rounds=N)"
+            )
+        return script_site.exit(error)
+
+
+@contextlib.contextmanager
+def _announcing_failure(script_site: ScriptSite) -> Iterator[None]:
+    """A context in which an error before the loop tells the other workers not to wait for this one."""
+    early_failure.withdraw(script_site)
+    try:
+        yield
+    except UsageError:
+        if not script_site.has_started:
+            early_failure.announce(script_site)
+        raise
+
+
+def _reset_signals_in_forks(handlers: Mapping[signal.Signals, object]) -> None:
+    """Restore the default signal handlers in the script's forks; `multiprocessing` relies on SIGTERM ending them."""
+
+    def reset() -> None:
+        for number in SIGNALS:
+            # Ctrl-C reaches the whole process group, and the pass needs its loaders to the end.
+            is_ignored = number == signal.SIGINT or handlers.get(number) == signal.SIG_IGN
+            signal.signal(number, signal.SIG_IGN if is_ignored else signal.SIG_DFL)
+
+    os.register_at_fork(after_in_child=reset)

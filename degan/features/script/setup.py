@@ -1,0 +1,189 @@
+"""The setup of a worker whose learner is a script: degan has neither its data nor an evaluator."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+
+import degan.settings
+from degan import user_code
+from degan.core.runtime.mode import Arrays
+from degan.core.worker.console import Console
+from degan.core.worker.process.signals import Signals, ThreadSignals
+from degan.core.worker.setup import Setup
+from degan.data import contents
+from degan.data.dataset_summary import UNLABELLED, DatasetSummary
+from degan.data.shard import Shard
+from degan.errors import UsageError
+from degan.features.script.learner import ScriptLearner
+from degan.metrics.metric import Metric
+from degan.settings import Experiment
+from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint
+from degan.storage.artifacts.learner_state import strip_prefix
+
+if TYPE_CHECKING:
+    from degan.features.script.site import ScriptSite
+
+KEEP_PREFIX, EXACT_PREFIX, MODE_PREFIX = "keep.", "exact.", "mode."
+# The script may read anything, so its checkpoints do not identify its data.
+DATA_DIGEST = "script"
+
+
+class ScriptShard(Shard):
+    """The samples of a script, of which only the number is known."""
+
+    wait_s = 0.0
+
+    def __init__(self, count: int, script: ScriptSite):
+        self._count, self._script = count, script
+
+    def close(self) -> None:
+        pass
+
+    def __len__(self) -> int:
+        return self._count
+
+    @property
+    def drawn(self) -> int:
+        return self._count * self._script.passes
+
+
+class ScriptData(DatasetSummary, frozen=True):
+    """The dataset summary of a script."""
+
+    def summary(self) -> str:
+        return f"{sum(self.train):,} training samples, which the script reads{f' in {self.root}' if self.root else ''}"
+
+    def lines(self) -> list[str]:
+        return [f"data: {self.summary()}" + f" (digest of the files {self.contents})" * bool(self.contents)]
+
+
+@dataclass(kw_only=True)
+class ScriptSetup(Setup):
+    """The `Setup` of a worker that runs a script.
+
+    Attributes:
+        record: writes metrics of a step; set by the loop.
+    """
+
+    learner: ScriptLearner
+    script: ScriptSite
+    record: Callable[[int, list[Metric]], None] = lambda step, metrics: None
+    _has_begun: bool = False
+
+    @classmethod
+    def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: ScriptSite) -> ScriptSetup:
+        samples = learner.samples
+        root = settings.data.folder or ""
+        summary = ScriptData(
+            data=settings.data.name,
+            root=root,
+            classes=(UNLABELLED,),
+            train=(samples,),
+            test=(0,),
+            digest=DATA_DIGEST,
+            contents=contents.of_folder(Path(root).expanduser()) if root else None,
+        )
+        return cls(
+            settings=settings,
+            worker=worker,
+            shard=ScriptShard(samples, script),
+            learner=learner,
+            evaluator=cast(Any, None),
+            classes=summary.classes,
+            counts=[[samples] if number == worker else [] for number in range(settings.workers)],
+            facts=user_code.code_metadata(),
+            found=summary,
+            sample_reals=None,
+            script=script,
+        )
+
+    def checkpoint(self, step: int, mode_state: tuple[Arrays, dict[str, Any]], **values: Any) -> Checkpoint:
+        learner, (arrays, mode_values) = self.learner, mode_state
+        # The algorithm computes in float32, even if the model has a lower precision.
+        exact = learner.state()[0] if learner.is_rounded else {}
+        optimiser = {
+            f"{prefix}{name}": torch.from_numpy(array)
+            for prefix, group in ((MODE_PREFIX, arrays), (EXACT_PREFIX, exact))
+            for name, array in group.items()
+        }
+        for rank, kept in enumerate(self.script.kept):
+            for index, tensors in enumerate(kept):
+                optimiser |= {f"{KEEP_PREFIX}{rank}.{index}.{name}": one for name, one in tensors.items()}
+
+        all_values = {
+            "passes": self.script.passes,
+            "code": user_code.code_metadata(),
+            "kept": [len(self.script.kept), len(self.script.kept[0])],
+            "data_digest": DATA_DIGEST,
+            "mode": mode_values,
+            "sample_shape": [],
+            "classes": 1,
+            FROZEN_DIGEST_KEY: learner.layout.frozen,
+            **values,
+        }
+        tensors = learner.tensors.now()
+        frozen = {name: tensors[name].detach() for name in learner.tensors.frozen}
+        return Checkpoint(
+            step, learner.model_tensors(), optimiser, all_values, degan.settings.agreed(self.settings), frozen
+        )
+
+    def restore(self, checkpoint: Checkpoint) -> tuple[Arrays, dict[str, Any]]:
+        learner, values = self.learner, checkpoint.values
+        try:
+            if values[FROZEN_DIGEST_KEY] != learner.layout.frozen:
+                raise UsageError("it was trained on other frozen parameters; load and freeze the same layers as then")
+            learner.load_tensors(checkpoint.model)
+        except UsageError as error:
+            which = f"{self.settings.unit} {checkpoint.step}"
+            raise UsageError(f"the checkpoint of {which} does not fit: {error}") from None
+        if values.get("code", user_code.code_metadata()) != user_code.code_metadata():
+            which = f"{self.settings.unit} {checkpoint.step}"
+            user_code.warn(f"the script has changed since the checkpoint of {which}, and continues it")
+        learner.load({name: one.numpy() for name, one in strip_prefix(EXACT_PREFIX, checkpoint.optimiser).items()}, {})
+
+        parts: dict[tuple[int, int], dict[str, torch.Tensor]] = defaultdict(dict)
+        for key, tensor in strip_prefix(KEEP_PREFIX, checkpoint.optimiser).items():
+            rank, index, name = key.split(".")
+            parts[int(rank), int(index)][name] = tensor
+        ranks, count = values["kept"]
+        self.script.kept = [[parts[rank, index] for index in range(count)] for rank in range(ranks)]
+        self.script.is_restored, self.script.passes = True, values["passes"]
+        return {name: one.numpy() for name, one in strip_prefix(MODE_PREFIX, checkpoint.optimiser).items()}, values[
+            "mode"
+        ]
+
+    def begin_step(self, step: int) -> None:
+        # A first round that is repeated may find the result of a pass in the learner.
+        if step == 1 and not self._has_begun:
+            self.learner.note_initial()
+        self._has_begun = True
+        self.script.next_step = step
+
+    def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
+        self.record = record
+
+    def finish(self, step: int | None, report: Callable[[], None]) -> None:
+        # The code after the script's loop may take hours, or fail.
+        report()
+        self.script.await_exit(step)
+
+    @property
+    def patients(self) -> int:
+        return len(self.shard)
+
+    @property
+    def shares_cores(self) -> bool:
+        # The script sets its own thread count.
+        return False
+
+    def conclude(self, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
+        """After the script has ended with the final model: compute the verdict."""
+        from degan.features.script import verdict
+
+        verdict.conclude(step, console, signals)

@@ -1,0 +1,235 @@
+"""A worker as its script sees it. The script has the main thread; the worker's thread starts with the loop.
+
+    script   ... degan.rounds | pass 1 |          | pass 2 |      | code after the loop |
+    worker                    meet     exchange, save      ... end                      report, verdict
+
+The heartbeat and network threads keep running, so a pass may take hours.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NoReturn
+
+import safetensors.torch
+
+from degan import user_code
+from degan.core.worker.console import Console
+from degan.core.worker.incarnation import Incarnation
+from degan.core.worker.process.signals import Signals, ThreadSignals
+from degan.core.worker.setup import Setup
+from degan.errors import UsageError
+from degan.features.script.kept_state import Kept
+from degan.features.script.learner import ScriptLearner
+from degan.features.script.setup import ScriptSetup
+from degan.features.script.starting import StartupLock
+from degan.features.script.tensors import ScriptTensors, Tensors
+from degan.features.script.turns import (
+    Ended,
+    Exited,
+    Finished,
+    Left,
+    Stopped,
+    ToScript,
+    ToWorker,
+    Train,
+    Trained,
+    Turns,
+)
+from degan.metrics.metric import Metric
+from degan.settings.script import with_steps
+from degan.training.protocol import LeftError
+from degan.utils.atomic import write_atomically
+
+# In a worker's folder: the shared weights with which the run has begun. The lone model begins with them too.
+INITIAL = "initial.safetensors"
+
+
+class StopScript(SystemExit):
+    """Ends a script whose model is not the final one, so that the code after its loop does not run."""
+
+
+class ScriptSite:
+    """The worker of a running script.
+
+    Args:
+        first: the worker's first incarnation.
+        command: the script with its arguments; also an attribute.
+        startup_lock: the startup lock, which is released when the loop begins.
+        is_dry: whether the worker only checks the script's networks.
+
+    Attributes:
+        settings, worker, console: the worker's settings, number and log.
+        home: the worker's folder.
+        folder, began_s: where the script was started, and when (seconds since 1970).
+        step: the step of the current pass, or of the final model.
+        learner: set by `prepare`.
+        failure: the usage error that has ended the script's loop.
+        kept: the state of each rank after the latest pass.
+        is_restored: whether `kept` comes from a checkpoint, and the script has yet to load it.
+        passes: the number of passes that the script has run, including any before a resume.
+        next_step: the step that the worker has begun.
+        test: the final model's metrics. They are recorded when the script ends, because a second test voids them.
+    """
+
+    learner: ScriptLearner
+
+    def __init__(self, first: Incarnation, command: Sequence[str], startup_lock: StartupLock, is_dry: bool = False):
+        self.settings, self.worker, self.console, self.home = first.settings, first.worker, first.console, first.folder
+        self.command = list(command)
+        self.folder = Path.cwd()
+        self.began_s = time.time()
+        self.step = self.next_step = self.passes = 0
+        self.kept: list[Kept] = []
+        self.test: list[Metric] = []
+        self.is_restored = False
+        self.failure: UsageError | None = None
+        self._first, self._startup_lock, self._is_dry = first, startup_lock, is_dry
+        self._turns = Turns()
+        self._setup: ScriptSetup | None = None
+        # The worker's latest message, for which it awaits a reply; None before `start`.
+        self._newest: ToScript | None = None
+
+    # --- from the script's thread -------------------------------------------------------------
+
+    def agree_on_steps(self, rounds: int | None) -> int:
+        """The number of passes: `run.steps`, else the script's `rounds`. Raises UsageError: there is neither."""
+        if not self.settings.script.sets_steps:
+            if rounds is not None and rounds != self.settings.run.steps:
+                self.console.warn(
+                    f"the script has rounds={rounds}, but run.steps decides: {self.settings.run.steps} passes; a "
+                    "schedule of the script should have that length"
+                )
+        elif not rounds:
+            raise UsageError("the number of passes is missing; add rounds=N, or --set run.steps=N")
+        else:
+            self.settings = with_steps(self.settings, rounds)
+        return self.settings.run.steps
+
+    def prepare(self, tensors: ScriptTensors, samples: int, at_call: Callable[[UsageError], UsageError]) -> None:
+        """Make the learner; `at_call` adds the user's line to an error. Raises UsageError: the tensors are unusable."""
+        self._locate_error = at_call
+        self.learner = ScriptLearner(tensors, samples, self._run_pass, is_alone=self.settings.workers == 1)
+        self.learner.keep_initial = self._keep_initial
+        user_code.register_classes(vars(sys.modules["__main__"]))
+        shared = (*tensors.layout.trained, *tensors.layout.statistics)
+        wide = [one for one in shared if one.dtype in ("float64", "complex128")]
+        if wide and self.settings.workers > 1:
+            self.console.warn(
+                f"warning: {wide[0].names[0]} is {wide[0].dtype}, but shared tensors travel as float32, so each round "
+                "rounds them to about 7 digits; name those that need more in keep_local"
+            )
+
+    @property
+    def has_started(self) -> bool:
+        return self._newest is not None
+
+    def start(self) -> ToScript:
+        """Start the worker; returns its first message."""
+        self._startup_lock.await_others(self.console.log)
+        threading.Thread(target=self._work, name="degan-worker", daemon=True).start()
+        return self.answer(None)
+
+    def answer(self, message: ToWorker | None) -> ToScript:
+        """Give the worker its turn, unless it has ended; returns its next message."""
+        if not isinstance(self._newest, Ended):
+            try:
+                self._newest = self._turns.to_worker(message)
+            except KeyboardInterrupt as error:
+                # Before the first step a signal ends any wait, and there is nothing to save.
+                self._newest = Ended(error)
+        if isinstance(self._newest, Train | Finished):
+            self.step = self._newest.step
+        return self._newest
+
+    def leave(self) -> None:
+        """Leave the run now, if the worker is waiting for a pass."""
+        while isinstance(self._newest, Train):
+            self.answer(Left())
+
+    def fail(self, error: UsageError) -> NoReturn:
+        """Leave the run because of an error in the script, and end the script."""
+        self.failure = self.failure or error
+        self.leave()
+        raise StopScript(2)
+
+    def record(self, metrics: Sequence[Metric]) -> None:
+        """Write metrics of the current step."""
+        if self._setup is not None and not isinstance(self._newest, Ended):
+            self._setup.record(self.step, list(metrics))
+
+    def exit(self, error: BaseException | None) -> int:
+        """Let the worker finish after the script; returns its exit code. Raises the worker's or script's error."""
+        if self.test:
+            self.record(self.test)
+        self.leave()
+        while self._newest is not None and not isinstance(self._newest, Ended):
+            self.answer(Exited(error))
+        result = self._newest.result if self._newest is not None else 0
+        if isinstance(result, UsageError) and result is not error and not self.step:
+            raise self._locate_error(result)
+        if isinstance(result, BaseException):
+            raise result
+        if error is not None:
+            raise error
+        return result
+
+    # --- from the worker's thread -------------------------------------------------------------
+
+    def _work(self) -> None:
+        incarnation = dataclasses.replace(
+            self._first, settings=self.settings, build=self._build, conclude=self._conclude
+        )
+        try:
+            if self._is_dry:
+                incarnation.dry_run()
+            self._turns.end(0 if self._is_dry else incarnation.run())
+        except BaseException as error:
+            self._turns.end(error)
+
+    def _build(self) -> ScriptSetup:
+        self._setup = ScriptSetup.of(self.settings, self.worker, self.learner, self)
+        return self._setup
+
+    def _conclude(self, _: Setup, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
+        assert self._setup is not None, "the worker has trained"
+        self._setup.conclude(run, step, console, signals)
+
+    def _keep_initial(self, tensors: Tensors) -> None:
+        try:
+            write_atomically(self.home / INITIAL, safetensors.torch.save(tensors))
+        except OSError as error:
+            self.console.warn(f"warning: cannot keep the initial weights for the verdict: {error}")
+
+    def _run_pass(self) -> dict[str, float]:
+        answer = self._turns.to_script(Train(self.next_step))
+        if not isinstance(answer, Trained):
+            raise LeftError("the script has left its loop")
+        self.passes += 1
+        return answer.figures
+
+    def await_exit(self, step: int | None) -> None:
+        """Let the script run to its end; `step` is the final model's, or None. Raises the script's error."""
+        answer = self._turns.to_script(Stopped() if step is None else Finished(step))
+        if isinstance(answer, Exited) and answer.error is not None:
+            raise answer.error
+
+
+class _Process:
+    """Holds the site of this process."""
+
+    site: ScriptSite | None = None
+
+
+def current() -> ScriptSite | None:
+    """The site of this process; None unless `degan.worker` runs the script here."""
+    return _Process.site
+
+
+def install(site: ScriptSite | None) -> None:
+    _Process.site = site

@@ -1,0 +1,263 @@
+"""Computes a script's verdict and personal model by running it again without peers.
+
+Each such run works in `wN/without-peers/NAME/files`, and leaves its output in `wN/without-peers/NAME.txt`.
+`degan.features.script.without_peers` is its loop, and `degan.features.script.own_files` protects the first run's files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import shutil
+import signal
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import safetensors.torch
+import torch
+
+from degan.core.worker.console import Console
+from degan.core.worker.process.signals import Signals, ThreadSignals
+from degan.core.worker.progress import LINE_S
+from degan.errors import UsageError
+from degan.features.script import environment, own_files, rounds, without_peers
+from degan.features.script import scores as stored
+from degan.features.script.evidence import ScoreTracker
+from degan.features.script.scores import Scores
+from degan.features.script.site import INITIAL, ScriptSite
+from degan.features.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
+from degan.features.verdict import baseline, own_models, personal
+from degan.features.verdict import conclusion as of_any_learner
+from degan.metrics import comparison
+from degan.settings import code_option
+from degan.storage.artifacts.checkpoints import MODEL, Checkpoints
+from degan.storage.runs import verdict as record
+from degan.storage.runs.folder import WITHOUT_PEERS
+from degan.storage.runs.lines import read_lines
+from degan.storage.runs.records import as_finite
+from degan.storage.runs.verdict import ALONE, OfClass, Personal, Verdict
+from degan.utils.logs import EVENTS
+from degan.utils.sweeper import removed_if_killed
+
+POLL_S = 0.1
+TEST_CASES_DIFFER = (
+    "the script's test cases or their order differ between its runs; make them deterministic, or give patients="
+)
+TESTED_ON_VALIDATION = (
+    "the script tests on its validation cases, on which the lone model is chosen; score other cases after the loop"
+)
+OWN_INITIAL = (
+    "warning: this worker has not received the run's initial weights, so the lone model begins with the script's own; "
+    "if only some sites load pretrained weights, the verdict includes their effect"
+)
+
+
+class _StoppedError(Exception):
+    """The worker was asked to end."""
+
+
+def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> None:
+    """Compute the verdict after the script has ended with the final model. The model is saved, so errors only warn."""
+    loop = rounds.current()
+    assert loop is not None and loop.site is not None, "the script has run its loop in this worker"
+    site = loop.site
+    if not site.settings.run.has_verdict:
+        return
+
+    def tick() -> None:
+        if signals.is_leaving or signals.is_together:
+            raise _StoppedError("the worker was asked to stop")
+
+    console.record_activity("baseline")
+    try:
+        verdict = _saved_verdict(site, step, loop.evidence.test) or _compute_verdict(site, step, loop.evidence, tick)
+        of_any_learner.log_verdict(verdict, console)
+        record.write(site.home, verdict)
+    except (_StoppedError, UsageError, OSError) as error:
+        console.warn(f"no verdict was saved: {error}; resume the run to compute it")
+    finally:
+        console.record_activity(None)
+
+
+def _saved_verdict(site: ScriptSite, step: int, test: Scores | None) -> Verdict | None:
+    """Return the saved verdict if an earlier start had the same test result, to avoid training again."""
+    saved = record.read(site.home)
+    if saved is None or saved.overall is None or test is None or saved.step != step:
+        return None
+    metric, value = next(iter(test.values.items()))
+    cases = saved.overall.samples + saved.overall.left_out
+    is_same = (saved.overall.metric, saved.overall.together, cases) == (metric, value, len(test.patients))
+    if saved.personal is not None and saved.personal.is_lone_by_default:
+        return None
+    return saved if is_same and (saved.personal is not None) == site.settings.run.personal else None
+
+
+def _compute_verdict(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[], None]) -> Verdict:
+    own_models.remove(site.home, "alone")
+    own_models.remove(site.home, "personal")
+    together = evidence.test
+    if reason := baseline.why_not(site.settings, classes=0, sample_shape=()):
+        return Verdict(step=step, why_not=reason)
+    if together is None:
+        return Verdict(step=step, why_not=evidence.why_no_test)
+    if (reason := comparison.why_incomparable(together.rows, "together")) and not site.settings.run.personal:
+        return Verdict(step=step, why_not=reason)
+
+    # The second run needs the accelerator's memory.
+    gc.collect()
+    if torch.cuda.is_initialized():
+        torch.cuda.empty_cache()
+    with tempfile.TemporaryDirectory(prefix="degan-") as folder, removed_if_killed(Path(folder)):
+        reruns = _Reruns(site, step, Path(folder), together, evidence.has_repeated, tick)
+        alone = reruns.run("alone", step)
+        progress = reruns.progress()
+        # If the last pass was the best one, selection on the validation cases gave the lone model no advantage.
+        if progress.is_tested_on_validation and (site.settings.run.personal or progress.best_at != progress.passes):
+            return Verdict(step=step, why_not=TESTED_ON_VALIDATION)
+        overall = comparison.compare(alone.rows, together.rows, tick) if isinstance(alone, Scores) else alone
+        chosen = reruns.personal(alone) if isinstance(alone, Scores) and site.settings.run.personal else None
+    if isinstance(overall, str):
+        return Verdict(step=step, why_not=overall, personal=chosen)
+    return Verdict(
+        step=step,
+        overall=overall,
+        classes=_by_class(alone, together) if isinstance(alone, Scores) else [],
+        batches=progress.passes,
+        best_batches=progress.best_at,
+        personal=chosen,
+    )
+
+
+def _by_class(alone: Scores, together: Scores) -> list[OfClass]:
+    """A row for each logit, named by its label. degan does not see which classes the script trains on."""
+    if [one.cases for one in alone.by_class] != [one.cases for one in together.by_class]:
+        return []
+    pairs = enumerate(zip(alone.by_class, together.by_class, strict=True))
+    return [OfClass(str(label), None, lone.cases, lone.accuracy, joint.accuracy) for label, (lone, joint) in pairs]
+
+
+class _Reruns:
+    """Runs the script of a site without peers.
+
+    Args:
+        folder: for the files that it exchanges with these runs.
+        together: the test scores of the jointly trained final model.
+        has_repeated: see `RerunPlan`.
+    """
+
+    def __init__(
+        self, site: ScriptSite, step: int, folder: Path, together: Scores, has_repeated: bool, tick: Callable[[], None]
+    ):
+        self._has_repeated = has_repeated
+        self._site, self._step, self._folder, self._together, self._tick = site, step, folder, together, tick
+        self._home = site.home / WITHOUT_PEERS
+        self._final = Checkpoints(site.home / "checkpoints", keep=1).path(step) / MODEL
+        shutil.rmtree(self._home, ignore_errors=True)
+
+    def personal(self, alone: Scores) -> Personal:
+        """Choose, save and test the personal model, after the run `alone`."""
+        tested: Scores | str = without_peers.NO_VALIDATION
+        names = safetensors.torch.load_file(self._folder / f"{ALONE}{WEIGHTS}").keys()
+        joint = {name: one for name, one in safetensors.torch.load_file(self._final).items() if name in names}
+        safetensors.torch.save_file(joint, self._folder / f"{personal.JOINT}{WEIGHTS}")
+        if self.progress().validated_at is not None:
+            tested = self.run("personal", min(self._step, without_peers.tuning_passes(self._step) + 2))
+
+        if isinstance(tested, str):
+            chosen = personal.without_evidence(tested)
+            source = personal.JOINT
+            tested = self._together
+        else:
+            chosen = msgspec.json.decode((self._folder / CHOICE).read_bytes(), type=Personal)
+            source = "personal"
+        self._save("personal", source, **{own_models.CHOSEN_KEY: chosen.chosen})
+        rows = alone.rows
+        gain = comparison.compare(rows, rows if chosen.chosen == ALONE else tested.rows, self._tick)
+        value = as_finite(comparison.primary_statistic(self._together.rows)[1].value)
+        joint_gain = comparison.compare(rows, self._together.rows, self._tick)
+        comparisons = [None if isinstance(one, str) else one for one in (gain, joint_gain)]
+        return msgspec.structs.replace(chosen, gain=comparisons[0], joint=value, of_joint=comparisons[1])
+
+    def run(self, name: Name, passes: int) -> Scores | str:
+        """Rerun the script for about `passes` passes; returns its test scores, or why there are none."""
+        site = self._site
+        work = self._home / name / "files"
+        output = self._home / f"{name}.txt"
+        initial = str(site.home / INITIAL) if (site.home / INITIAL).exists() else ""
+        if name == ALONE and not initial:
+            site.console.warn(OWN_INITIAL)
+        validated_at = self.progress().validated_at or 0
+        plan = RerunPlan(name, self._step, site.learner.samples, validated_at, self._has_repeated, initial)
+        (self._folder / PLAN).write_bytes(msgspec.json.encode(plan))
+        (self._folder / PROGRESS).unlink(missing_ok=True)
+        purpose, about = ("verdict", "") if name == ALONE else ("personal model", "about ")
+        site.console.log(
+            f"for the {purpose}, {Path(site.command[0]).name} runs again without peers: {about}{passes:,} more "
+            f"{'pass' if passes == 1 else 'passes'}, with its files in {work}"
+        )
+
+        try:
+            own_files.mirror(site.folder, work, self._began_s(), self._inputs(), site.home.parent.resolve())
+            self._wait(work, output, purpose, passes)
+        finally:
+            own_files.unlink_inputs(work.parent)
+
+        if not (path := self._folder / f"{name}{TEST}").exists():
+            lines = output.read_text(errors="replace").strip().splitlines() if output.exists() else []
+            site.console.warn(f"the run without peers has ended before its test: {''.join(lines[-1:])}; see {output}")
+            # The verdict may be sent to others, so it must not contain the script's output.
+            return f"the script has failed without peers; see {WITHOUT_PEERS}/{output.name} in the worker's folder"
+        test = stored.read(path)
+        if not test.is_comparable(self._together):
+            return TEST_CASES_DIFFER
+        if name == ALONE:
+            self._save(name, name)
+        return test
+
+    def _wait(self, work: Path, output: Path, purpose: str, passes: int) -> None:
+        """Start the ranks, and wait until rank 0 exits or any rank fails."""
+        ranks = int(os.environ.get("LOCAL_WORLD_SIZE", 1)) if environment.is_under_torchrun() else 1
+        command = ["-m", own_files.__name__, str(output), *self._site.command]
+        first, *others = children = environment.start_ranks(command, ranks, environment.alone(self._folder), cwd=work)
+
+        next_log_s = 0.0
+        try:
+            while first.poll() is None and not any(one.poll() for one in others):
+                self._tick()
+                if time.monotonic() >= next_log_s:
+                    next_log_s = time.monotonic() + LINE_S
+                    done = min(1.0, self.progress().passes / passes)
+                    self._site.console.write("stage", f"computing the {purpose}: {done:.0%}")
+                    self._site.console.record_activity("baseline", done)
+                time.sleep(POLL_S)
+        finally:
+            for child in children:
+                # Each has its own process group, with its data loaders and the ranks that a Trainer has started.
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    os.killpg(child.pid, signal.SIGKILL)
+                child.wait()
+
+    def progress(self) -> RerunProgress:
+        path = self._folder / PROGRESS
+        return msgspec.json.decode(path.read_bytes(), type=RerunProgress) if path.exists() else RerunProgress()
+
+    def _began_s(self) -> float:
+        """When this worker's script first ran, before any resume."""
+        events = self._site.home / EVENTS
+        times = [as_finite(line.get("time_s")) for line in (read_lines(events) if events.exists() else [])]
+        return min([self._site.began_s, *filter(None, times)])
+
+    def _inputs(self) -> set[Path]:
+        """The site's data, and the script with the files that it imports."""
+        script = Path(self._site.command[0])
+        root = os.environ.get(environment.DATA_ROOT)
+        files = [script.with_name(name) for name in code_option.files_of(str(script))]
+        return {path.resolve() for path in (*files, *([Path(root)] if root else []))}
+
+    def _save(self, name: own_models.LocalModelName, source: str, **values: str) -> None:
+        weights = safetensors.torch.load_file(self._folder / f"{source}{WEIGHTS}")
+        own_models.save(self._site.home, name, self._step, safetensors.torch.load_file(self._final) | weights, **values)

@@ -1,0 +1,96 @@
+"""The live sites of a secure sum: their cards, and whether they are enough."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS
+from degan.features.secure_sum.identities import Identities, UntrustedError
+from degan.features.secure_sum.masks import BeforeMask, Card, Keyring, RefusedError
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes import as_round_settings
+from peers.session.rendezvous import Rendezvous
+from peers.session.roster import Roster
+
+CARD = "card"
+
+
+def create_keyring(
+    settings: Experiment,
+    worker: int,
+    samples: int,
+    run: Path | None,
+    log: Callable[[str], None],
+    before_mask: BeforeMask = lambda cohort: None,
+) -> Keyring:
+    """Create new keys for a worker with this many samples; see `Identities` and `Keyring`. Raises UsageError."""
+    identities = Identities(settings, worker, run)
+    log(f"secure sum: this site's identity is {identities.own_fingerprint}")
+    weight = max(1, samples) if as_round_settings(settings.mode).weighting == "size" else 1
+    return Keyring(settings, worker, weight, identities, log, before_mask)
+
+
+def peer_info_of(keyring: Keyring) -> dict[str, Any]:
+    """The card as a field of the hello (a worker's rendezvous message)."""
+    return {CARD: msgspec.msgpack.encode(keyring.card)}
+
+
+class Sites:
+    """The cards in the hellos of one worker's peers. Only the main thread calls it, except for `are_too_few`.
+
+    Attributes:
+        keyring: this worker's keys.
+    """
+
+    def __init__(
+        self, settings: Experiment, keyring: Keyring, rendezvous: Rendezvous, roster: Roster, log: Callable[[str], None]
+    ):
+        self.keyring, self._rendezvous, self._roster, self._log = keyring, rendezvous, roster, log
+        self._needed = keyring.least + (not as_round_settings(settings.mode).leader_trains)
+        self._needs_all_listed = self._needed == settings.workers and bool(settings.privacy.identities)
+        # By worker and incarnation; None for a card that is refused.
+        self._cards: dict[tuple[int, str], Card | None] = {}
+
+    def cards(self, incarnations: Mapping[int, str]) -> dict[int, Card]:
+        """The cards of these peers; omits cards that are refused or cannot be read now. Raises UsageError."""
+        for worker, incarnation in incarnations.items():
+            if (worker, incarnation) not in self._cards:
+                self._read(worker, incarnation)
+        self.keyring.log_fingerprint()
+        return {worker: card for worker, one in incarnations.items() if (card := self._cards.get((worker, one)))}
+
+    def _read(self, worker: int, incarnation: str) -> None:
+        try:
+            packed = self._rendezvous.peer_info(worker, incarnation).get(CARD)
+        except FETCH_ERRORS:
+            return
+        if packed is None:
+            return
+        try:
+            card = msgspec.msgpack.decode(packed, type=Card)
+            if card.seat != self.keyring.seats[worker]:
+                raise RefusedError("its card (signed public keys) is for a different seat")
+            self.keyring.verify(card)
+            self._cards[worker, incarnation] = card
+        except (RefusedError, UntrustedError, msgspec.MsgspecError, TypeError) as error:
+            if isinstance(error, UntrustedError) and self._needs_all_listed:
+                # The operator's own list rules out every sum.
+                raise
+            self._log(f"warning: this site takes part in no sum with worker {worker}: {error}")
+            self._cards[worker, incarnation] = None
+
+    def _members(self) -> dict[int, str]:
+        with self._roster.lock:
+            return {worker: self._roster.peers[worker].incarnation for worker in self._roster.members()}
+
+    def are_enough(self) -> bool:
+        """Whether a sum can be taken with the peers that take part."""
+        return 1 + len(self.cards(self._members())) >= self._needed
+
+    def are_too_few(self) -> bool:
+        """The opposite of `are_enough`, from cached cards only; safe in any thread."""
+        return 1 + sum(self._cards.get(one, True) is not None for one in self._members().items()) < self._needed

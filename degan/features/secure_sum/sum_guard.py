@@ -1,0 +1,144 @@
+"""Keeps a site's exact sums from leaving until its record allows them; see `degan.features.secure_sum.differences`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+import msgspec
+
+from degan.core.worker.setup import Setup
+from degan.data.base import Source
+from degan.data.custom.raw_contents import item_digests
+from degan.errors import UsageError
+from degan.features.secure_sum import differences
+from degan.features.secure_sum.differences import UNKNOWN, Contribution, labelled_contents, samples_of
+from degan.features.secure_sum.masks import BeforeMask
+from degan.features.secure_sum.sum_record import HeldError, SumRecord
+from degan.storage.runs import outgoing
+from degan.storage.runs.provenance import seats_of
+from degan.training.summed import digest_of
+from degan.utils import service_terms
+from degan.utils.atomic import write_atomically
+
+
+class SumGuard:
+    """The record's check of one contribution.
+
+    Args:
+        run: the run folder, in which a site's service finds what its operator must approve.
+        warn: called with a warning.
+
+    Raises:
+        HeldError: in `check` and `release`, if the operator must approve the contribution first.
+        UsageError: the record cannot be used, and the contribution is masked.
+    """
+
+    def __init__(self, contribution: Contribution, run: Path, warn: Callable[[str], None]):
+        self._contribution = contribution
+        self._run = run
+        self._warn = warn
+        self._released: set[tuple[str, ...]] = set()
+
+    def check(self) -> None:
+        """Check early, so that no other site waits for a sum that this one will refuse."""
+        self._ask(SumRecord.check, self._contribution)
+
+    def release(self, cohort: Collection[str]) -> None:
+        """Check and record the contribution to a sum over these seats, just before it leaves."""
+        if (seats := tuple(sorted(cohort))) not in self._released:
+            self._ask(SumRecord.release, msgspec.structs.replace(self._contribution, cohort=seats))
+            self._released.add(seats)
+
+    def _ask(self, method: Callable[[SumRecord, Contribution, Collection[str]], None], new: Contribution) -> None:
+        try:
+            method(SumRecord(), new, service_terms.approved())
+        except HeldError as error:
+            if service_terms.is_served():
+                write_atomically(self._run / service_terms.HELD, msgspec.json.encode(error.difference))
+            raise
+        except UsageError as error:
+            if new.is_masked:
+                raise
+            # A study that masks nothing needs no ledger.
+            self._warn(f"warning: this release is not compared with earlier ones: {error}")
+
+
+def guard_training(setup: Setup, run: Path, has_trained: bool, warn: Callable[[str], None]) -> BeforeMask:
+    """Check what a run will send; returns the function to call before each masked message leaves.
+
+    Raises:
+        UsageError: as `SumGuard`.
+    """
+    if (contribution := contribution_of(setup, has_trained)) is None:
+        return lambda cohort: None
+
+    guard = SumGuard(contribution, run, warn)
+    if contribution.is_masked:
+        guard.check()
+    else:
+        guard.release(present_seats(contribution, seats_of(setup.settings)))
+    # Rounds over some of the seats promise nothing about their cohorts.
+    return lambda cohort: guard.release(cohort) if len(cohort) == len(contribution.seats) else None
+
+
+def warn_if_held(setup: Setup, warn: Callable[[str], None]) -> None:
+    """For a dry run: warn if the run would need approval. Raises UsageError: the record cannot be read."""
+    contribution = contribution_of(setup)
+    if contribution is not None and (difference := SumRecord().compare(contribution, service_terms.approved())):
+        warn(f"warning: this experiment will need the operator's approval: {'; '.join(difference.reasons)}")
+
+
+def present_seats(contribution: Contribution, seats: list[str]) -> list[str]:
+    """The seats of a contribution, without the others that the site's service knows to be absent.
+
+    Args:
+        seats: all seats, in the order of the workers.
+    """
+    absent = {seats[worker] for worker in service_terms.absent_workers()} - {contribution.seat}
+    return [seat for seat in contribution.seats if seat not in absent]
+
+
+def contribution_of(setup: Setup, has_trained: bool = False) -> Contribution | None:
+    """What a worker's training contributes to exact sums; None if nothing.
+
+    Args:
+        has_trained: whether the run resumes. It then keeps its total, and its model is one that no other run has.
+    """
+    settings = setup.settings
+    if not differences.is_guarded(settings):
+        return None
+    summed = setup.learner.summed
+    term = None if summed is None or has_trained else summed.term
+    is_masked = outgoing.is_sent(settings, "masked_sums")
+
+    if term is not None and (is_masked or outgoing.is_sent(settings, "sums")):
+        contribution = Contribution.of(settings, setup.worker, "sums", is_masked)
+        is_exact = True
+    elif differences.masks_over_all_seats(settings):
+        contribution = Contribution.of(settings, setup.worker, "updates", is_masked=True)
+        # The secret order of the batches hides nothing if each step takes all samples.
+        step_size = settings.data.batch_size * settings.optimiser.accumulate
+        is_exact = not (settings.is_script or has_trained) and step_size >= len(setup.shard)
+    else:
+        return None
+
+    data = None if setup.history is None else samples_of(labelled_contents(setup.history))
+    if not is_exact:
+        return msgspec.structs.replace(contribution, data=data)
+    if setup.history is not None:
+        trained = labelled_contents(setup.history, is_trained=True)
+    else:
+        trained = read_contents(setup.shard.source, setup.found.digest if term is None else digest_of(term))
+    return msgspec.structs.replace(contribution, samples=samples_of(trained), data=data)
+
+
+def read_contents(source: Source, digest: str = "") -> list[tuple[str, str]]:
+    """The class name and the content digest of each sample of a dataset that has no history.
+
+    Args:
+        digest: of the whole source; it stands for all samples if they cannot be hashed.
+    """
+    contents = item_digests((source.items([index])[0] for index in range(len(source))), len(source))
+    names = [source.classes[label] for label in source.labels.tolist()]
+    return list(zip(names, contents or [UNKNOWN + digest] * len(source), strict=True))

@@ -1,0 +1,1 @@
+"""The organiser's side of a study: invitations, submitted experiments, results."""

@@ -1,0 +1,389 @@
+"""The organiser's side of a study's queue: `degan submit`, `degan stop`, and the state of each experiment."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import redis
+
+from degan.errors import UsageError
+from degan.features.study import invitation
+from degan.features.study.kinds import TRAIN
+from degan.features.study.organiser import drafts, study_folder
+from degan.features.study.organiser.queue_folder import QueueFolder
+from degan.features.study.organiser.study_folder import ExperimentInputs, folder_errors
+from degan.features.study.relay.relay_queue import DROPPED_OUT, RelayQueue, SiteState, States
+from degan.features.study.service import schedule
+from degan.features.study.study_code import StudyCode
+from degan.features.study.submission import InvalidRecordError, QueueIndex, Submission, verify_record
+from degan.settings import Experiment
+from degan.settings.peers_wording import degan_wording
+from degan.storage.runs.provenance import seats_of
+from degan.utils.atomic import write_atomically
+from degan.utils.logs import Log
+from launch.status import commands
+from launch.sweep.grid import GridPoint, cells
+
+MAX_GRID_POINTS = 1000
+# How long `submit` waits for the relay to save the queue.
+SAVE_TIMEOUT_S = 15.0
+POLL_S = 0.1
+
+
+class ExperimentProgress(NamedTuple):
+    """The state of one experiment.
+
+    Attributes:
+        state: queued, running, finished, failed, blocked (too few sites can still take part), stopped or expired.
+        detail: what it waits for, or why it cannot run; may be empty.
+    """
+
+    submission: Submission
+    state: str
+    detail: str
+    sites: dict[str, SiteState]
+
+    @property
+    def is_over(self) -> bool:
+        return self.state not in ("queued", "running")
+
+
+class Overview(NamedTuple):
+    """The queue.
+
+    Attributes:
+        online: the seats whose service is connected.
+        why: why the relay does not answer, or "". The states are then the last known ones.
+    """
+
+    experiments: list[ExperimentProgress]
+    online: frozenset[str]
+    why: str = ""
+
+
+# --- commands -------------------------------------------------------------------------------------------
+
+
+def submit_command(
+    file: str,
+    overrides: Sequence[str],
+    grids: Sequence[str],
+    code: str | None,
+    days: int,
+    log: Log,
+    script_words: Sequence[str] = (),
+) -> int:
+    """`degan submit`. Raises as `submit`."""
+    submit(file, log, overrides, grids, code, script_words, days)
+    log.log(f"follow the queue with: python -m launch status {file}")
+    return 0
+
+
+def stop_command(target: str, numbers: Sequence[int], log: Log) -> int:
+    """`degan stop`: stop the given experiments of a study, else its running ones, else the workers of a run.
+
+    Raises:
+        UsageError: there is no such experiment, or nothing to stop.
+    """
+    if not numbers and submissions(target):
+        experiments = overview(target).experiments
+        numbers = [one.submission.number for one in experiments if one.state == "running"]
+        if not numbers and (queued := [str(one.submission.number) for one in experiments if not one.is_over]):
+            raise UsageError(f"no experiment is running; name a queued one ({', '.join(queued)}) with --experiment N")
+    if not numbers:
+        return commands.stop(target, log)
+    for number in numbers:
+        submission(target, number)
+    experiments = overview(target).experiments
+    for number in numbers:
+        state = experiments[number - 1].state
+        if state in ("finished", "stopped"):
+            log.log(f"experiment {number} has already {state}")
+            continue
+        stop(target, number)
+        effect = "its sites save after their present round" if state == "running" else "no site will run it"
+        log.log(f"experiment {number} is stopped: {effect}, and the queue continues")
+    return 0
+
+
+def submit(
+    file: str,
+    log: Log,
+    overrides: Sequence[str] = (),
+    grid: Sequence[str] = (),
+    code: str | None = None,
+    script_words: Sequence[str] = (),
+    days: int = 30,
+    kind: str = TRAIN,
+) -> list[Submission]:
+    """Sign an experiment for each point of the grid, and append them to the queue atomically.
+
+    Args:
+        code: as given to `--code`; None for the code of the invitations, if any.
+        days: for how long sites may begin them.
+
+    Raises:
+        UsageError: an experiment is invalid or has a setting that no site would accept, or the relay does not answer.
+    """
+    if not 1 <= days <= study_folder.VALIDITY_DAYS:
+        raise UsageError(f"--days {days}: expected 1 to {study_folder.VALIDITY_DAYS}")
+    points = cells(grid) if grid else [GridPoint("", ())]
+    if len(points) > MAX_GRID_POINTS:
+        raise UsageError(
+            f"--grid: expected at most {MAX_GRID_POINTS:,} experiments, found {len(points):,}; list fewer values"
+        )
+    study = _Study(file)
+    custom = StudyCode.of(code, script_words) if code else study.code
+    planned = drafts.make_drafts(file, study.settings, custom, overrides, points, kind, log)
+
+    with study.queue.locked(), study.connected() as relay:
+        index = study.checked_index(relay)
+        with folder_errors(study.folder):
+            added = drafts.store(planned, study.queue, index, time.time(), days)
+            study.queue.commit(msgspec.structs.replace(index, last=added[-1].number))
+        for one in added:
+            log.log(f"experiment {one.label} is queued for {', '.join(one.seats)}")
+        for digest in dict.fromkeys(filter(None, (one.code_digest for one in added))):
+            log.log(f"each site must approve the code {digest[:16]}, unless it has done so before")
+        study.publish(relay, log)
+        _wait_until_saved(relay, log)
+        online = relay.sites(added[0].seats)[0]
+    if offline := [seat for seat in added[0].seats if seat not in online]:
+        log.log(f"not online: {', '.join(offline)}; a site comes online with python -m launch serve SITE.invite")
+    return added
+
+
+def stop(file: str, number: int) -> None:
+    """End an experiment at all sites, including sites that are offline. Raises UsageError."""
+    submission(file, number)
+    study = _Study(file)
+    with study.queue.locked(), study.connected() as relay:
+        index = study.checked_index(relay)
+        with folder_errors(study.folder):
+            study.queue.commit(msgspec.structs.replace(index, stopped=tuple(sorted({*index.stopped, number}))))
+        study.publish(relay)
+
+
+def request_model(file: str, number: int) -> None:
+    """Ask the sites that have finished an experiment to offer its final model again. Raises UsageError."""
+    submission(file, number)
+    study = _Study(file)
+    with study.queue.locked(), study.connected() as relay:
+        index = study.checked_index(relay)
+        with folder_errors(study.folder):
+            study.queue.commit(msgspec.structs.replace(index, wanted=index.wanted | {number: time.time()}))
+        study.publish(relay)
+
+
+# --- reading --------------------------------------------------------------------------------------------
+
+
+def submissions(file: str) -> list[Submission]:
+    """The experiments of this file's study, in order; [] if there is no study. Raises UsageError."""
+    if not Path(file).is_file():
+        return []
+    folder = study_folder.folder_of(file, None)
+    with folder_errors(folder):
+        return QueueFolder(folder).submissions()
+
+
+def submission(file: str, number: int) -> Submission:
+    """Return the submitted experiment with this number. Raises UsageError: there is none."""
+    submitted = submissions(file)
+    if not 1 <= number <= len(submitted):
+        found = f"expected 1 to {len(submitted)}" if submitted else f"{file} is not a study with submitted experiments"
+        raise UsageError(f"--experiment {number}: {found}")
+    return submitted[number - 1]
+
+
+def inputs_of(file: str, number: int) -> ExperimentInputs:
+    """The code and the digest of the initial weights of an experiment. Raises UsageError."""
+    return _inputs(file, submission(file, number))
+
+
+def _inputs(file: str, submitted: Submission) -> ExperimentInputs:
+    folder = study_folder.folder_of(file, None)
+    with folder_errors(folder):
+        code = (
+            msgspec.json.decode(QueueFolder(folder).file(submitted.code).read_bytes(), type=StudyCode)
+            if submitted.code
+            else None
+        )
+    return ExperimentInputs(code, submitted.weights)
+
+
+def settings_of(file: str, number: int) -> Experiment:
+    """Load an experiment's settings as the sites do, with the study's current relay. Raises UsageError."""
+    submitted = submission(file, number)
+    inputs = _inputs(file, submitted)
+    values = invitation.parse_cached(submitted.settings)
+    digest = invitation.inputs_digest(inputs.code, inputs.weights, values["data"]["batch_size"])
+    overrides = [f"security.study={submitted.study}", f"security.inputs={json.dumps(digest)}"]
+    overrides += ["run.baseline=true"] if values["run"]["share_verdict"] else []
+    study = _Study(file)
+    overrides += (
+        [f"init_from={json.dumps(str(study.queue.file(submitted.weights).absolute()))}"] if submitted.weights else []
+    )
+    return drafts.load(submitted, inputs.code, study.relay_url, overrides)
+
+
+def overview(file: str) -> Overview:
+    """The state of each experiment. It also restores a queue that the relay has lost. Raises UsageError."""
+    study = _Study(file)
+    submitted = submissions(file)
+    seats = sorted({*seats_of(study.settings), *(seat for one in submitted for seat in one.seats)})
+    states: dict[str, dict[int, SiteState]] = {}
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        states = msgspec.json.decode(study.queue.states_file.read_bytes(), type=dict[str, dict[int, SiteState]])
+
+    online: dict[str, str] = {}
+    why = ""
+    try:
+        with study.connected() as relay:
+            with folder_errors(study.folder):
+                is_outdated = submitted and relay.index() != study.queue.signed_index()
+            if is_outdated:
+                with study.queue.locked():
+                    study.checked_index(relay)
+                    study.publish(relay)
+            online, newest = relay.sites(seats)
+        if states | newest != states:
+            states |= newest
+            with contextlib.suppress(OSError):
+                write_atomically(study.queue.states_file, msgspec.json.encode(states))
+    except UsageError as error:
+        why = str(error)
+
+    with folder_errors(study.folder):
+        index = study.queue.index()
+    stopped = index.stopped if index else ()
+    experiments = [progress(one, states, online, one.number in stopped, time.time()) for one in submitted]
+    return Overview(experiments, frozenset(online), why)
+
+
+def progress(
+    one: Submission, states: States, online: Collection[str], is_stopped: bool, now: float
+) -> ExperimentProgress:
+    """Derive an experiment's state from its sites' states."""
+    sites = {seat: states.get(seat, {}).get(one.number, SiteState()) for seat in one.seats}
+    for seat, site in sites.items():
+        if seat not in online and site.state in ("unseen", "accepted", "running"):
+            sites[seat] = SiteState("unseen" if site.state == "unseen" else "accepted", "offline")
+    site_states = {site.state for site in sites.values()}
+    trainers = one.seats[: one.trainers] if one.needed else one.seats
+    dropped_out = [seat for seat in trainers if sites[seat].state in DROPPED_OUT]
+
+    if "running" in site_states:
+        return ExperimentProgress(one, "running", "", sites)
+    if "finished" in site_states:
+        # An idle site is about to fetch or test the result.
+        idle = [seat for seat in online if all(site.state != "running" for site in states.get(seat, {}).values())]
+        is_pending = any(site.state in ("unseen", "accepted") for seat, site in sites.items() if seat in idle)
+        return ExperimentProgress(one, "running" if is_pending and not is_stopped else "finished", "", sites)
+    if is_stopped:
+        return ExperimentProgress(one, "stopped", "", sites)
+    if now >= one.expires or "expired" in site_states and len(dropped_out) == len(trainers):
+        return ExperimentProgress(one, "expired", "submit it again", sites)
+
+    if obstacle := schedule.obstacle(one, states):
+        others = [seat for seat in one.seats if seat not in dropped_out]
+        fix = f"; to run it without them, submit it with --set 'peers.seats=[{', '.join(others)}]'"
+        detail = obstacle + fix * (len(others) > 1)
+        return ExperimentProgress(one, "failed" if "failed" in site_states else "blocked", detail, sites)
+    ready = [seat for seat in trainers if sites[seat].state == "accepted" and seat in online]
+    if len(ready) < (needed := max(1, one.needed)):
+        return ExperimentProgress(one, "queued", f"{len(ready)} of the {needed} needed sites are ready", sites)
+    awaited = sorted(schedule.required(one, states) - {*ready})
+    return ExperimentProgress(one, "queued", f"its sums need {', '.join(awaited)} too" if awaited else "", sites)
+
+
+# --- the relay ------------------------------------------------------------------------------------------
+
+
+class _Study:
+    """A study's file, folder and relay. Raises UsageError: the folder is missing or damaged."""
+
+    def __init__(self, file: str):
+        self._file = file
+        self.folder = study_folder.folder_of(file, None)
+        self.queue = QueueFolder(self.folder)
+        self.code = study_folder.inputs_of(self.folder, file).code
+        self.settings = study_folder.load(file, self.code)
+        study_folder.read_passwords(self.folder, file)
+        self.relay_url = drafts.relay_of(self.settings)
+
+    @contextlib.contextmanager
+    def connected(self) -> Iterator[RelayQueue]:
+        """Yield a connection to the relay's queue. Raises UsageError: the relay does not answer."""
+        with folder_errors(self.folder):
+            relay = RelayQueue(self.relay_url, *study_folder.organiser_login(self._file))
+        try:
+            try:
+                relay.index()
+            except redis.exceptions.NoPermissionError:
+                # The relay's users date from a degan without a queue.
+                self._update_users(Log())
+            yield relay
+        except redis.RedisError as error:
+            with degan_wording(is_leader=True):
+                raise UsageError(f"the relay does not answer: {relay.explain(error)}") from None
+        finally:
+            relay.close()
+
+    def checked_index(self, relay: RelayQueue) -> QueueIndex:
+        """The folder's index. Raises UsageError: the relay has a newer one, so numbers would be used twice."""
+        identity = study_folder.identity_of(self.folder)
+        with folder_errors(self.folder):
+            index = self.queue.index() or QueueIndex(identity)
+            public_key = self.queue.public_key()
+        with contextlib.suppress(InvalidRecordError):
+            theirs = verify_record(relay.index() or b"", QueueIndex, public_key, identity)
+            if theirs.serial >= index.serial and theirs != index:
+                raise UsageError(
+                    f"the relay has {theirs.last} experiments from another copy of {self.folder}, and this copy has "
+                    f"{index.last}; use only the newest copy"
+                )
+        return index
+
+    def publish(self, relay: RelayQueue, log: Log | None = None) -> None:
+        """Bring the relay's users and queue up to date with the folder. Raises UsageError."""
+        retry_hint = f"the change is saved, and python -m launch status {self._file} sends it"
+        try:
+            self._update_users(log or Log())
+        except UsageError as error:
+            raise UsageError(f"{error}; {retry_hint}") from None
+        with folder_errors(self.folder):
+            index = self.queue.index()
+            signed_index = self.queue.signed_index()
+            submitted = self.queue.submissions()
+            assert index is not None and signed_index is not None, "an experiment has been submitted"
+            current = [one for one in submitted if one.expires > time.time() and one.number not in index.stopped]
+            digests = {digest for one in current for digest in (one.code, one.weights, one.manifest) if digest}
+            signed = {one.number: self.queue.signed(one.number) for one in submitted}
+            try:
+                relay.publish(signed_index, signed, [self.queue.file(digest) for digest in sorted(digests)])
+            except redis.RedisError as error:
+                raise UsageError(f"the relay did not accept the queue: {relay.explain(error)}; {retry_hint}") from None
+
+    def _update_users(self, log: Log) -> None:
+        passwords = study_folder.read_passwords(self.folder, self._file)
+        users = study_folder.save(self.settings, self.folder, passwords, log)
+        study_folder.update_relay_users(self.settings, self.folder, passwords, users)
+
+
+def _wait_until_saved(relay: RelayQueue, log: Log) -> None:
+    deadline = time.monotonic() + SAVE_TIMEOUT_S
+    while not relay.is_saved():
+        if time.monotonic() >= deadline:
+            log.warn(
+                "warning: the relay has not saved the queue, so it is lost at a restart until your next `degan "
+                "status`; check the relay's disk, and that it runs this version of degan"
+            )
+            return
+        time.sleep(POLL_S)

@@ -1,0 +1,117 @@
+"""Snapshots of a study's submitted experiments, for `status`, `report`, `compare` and the dashboard."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from degan.errors import UsageError
+from degan.features.study import invitation
+from degan.features.study.kinds import TRAIN
+from degan.features.study.organiser import commands as organiser
+from degan.features.study.organiser import study_folder
+from degan.features.study.organiser.commands import ExperimentProgress
+from degan.features.study.records import sites
+from degan.features.study.reports.comparison import StudyComparison, SubmittedExperiment
+from degan.features.study.reports.results import Results
+from degan.settings import Experiment
+from degan.storage.runs.folder import SETTINGS, read_run
+from degan.utils.paths import run_folder
+from launch.status import remote
+from launch.status.mirror import Mirror
+
+
+def training_experiments(file: str) -> list[ExperimentProgress]:
+    """The submitted experiments that have a report; `degan stats` has its own page.
+
+    Raises:
+        UsageError: the relay does not answer.
+    """
+    overview = organiser.overview(file)
+    if overview.why:
+        raise UsageError(overview.why)
+    return [one for one in overview.experiments if one.submission.kind == TRAIN]
+
+
+def has_begun(progress: ExperimentProgress) -> bool:
+    """Whether any site may have published records. An offline site is listed as accepted, even during training."""
+    has_run = any(site.has_begun or site.state in ("running", "finished", "failed") for site in progress.sites.values())
+    return has_run or any(site.state == "accepted" and site.reason for site in progress.sites.values())
+
+
+def snapshot(file: str, progress: ExperimentProgress, settings: Experiment) -> dict[str, Any]:
+    """Take a `launch.status.remote` snapshot, and add each site's `service`: fields of its `SiteState`."""
+    (result,) = remote.looks(file, settings=settings)
+    for worker in result["workers"]:
+        site = progress.sites[worker["site"]]
+        worker["service"] = {"state": site.state, "reason": site.reason}
+        if site.contributors and site.state in ("running", "finished"):
+            worker["service"]["contributors"] = list(site.contributors)
+    return result
+
+
+def has_records(look: Mapping[str, Any]) -> bool:
+    return any(one["state"] not in ("missing", "no answer") for one in look["workers"])
+
+
+def digests_of(file: str, number: int) -> dict[str, str]:
+    return study_folder.digests(organiser.inputs_of(file, number))
+
+
+def read_results(progress: ExperimentProgress, folder: Path) -> SubmittedExperiment:
+    """Read an experiment's results from its folder."""
+    results = Results.of(read_run(folder, with_images=False))
+    if results is None:
+        raise UsageError(f"{folder} has no readable {SETTINGS} or {sites.FILE}; remove the folder and repeat")
+    return SubmittedExperiment(progress.submission.number, progress.state, results)
+
+
+def comparison(file: str, numbers: list[int]) -> StudyComparison:
+    """The current results of these experiments, or of all, without writing into the organiser's folders.
+
+    Raises:
+        UsageError: there is no such experiment, or the relay does not answer.
+    """
+    if not organiser.submissions(file):
+        raise UsageError(
+            f"{file}: expected run folders, or the file of a study with submitted experiments; see degan submit"
+        )
+    matching = selected(file, numbers)
+    experiments = []
+    with tempfile.TemporaryDirectory(prefix="degan-") as home:
+        for progress in matching:
+            number = progress.submission.number
+            settings = organiser.settings_of(file, number)
+            folder = Path(home) / settings.name
+            mirror = Mirror(folder, settings, digests_of(file, number))
+            restore_site_reports(settings, folder)
+            mirror.note(snapshot(file, progress, settings))
+            experiments.append(read_results(progress, folder))
+    return StudyComparison(remote.settings_of(file).name, experiments)
+
+
+def selected(file: str, numbers: list[int]) -> list[ExperimentProgress]:
+    """Return the training experiments with these numbers, or all if `numbers` is empty.
+
+    Raises:
+        UsageError: a number is not that of a training experiment, or none has been submitted.
+    """
+    for number in numbers:
+        if (kind := organiser.submission(file, number).kind) != TRAIN:
+            raise UsageError(
+                f"--experiment {number}: expected a training, but it is a degan {kind} request; choose another"
+            )
+    matching = [one for one in training_experiments(file) if not numbers or one.submission.number in numbers]
+    if not matching:
+        raise UsageError(f"{file}: no training has been submitted yet; see degan submit")
+    return matching
+
+
+def restore_site_reports(settings: Experiment, folder: Path) -> None:
+    """Seed a temporary folder with the site reports stored by the organiser, which the relay may have lost."""
+    stored = run_folder(None, f"{settings.name}-study")
+    if (stored / sites.FILE).is_file() and invitation.study_of(stored / SETTINGS) == settings.security.study:
+        shutil.copyfile(stored / sites.FILE, folder / sites.FILE)

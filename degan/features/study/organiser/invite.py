@@ -1,0 +1,223 @@
+"""`degan invite`: the organiser of a study writes a site's invitation, or withdraws it."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+
+import degan.settings
+from degan.errors import UsageError
+from degan.features.study import study_code
+from degan.features.study.invitation import MAX_BYTES, Invitation, check_weights_complete, weights_sha256
+from degan.features.study.organiser import commands as organiser
+from degan.features.study.organiser.queue_folder import QueueFolder
+from degan.features.study.organiser.study_folder import (
+    IDENTITY,
+    MARKS_ENTRY,
+    ORGANISER_ENTRY,
+    PASSWORDS,
+    VALIDITY_DAYS,
+    folder_errors,
+    folder_of,
+    inputs_of,
+    load,
+    load_authority,
+    read_passwords,
+    save,
+    store_inputs,
+    update_relay_users,
+    warn_if_one_dataset,
+)
+from degan.features.study.records import absence
+from degan.features.study.relay import server as relay
+from degan.features.study.study_code import StudyCode
+from degan.settings import Experiment, code_option
+from degan.settings.across_sites import check_model_given
+from degan.settings.loading import for_sites
+from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
+from degan.storage.runs import initial_weights
+from degan.storage.runs.provenance import seats_of
+from degan.utils.atomic import PRIVATE, write_atomically
+from degan.utils.logs import Log
+from launch.hosts.nodes import new_password
+
+
+def invite(
+    file: str,
+    site: str,
+    out: str | None,
+    study: str | None,
+    days: int,
+    is_withdrawn: bool,
+    log: Log,
+    has_new_key: bool = False,
+    code: str | None = None,
+    script_words: Sequence[str] = (),
+) -> int:
+    """Write the invitation of a site.
+
+    Args:
+        site: the name of its seat, or the number if the seats have no names.
+        out: the invitation file; None for SITE.invite.
+        study: the folder of the study; None for EXPERIMENT.study.
+        days: how long the invitation is valid.
+        is_withdrawn: withdraw the invitation instead, which locks the site out.
+        has_new_key: renew the run key as well, which voids all earlier invitations.
+        code: the study's custom code; None for the code of the earlier invitations, if any.
+        script_words: the arguments of a script that `code` names.
+
+    Raises:
+        UsageError: there is no such seat, or the study has no secrets yet.
+    """
+    if is_withdrawn and code is not None:
+        raise UsageError(f"{code_option.to_args(code)[0]}: --withdraw writes no invitation; leave it out")
+    if not is_withdrawn and not 1 <= days <= VALIDITY_DAYS:
+        raise UsageError(f"--days {days}: expected 1 to {VALIDITY_DAYS}")
+    folder = folder_of(file, study)
+    if not is_withdrawn:
+        relay.wait_for_start(file, folder, log)
+    with QueueFolder(folder).locked() if (folder / PASSWORDS).is_file() else contextlib.nullcontext():
+        if is_withdrawn:
+            _withdraw(file, site, folder, log, has_new_key)
+        else:
+            _write_invitation(file, site, out, folder, days, log, has_new_key, code, script_words)
+    if has_new_key and study is None and organiser.submissions(file):
+        # This encrypts the relay's queue with the new key.
+        organiser.overview(file)
+    return 0
+
+
+def _write_invitation(
+    file: str,
+    site: str,
+    out: str | None,
+    folder: Path,
+    days: int,
+    log: Log,
+    has_new_key: bool,
+    code: str | None,
+    script_words: Sequence[str],
+) -> None:
+    custom = StudyCode.of(code, script_words) if code else inputs_of(folder, file).code
+    experiment = load(file, custom)
+    check_model_given(experiment)
+    if experiment.init_from:
+        check_weights_complete(experiment.init_from)
+    weights = weights_sha256(experiment.init_from) if experiment.init_from else ""
+    worker = _seat_number(experiment, site)
+    passwords = read_passwords(folder, file)
+    if has_new_key:
+        passwords = _without_sites(passwords)
+    password = passwords.setdefault(seats_of(experiment)[worker], new_password())
+
+    with folder_errors(folder):
+        run_key = secrets.token_hex(32) if has_new_key else (folder / RUN_KEY).read_text()
+        authority = load_authority(folder, days)
+        identity = (folder / IDENTITY).read_text().strip() if (folder / IDENTITY).exists() else ""
+        organiser_key = QueueFolder(folder).public_key()
+    certificate, key = authority.issue(user_of(worker), hosts=[])
+    invitation = Invitation(
+        study=experiment.name,
+        site=site,
+        worker=worker,
+        until=authority.until.timestamp(),
+        settings=degan.settings.dump(degan.settings.changed(for_sites(experiment), security={}, init_from=None)),
+        files={
+            CA: authority.certificate.decode(),
+            CERTIFICATE: certificate.decode(),
+            KEY: key.decode(),
+            "password": password,
+            RUN_KEY: run_key,
+        },
+        identity=identity,
+        code=custom,
+        weights_sha256=weights,
+        organiser_key=organiser_key,
+    )
+    if len(invitation.text()) > MAX_BYTES // 2:
+        option = custom.option if custom else "--code"
+        raise UsageError(f"{option}: too large for an invitation; keep data and weights out of the Python files")
+    path = Path(out or f"{site}.invite")
+    try:
+        write_atomically(path, invitation.text(), mode=PRIVATE, may_replace=False)
+    except OSError as error:
+        raise UsageError(f"{path}: {error.strerror or error}; choose another --out") from None
+
+    warn_if_one_dataset(experiment, log)
+    store_inputs(folder, experiment.name, custom, weights, log)
+    users = save(experiment, folder, passwords, log, is_withdrawal=has_new_key)
+    if has_new_key:
+        _save_key(folder, run_key, log)
+    try:
+        update_relay_users(experiment, folder, passwords, users)
+    except UsageError as error:
+        log.log(str(error))
+    log.log(f"{path} lets {site} in until {authority.until:%Y-%m-%d}. It is a secret: send it over a secure channel.")
+    if custom is not None:
+        log.log(f"it holds the code {custom.described()}, which the site sees before it runs")
+    if custom is not None and custom.is_script:
+        log.log(f"every site runs: {study_code.command_of(custom, experiment.script.arguments)}")
+        _warn_about_packages(code, log)
+    if experiment.init_from:
+        log.log(f"send the initial weights too: {initial_weights.locate(experiment.init_from)} (sha256 {weights})")
+    log.log(f"there: python -m launch join {path.name} --root THEIR-DATA{' --init-from FILE' if weights else ''}")
+    log.log(f"or, for all experiments that you submit: python -m launch serve {path.name} --root THEIR-DATA")
+
+
+def _withdraw(file: str, site: str, folder: Path, log: Log, has_new_key: bool) -> None:
+    """Lock a site out: its connections close at once, and it counts as absent once its lease has expired.
+
+    Raises:
+        UsageError: there is no such site, or the relay does not answer.
+    """
+    experiment = load(file, inputs_of(folder, file).code)
+    passwords = read_passwords(folder, file)
+    # A site that has been removed from the seats is still known by its password.
+    is_known = site in passwords and site not in (ORGANISER_ENTRY, MARKS_ENTRY)
+    passwords.pop(site if is_known else seats_of(experiment)[_seat_number(experiment, site)], None)
+    if has_new_key:
+        passwords = _without_sites(passwords)
+
+    users = save(experiment, folder, passwords, log, is_withdrawal=True)
+    if has_new_key:
+        _save_key(folder, secrets.token_hex(32), log)
+    update_relay_users(experiment, folder, passwords, users)
+    if has_new_key:
+        log.log(f"{site} is locked out, and its key decrypts nothing that is sent from now on")
+    else:
+        seats = seats_of(experiment)
+        others = f"; {absence.others_without(experiment, seats.index(site))}" if site in seats else ""
+        log.log(f"{site} is locked out{others}")
+        log.log(
+            "it keeps the run key, which decrypts any traffic that the relay's owner gives it; --new-key renews that"
+        )
+
+
+def _warn_about_packages(code: str | None, log: Log) -> None:
+    if code and (names := code_option.packages_beside(code_option.parse_option(code)[0])):
+        log.warn(
+            f"warning: the script imports {', '.join(names)} from a folder, which is neither in the invitation nor in "
+            "its digest; each site must install it"
+        )
+
+
+def _without_sites(passwords: dict[str, str]) -> dict[str, str]:
+    return {name: password for name, password in passwords.items() if name in (ORGANISER_ENTRY, MARKS_ENTRY)}
+
+
+def _save_key(folder: Path, run_key: str, log: Log) -> None:
+    with folder_errors(folder):
+        write_atomically(folder / RUN_KEY, run_key, mode=PRIVATE)
+    log.log("the run key is new, and all earlier invitations are void: invite the sites again, which keep their work")
+
+
+def _seat_number(experiment: Experiment, site: str) -> int:
+    """The number of a seat. Raises UsageError: there is no such seat."""
+    if site in experiment.seats:
+        return experiment.seats.index(site)
+    if not experiment.seats and site.isdecimal() and int(site) < experiment.places:
+        return int(site)
+    known = ", ".join(experiment.seats) or f"0 to {experiment.places - 1}"
+    raise UsageError(f"--site {site}: no such seat in peers.seats; expected one of {known}")

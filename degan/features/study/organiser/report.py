@@ -1,0 +1,249 @@
+"""`degan report study.yaml`: writes the organiser's folder of a study, with its page, tables and final model."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from degan.errors import UsageError
+from degan.features.study import invitation
+from degan.features.study.kinds import TRAIN
+from degan.features.study.organiser import commands as organiser
+from degan.features.study.organiser import earlier, experiments, study_folder
+from degan.features.study.organiser.commands import ExperimentProgress
+from degan.features.study.records import sites
+from degan.features.study.reports import study_table
+from degan.features.study.reports.comparison import StudyComparison, number_ranges
+from degan.features.study.service.run_keys import MAX_KEPT_MODELS
+from degan.features.study.study_code import StudyCode
+from degan.reports.pages.run_page import write_report
+from degan.settings import Experiment
+from degan.settings.schema.modes.cellular import Cellular
+from degan.settings.schema.modes.one_shot import OneShot
+from degan.storage.runs import choice, outgoing, provenance
+from degan.storage.runs.folder import SETTINGS, read_run
+from degan.utils import console
+from degan.utils.logs import Log
+from degan.utils.paths import run_folder
+from launch import processes
+from launch.status import remote
+from launch.status.mirror import Mirror
+
+
+def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> int:
+    """Write or update the folders from the sites' records at the relay; returns the exit code.
+
+    Args:
+        out: the output folder of a single experiment; for several experiments, the parent of their folders.
+        numbers: the submitted experiments to report; by default all.
+
+    Raises:
+        UsageError: the study's folder is not next to the file, the relay does not answer, `out` holds something else,
+            or the sites disagree on the final model.
+    """
+    study = study_folder.folder_of(file, None)
+    settings = study_folder.organiser_settings(file)
+    if settings is None:
+        raise UsageError(
+            f"{file}: expected a run folder, or the file of a study with its folder {study.name} beside it"
+        )
+    if len(numbers) == 1:
+        return _write_one(file, numbers[0], out, log)
+    if numbers or any(one.kind == TRAIN for one in organiser.submissions(file)):
+        return _write_many(file, settings, numbers, out, log)
+    return _write_joined(file, settings, run_folder(out, f"{settings.name}-study"), log)
+
+
+def _write_joined(file: str, settings: Experiment, folder: Path, log: Log) -> int:
+    """Report on the experiment in the study's file, which sites train with `degan join`."""
+    _check_folder(folder, settings)
+    (snapshot,) = remote.looks(file)
+    inputs = study_folder.inputs_of(study_folder.folder_of(file, None), file)
+    fetch = functools.partial(_fetch_model, file, settings, inputs.code, folder)
+    return update(folder, settings, study_folder.digests(inputs), _require_reachable(snapshot), fetch, log)
+
+
+def _write_one(file: str, number: int, out: str | None, log: Log) -> int:
+    (progress,) = experiments.selected(file, [number])
+    code = _write_submitted(file, progress, run_folder(out, f"{progress.submission.name}-study"), log)
+    if code:
+        organiser.request_model(file, number)
+        log.show("the sites are asked to offer the model again when they are idle; repeat this command then")
+    return code
+
+
+def _write_many(file: str, settings: Experiment, numbers: Sequence[int], out: str | None, log: Log) -> int:
+    """Write a folder for each experiment that has begun, and a folder with their comparison."""
+    parent = run_folder(None, settings.name).parent if out is None else run_folder(out, settings.name)
+    if (parent / SETTINGS).exists():
+        raise UsageError(f"{parent} holds one run, but the study has several experiments; choose another --out")
+    selected = experiments.selected(file, list(numbers))
+    code = 0
+    if not numbers and experiments.has_records(next(remote.looks(file))):
+        log.show("the experiment that sites have trained with degan join:")
+        try:
+            code = _write_joined(file, settings, parent / f"{settings.name}-study", log)
+        except UsageError as error:
+            log.error(f"error: {error}")
+            code = console.USAGE_ERROR
+
+    begun = [one for one in selected if experiments.has_begun(one)]
+    # Each attempt to fetch a model starts a process, and the relay keeps only the newest models.
+    evicted = [one for one in begun if one.state == "finished"][:-MAX_KEPT_MODELS]
+    reported = []
+    lacking = []
+    for progress in begun:
+        number = progress.submission.number
+        folder = parent / f"{progress.submission.name}-study"
+        try:
+            if _write_submitted(file, progress, folder, log, is_brief=True, may_fetch=progress not in evicted):
+                lacking.append(number)
+        except UsageError as error:
+            log.error(f"error: experiment {number}: {error}")
+            code = console.USAGE_ERROR
+        else:
+            reported.append(experiments.read_results(progress, folder))
+
+    if reported:
+        comparison = StudyComparison(settings.name, reported)
+        page = comparison.write(parent / f"{settings.name}-experiments")
+        log.show(f"\n{comparison.markdown()}\n\ncomparison: {page}, with its tables beside it")
+    if waiting := [one.submission.number for one in selected if one not in begun]:
+        log.show(f"not begun at any site: {number_ranges(waiting)}; python -m launch status {file} says why")
+    if lacking:
+        log.show(
+            f"no final model was fetched for {number_ranges(lacking)}; add --experiment N to ask the sites for one"
+        )
+    return code
+
+
+def _write_submitted(
+    file: str, progress: ExperimentProgress, folder: Path, log: Log, is_brief: bool = False, may_fetch: bool = True
+) -> int:
+    number = progress.submission.number
+    settings = organiser.settings_of(file, number)
+    inputs = organiser.inputs_of(file, number)
+    _check_folder(folder, settings)
+    snapshot = _require_reachable(experiments.snapshot(file, progress, settings))
+    fetch = functools.partial(_fetch_model, file, settings, inputs.code, folder) if may_fetch else lambda: None
+    return update(folder, settings, study_folder.digests(inputs), snapshot, fetch, log, is_brief)
+
+
+def _check_folder(folder: Path, settings: Experiment) -> None:
+    is_ours = (folder / sites.FILE).exists() and invitation.study_of(folder / SETTINGS) == settings.security.study
+    if not is_ours and folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise UsageError(f"{folder} holds something other than the report of this study; choose another --out")
+
+
+def _require_reachable(snapshot: dict[str, Any]) -> dict[str, Any]:
+    if remote.is_unreachable(snapshot):
+        raise UsageError(f"the relay does not answer: {snapshot['workers'][0]['why']}; check that it runs")
+    return snapshot
+
+
+def update(
+    folder: Path,
+    settings: Experiment,
+    digests: Mapping[str, str],
+    look: Mapping[str, Any],
+    fetch_model: Callable[[], object],
+    log: Log,
+    is_brief: bool = False,
+) -> int:
+    """Bring the folder up to date with a snapshot of the relay; returns the exit code.
+
+    Afterwards the folder has no result and no model of another experiment, and no model that the sites do not agree on.
+
+    Args:
+        digests: see `degan.features.study.records.sites.Study`.
+        fetch_model: runs `degan.features.study.organiser.fetch_result.fetch`, and prints the cause if that fails.
+        is_brief: print only the page's path and warnings.
+    """
+    if earlier.has_other_experiment(folder, settings, digests):
+        log.log(f"the settings or the code have changed; the earlier results are in {earlier.archive_all(folder)}")
+    Mirror(folder, settings, digests).note(look)
+    site_records = (sites.read(folder) or sites.Study([])).sites
+    votes = sites.vote(site_records)
+
+    model = folder / "w0" / "checkpoints" / f"{sites.final_step(site_records, settings):06d}"
+    best_votes = sites.vote(site_records, provenance.BEST)
+    best = model.with_name(f"{best_votes.step:06d}") if best_votes.step else None
+    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in site_records)
+    has_restarted = not is_finished and any(site.provenance for site in site_records)
+    for stored in earlier.models_in(folder):
+        weights = _weights_digest(stored)
+        stored_votes = votes if stored == model else best_votes
+        is_rejected = stored not in (model, best) or bool(weights) and not stored_votes.accepts(settings, weights)
+        if has_restarted or votes.seats and is_rejected:
+            log.log(
+                f"the stored model is no longer the sites' result; it is in {earlier.archive_model(folder, stored)}"
+            )
+
+    has_model = sites.is_mixed_by_organiser(settings) or outgoing.is_sent(settings, "final")
+    is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
+    # Without a majority, fetch again: each site that finishes may change the chosen model, or extend a mixture.
+    is_settled = votes.agreed is not None and _weights_digest(model) == votes.agreed[0].weights
+    stored_best_step = choice.from_checkpoint(earlier.manifest_of(model).get("values", {})).best
+    is_settled = is_settled and stored_best_step == best_votes.step and (best is None or best.exists())
+    if is_finished and has_model and not is_disputed and not is_settled:
+        fetch_model()
+
+    page = write_report(folder)
+    run = read_run(folder)
+    assert run.study is not None, "the mirror has written it"
+    if is_brief:
+        log.show(f"report: {page}")
+    else:
+        log.show(study_table.build_table(run.study, run, settings).markdown())
+        log.show(f"report: {page}, with its methods, figures and table ({', '.join(study_table.FILES)}) beside it")
+    if is_disputed:
+        raise UsageError(
+            f"the sites' final models differ, and none has a majority ({votes}); ask a site with a wrong model to "
+            "move its last checkpoint away and repeat its command, or remove it from peers.seats"
+        )
+    if provenance.has_one_model(settings) and len(votes.seats) > 1:
+        log.warn(f"warning: the sites' final models differ ({votes}); the majority's model counts")
+    code = console.USAGE_ERROR if is_finished and has_model and not model.exists() else 0
+    if is_brief or settings.run.evaluate_only:
+        return code
+    if model.exists():
+        log.show(f"final model: {model}; python -m degan.export {folder} and similar commands use it")
+        if best is not None and best.exists():
+            which = f"{settings.unit} {best_votes.step:,}"
+            log.show(f"best model on the sites' validation data: that of {which}; add --best to use it")
+    elif not has_model:
+        log.show(f"no final model: {_why_no_model(settings)}; ask a site for its run folder, or take a seat")
+    elif not is_finished:
+        log.show("no site has finished yet; afterwards this command fetches the final model too")
+    return code
+
+
+def _weights_digest(model: Path) -> str:
+    """The digest of a fetched model; "" for a mixture, and for a model that degan 0.2.0 has fetched."""
+    return str(earlier.manifest_of(model).get("values", {}).get(sites.WEIGHTS_KEY, ""))
+
+
+def _why_no_model(settings: Experiment) -> str:
+    if isinstance(settings.mode, Cellular) and settings.mode.neighbourhood == "none":
+        return "with mode.neighbourhood: none no network leaves a site"
+    if isinstance(settings.mode, OneShot) and settings.mode.student.own_data:
+        return "with mode.student.own_data each site ends with its own student"
+    if not settings.bus.keep_result_h:
+        return "with bus.keep_result_h: 0 the sites leave none at the relay"
+    return "in this mode the sites leave none at the relay"
+
+
+def _fetch_model(file: str, settings: Experiment, code: StudyCode | None, folder: Path) -> None:
+    """Fetch the model in a subprocess, which prints the cause if it fails."""
+    with tempfile.TemporaryDirectory(prefix="degan-") as secrets:
+        worker = study_folder.write_reader_secrets(file, settings, Path(secrets))
+        words = [str(folder), str(worker), "--set", f"security.folder={secrets}"]
+        if code is not None:
+            words += ["--code", code.unpack(folder, "code")]
+        processes.start(
+            [sys.executable, "-m", "degan.features.study.organiser.fetch_result", *words], None, None
+        ).wait()

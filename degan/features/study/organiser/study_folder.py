@@ -1,0 +1,425 @@
+"""The organiser's folder of a study: its secrets, and the relay's users that are derived from them.
+
+| in the study's folder | content |
+| --- | --- |
+| relay/ | all that Redis needs; it can be copied to another machine |
+| ca.crt, ca.key, run.key | for invitations; run.key decrypts what the sites send |
+| passwords.json | the passwords of the sites and of the organiser's Redis user, which manages the other users |
+| code.json, weights.sha256 | the code and the digest of the initial weights, as in the newest invitation |
+| inputs.json | the same for each `name` under which sites were invited |
+| organiser.key, queue/ | the submitted experiments; see `degan.features.study.organiser.queue_folder` |
+| identity | distinguishes this study from another of the same name; older studies have none |
+
+The relay has no run key, so the owner of its machine sees only key names, sizes and times.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import errno
+import hashlib
+import json
+import re
+import secrets
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import redis
+
+import degan.settings
+from degan.errors import UsageError
+from degan.features.study.invitation import MAX_BYTES, inputs_digest, legacy_identity
+from degan.features.study.organiser.queue_folder import QueueFolder
+from degan.features.study.records.sites import INITIAL_WEIGHTS
+from degan.features.study.relay import finish_marks, relay_queue
+from degan.features.study.study_code import StudyCode
+from degan.settings import Experiment, script
+from degan.settings.peers_wording import degan_wording
+from degan.settings.redis_urls import parse
+from degan.settings.security import CA, CERTIFICATE, KEY, PASSWORD, RUN_KEY, USER, user_of
+from degan.storage.runs.provenance import seats_of
+from degan.utils import text_files
+from degan.utils.atomic import PRIVATE, write_atomically
+from degan.utils.logs import Log
+from launch.hosts import nodes
+from launch.hosts.certificates import LOCAL_NAMES, Authority, is_local, matches_host
+from launch.hosts.nodes import CA_KEY, NodeAddress, new_password
+from launch.local import servers
+from peers.bus.redis.client import disconnect, make_client
+from peers.bus.redis.diagnosis import diagnose
+from peers.bus.redis.tls import Access
+from peers.errors import SetupError
+
+PASSWORDS, RELAY, IDENTITY = "passwords.json", "relay", "identity"
+CODE, WEIGHTS, INPUTS = "code.json", "weights.sha256", "inputs.json"
+ORGANISER_USER = "keeper"
+# The keys in passwords.json for the organiser and for `degan.features.study.relay.finish_marks`. No seat can have these names.
+ORGANISER_ENTRY, MARKS_ENTRY = "(keeper)", "(marks)"
+# The validity of the CA and of the relay's certificate; invitations expire earlier.
+VALIDITY_DAYS = 3650
+NO_SITE_INVITED = "no site is invited, and this command reads the relay with a site's login; invite one"
+
+
+def folder_of(file: str, out: str | None) -> Path:
+    """The folder with a study's secrets."""
+    return Path(out) if out else Path(file).with_suffix(".study")
+
+
+class ExperimentInputs(msgspec.Struct, frozen=True):
+    """An experiment's inputs besides its settings: its code, and the SHA-256 of its initial weights."""
+
+    code: StudyCode | None = None
+    weights: str = ""
+
+
+def inputs_of(folder: Path, file: str) -> ExperimentInputs:
+    """The inputs that earlier commands stored for this file's `name`; for a new name, the most recent ones.
+
+    Raises:
+        UsageError: a file of the folder is damaged.
+    """
+    name = None
+    # `load` reports what is wrong with the file.
+    with contextlib.suppress(UsageError, KeyError, TypeError):
+        name = str(degan.settings.parse(text_files.read(Path(file), file, MAX_BYTES))["name"])
+    return _inputs_by_name(folder).get(name or "") or _newest_inputs(folder)
+
+
+def _newest_inputs(folder: Path) -> ExperimentInputs:
+    with folder_errors(folder):
+        code = msgspec.json.decode((folder / CODE).read_bytes(), type=StudyCode) if (folder / CODE).exists() else None
+        return ExperimentInputs(code, (folder / WEIGHTS).read_text() if (folder / WEIGHTS).exists() else "")
+
+
+def _inputs_by_name(folder: Path) -> dict[str, ExperimentInputs]:
+    """The inputs of each name that the relay serves. An older folder has its one name only in the relay's ACL."""
+    with folder_errors(folder):
+        if (folder / INPUTS).exists():
+            return msgspec.json.decode((folder / INPUTS).read_bytes(), type=dict[str, ExperimentInputs])
+        users = folder / RELAY / nodes.USERS
+        names = re.findall(r"%R~degan:([^:\s]+):\*", users.read_text()) if users.exists() else []
+    return dict.fromkeys(names, _newest_inputs(folder))
+
+
+def store_inputs(folder: Path, name: str, code: StudyCode | None, weights: str | None, log: Log) -> None:
+    """Store an experiment's inputs for later commands; `weights=None` keeps the stored digest. Raises UsageError."""
+    by_name = _inputs_by_name(folder)
+    before = by_name.get(name)
+    known = before or _newest_inputs(folder)
+    inputs = ExperimentInputs(code, known.weights if weights is None else weights)
+    # The first invitation may add the arguments of a script that the relay was started with.
+    is_completed = before and before.code and code and before.code.files == code.files and code.is_script
+    if before is not None and before.code not in (None, code) and (not is_completed or (folder / WEIGHTS).exists()):
+        log.log("the code has changed: sites with different code refuse each other, so invite all sites again")
+    if before is not None and (folder / WEIGHTS).exists() and before.weights != inputs.weights:
+        log.log("the initial weights have changed: sites with different ones refuse each other, so invite all again")
+
+    with folder_errors(folder):
+        write_atomically(folder / INPUTS, msgspec.json.encode(by_name | {name: inputs}), mode=PRIVATE)
+        if code is not None:
+            write_atomically(folder / CODE, msgspec.json.encode(code), mode=PRIVATE)
+        if weights is not None:
+            write_atomically(folder / WEIGHTS, weights)
+
+
+def digests(inputs: ExperimentInputs) -> dict[str, str]:
+    """The SHA-256 of each file of the code, and of the initial weights."""
+    code_digests = inputs.code.digests if inputs.code else {}
+    return code_digests | ({INITIAL_WEIGHTS: inputs.weights} if inputs.weights else {})
+
+
+def organiser_settings(file: str) -> Experiment | None:
+    """Load the experiment as the sites do; None if no study's folder is next to the file. Raises UsageError."""
+    folder = folder_of(file, None) if Path(file).is_file() else None
+    if folder is None or not (folder / PASSWORDS).is_file():
+        return None
+    inputs = inputs_of(folder, file)
+    experiment = load(file, inputs.code)
+    digest = inputs_digest(inputs.code, inputs.weights, experiment.data.batch_size)
+    return degan.settings.changed(experiment, security={"study": identity_of(folder), "inputs": digest})
+
+
+def identity_of(folder: Path) -> str:
+    """The value of `security.study`. Raises UsageError."""
+    with folder_errors(folder):
+        if (folder / IDENTITY).exists():
+            return (folder / IDENTITY).read_text().strip()
+        return legacy_identity((folder / CA).read_text())
+
+
+def load(file: str, code: StudyCode | None, overrides: Sequence[str] = ()) -> Experiment:
+    """Load a study's experiment; its code is parsed, not run. Raises UsageError: it has no relay with TLS."""
+    with tempfile.TemporaryDirectory(prefix="degan-") as temporary:
+        overrides = [*([script.arguments_override(code.arguments)] if code and code.arguments else []), *overrides]
+        experiment = degan.settings.load(file, overrides, code=code.unpack(Path(temporary), "code") if code else None)
+    script.check_steps(experiment)
+    if experiment.is_script and not (code and code.is_script):
+        raise UsageError("classifier.name: script needs your own training script; give its file with --script FILE")
+    fix = "write peers: {relay: rediss://host:6379, seats: 12}"
+    if isinstance(experiment.peers, int) or len({node.place for node in nodes.nodes_of(experiment)}) > 1:
+        raise UsageError(
+            f"peers: invitations need one relay for all sites, and the file names none; {fix}. "
+            f"For a Redis at each site, python -m launch secure {file} makes each site's secrets"
+        )
+    if any(parse(url, "peers").scheme != "rediss" for url in experiment.peers):
+        raise UsageError(f"peers: expected rediss://, because the relay requires TLS; {fix}")
+    return experiment
+
+
+def warn_if_one_dataset(experiment: Experiment, log: Log) -> None:
+    """Warn if the split assumes that all sites have the same dataset (the default), which is rare for folders."""
+    if experiment.data.name == "folder" and experiment.splits_one_dataset:
+        log.warn(
+            "warning: data.split divides one dataset, so all sites need the same images; if each has its own, set "
+            "data.split: {kind: own} before you invite them"
+        )
+
+
+def create_folder(experiment: Experiment, folder: Path, now: datetime.datetime) -> None:
+    node = nodes.nodes_of(experiment)[0]
+    authority = Authority(f"degan {experiment.name}", VALIDITY_DAYS, now)
+    certificate, key = authority.issue(RELAY, [node.host, *LOCAL_NAMES])
+    passwords = {name: new_password() for name in (ORGANISER_ENTRY, *seats_of(experiment))}
+    files: dict[str, str | bytes] = {
+        CA: authority.certificate,
+        CA_KEY: authority.key,
+        RUN_KEY: secrets.token_hex(32),
+        PASSWORDS: json.dumps(passwords),
+        IDENTITY: f"study-{secrets.token_hex(8)}",
+    }
+    try:
+        nodes.write_secrets(folder, files)
+        # redis.conf comes last, because its presence marks the folder as complete.
+        conf = nodes.conf(node, is_local(node.host))
+        nodes.write_secrets(
+            folder / RELAY, {CA: authority.certificate, CERTIFICATE: certificate, KEY: key, nodes.CONF: conf}
+        )
+    except OSError as error:
+        raise UsageError(f"cannot write {folder}: {error.strerror or error}; remove that folder, and repeat") from None
+
+
+def _update_address(node: NodeAddress, folder: Path, log: Log) -> None:
+    """Update the relay's certificate and port to its address in the experiment. Raises OSError, ValueError."""
+    relay_folder = folder / RELAY
+    certificate = (relay_folder / CERTIFICATE).read_bytes()
+    has_moved = not matches_host(certificate, node.host)
+    if has_moved or not matches_host(certificate, servers.HOST):
+        certificate, key = load_authority(folder, VALIDITY_DAYS).issue(RELAY, [node.host, *LOCAL_NAMES])
+        write_atomically(relay_folder / KEY, key, mode=PRIVATE)
+        write_atomically(relay_folder / CERTIFICATE, certificate, mode=0o644)
+
+    # Keep the user's other changes to the file.
+    before = conf = (relay_folder / nodes.CONF).read_text()
+    for line in nodes.conf(node, is_local(node.host)).splitlines():
+        name = line.partition(" ")[0]
+        if name == "tls-port" or name == "bind" and has_moved:
+            conf = re.sub(rf"(?m)^{name} .*$", line, conf)
+    if has_moved or conf != before:
+        write_atomically(relay_folder / nodes.CONF, conf, mode=0o644)
+        log.log(
+            f"the relay's address is {node.url} from now on: start it again (on another machine, with a new copy of "
+            f"{relay_folder}), and send new invitations to all sites, which keep their checkpoints"
+        )
+
+
+def load_authority(folder: Path, days: int) -> Authority:
+    """The study's CA, which issues certificates that are valid for `days`. Raises OSError, ValueError."""
+    now = datetime.datetime.now(datetime.timezone.utc)
+    return Authority.load((folder / CA).read_bytes(), (folder / CA_KEY).read_bytes(), days, now)
+
+
+@contextlib.contextmanager
+def folder_errors(folder: Path) -> Iterator[None]:
+    """A context in which a missing or damaged file of the study raises UsageError."""
+    try:
+        yield
+    except (OSError, ValueError, msgspec.DecodeError, SetupError) as error:
+        is_full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+        fix = "make room on its disk" if is_full else "restore it from a backup"
+        raise UsageError(f"cannot use the study's folder {folder}: {error}; {fix}") from None
+
+
+def logins(file: str, experiment: Experiment) -> list[tuple[Access, bytes]]:
+    """The credentials and the run key of each invited site; empty if no study's folder is next to the file.
+
+    For a submitted experiment, the organiser's own login is the only one.
+
+    Raises:
+        UsageError: the folder is damaged, or no site is invited.
+    """
+    folder = folder_of(file, None)
+    if not (folder / PASSWORDS).is_file():
+        return []
+    if _is_submitted(folder, experiment):
+        return [organiser_login(file)]
+    passwords = read_passwords(folder, file)
+    with folder_errors(folder):
+        run_key = bytes.fromhex((folder / RUN_KEY).read_text())
+    if passwords.keys().isdisjoint(seats_of(experiment)):
+        raise UsageError(NO_SITE_INVITED)
+    seats = enumerate(seats_of(experiment))
+    return [(_access(folder, user_of(worker), passwords[site]), run_key) for worker, site in seats if site in passwords]
+
+
+def organiser_login(file: str) -> tuple[Access, bytes]:
+    """The organiser's own credentials, and the run key. Raises UsageError."""
+    folder = folder_of(file, None)
+    passwords = read_passwords(folder, file)
+    with folder_errors(folder):
+        return _access(folder, ORGANISER_USER, passwords[ORGANISER_ENTRY]), bytes.fromhex(
+            (folder / RUN_KEY).read_text()
+        )
+
+
+def _is_submitted(folder: Path, experiment: Experiment) -> bool:
+    with folder_errors(folder):
+        return any(one.name == experiment.name for one in QueueFolder(folder).submissions())
+
+
+def write_reader_secrets(file: str, experiment: Experiment, target: Path) -> int:
+    """Write a `security.folder` with which the organiser reads the relay as a worker; returns that worker's number.
+
+    Raises:
+        UsageError: no site is invited, or the study's folder is damaged.
+    """
+    folder = folder_of(file, None)
+    passwords = read_passwords(folder, file)
+    with folder_errors(folder):
+        paths = folder / CA, folder / RUN_KEY, folder / RELAY / CERTIFICATE, folder / RELAY / KEY
+        files = {path.name: path.read_bytes() for path in paths}
+    if _is_submitted(folder, experiment):
+        nodes.write_secrets(target, {**files, USER: ORGANISER_USER, PASSWORD: passwords[ORGANISER_ENTRY]})
+        return 0
+    for worker, site in enumerate(seats_of(experiment)):
+        if site in passwords:
+            nodes.write_secrets(target, {**files, PASSWORD: passwords[site]})
+            return worker
+    raise UsageError(NO_SITE_INVITED)
+
+
+def _access(folder: Path, user: str, password: str) -> Access:
+    """Credentials for a user of the relay, from the organiser's folder; they trust only the study's CA."""
+    files = folder / CA, folder / RELAY / CERTIFICATE, folder / RELAY / KEY
+    ca, certificate, key = map(str, files)
+    return Access(user, password, ca, certificate, key, is_for_relay=True)
+
+
+def save(
+    experiment: Experiment, folder: Path, passwords: dict[str, str], log: Log, is_withdrawal: bool = False
+) -> dict[str, list[str]]:
+    """Bring the folder up to date with the experiment's address and seats; returns the rules of each user.
+
+    Args:
+        passwords: the passwords by site. Entries of sites without a seat are removed, so that their invitations stay
+            void.
+        is_withdrawal: whether the user has asked to lock sites out.
+    """
+    addresses = nodes.nodes_of(experiment)
+    sites = seats_of(experiment)
+    for site in sorted(passwords.keys() - {ORGANISER_ENTRY, MARKS_ENTRY, *sites}):
+        del passwords[site]
+        log.log(f"{site} has no seat any more; its invitation is void")
+    passwords.setdefault(MARKS_ENTRY, new_password())
+
+    lines = nodes.users(experiment.name, addresses, addresses[0].place, [passwords.get(site, "") for site in sites])
+    users = {user: rules for _, user, *rules in map(str.split, lines.splitlines())}
+    others = sorted(_inputs_by_name(folder).keys() - {experiment.name})
+    for worker, site in enumerate(sites):
+        # The sites keep their access to other experiments on this relay.
+        users[user_of(worker)] += [rule for name in others for rule in nodes.key_rules(name, worker)]
+        if site not in passwords:
+            del users[user_of(worker)]
+    with folder_errors(folder):
+        submissions = QueueFolder(folder).submissions()
+    for site in filter(passwords.__contains__, sites):
+        rules = relay_queue.site_rules(site, submissions)
+        users[relay_queue.user_of(site)] = ["on", "resetpass", _password_rule(passwords[site]), *rules]
+    if others and not is_withdrawal and (locked_out := _locked_out_sites(folder, users)):
+        log.warn(
+            f"warning: {experiment.name} shares its relay with {', '.join(others)}, and has different seats; this "
+            f"locks {locked_out} out of the other experiments; to run both, give each its own relay"
+        )
+    commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys", "acl", "client")]
+    users[ORGANISER_USER] = [
+        "on",
+        "resetpass",
+        _password_rule(passwords[ORGANISER_ENTRY]),
+        "allkeys",
+        "-@all",
+        *commands,
+    ]
+    users[finish_marks.USER] = ["on", "resetpass", _password_rule(passwords[MARKS_ENTRY]), *finish_marks.ACL_RULES]
+
+    text = "".join(f"user {user} {' '.join(rules)}\n" for user, rules in users.items())
+    login = finish_marks.Login(
+        NodeAddress(servers.HOST, addresses[0].port, addresses[0].database).url, passwords[MARKS_ENTRY]
+    )
+    with folder_errors(folder):
+        _update_address(addresses[0], folder, log)
+        write_atomically(folder / PASSWORDS, json.dumps(passwords), mode=PRIVATE)
+        write_atomically(folder / RELAY / nodes.USERS, text, mode=PRIVATE)
+        write_atomically(folder / RELAY / finish_marks.LOGIN, msgspec.json.encode(login), mode=PRIVATE)
+    return users
+
+
+def _locked_out_sites(folder: Path, users: Mapping[str, list[str]]) -> str:
+    """The invited sites that would be locked out if the relay's ACL were replaced by `users`."""
+    with folder_errors(folder):
+        passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
+        lines = (folder / RELAY / nodes.USERS).read_text().splitlines()
+    sites = {
+        _password_rule(password): site
+        for site, password in passwords.items()
+        if site not in (ORGANISER_ENTRY, MARKS_ENTRY)
+    }
+    password_rules = [(user, rule) for _, user, *rules in map(str.split, lines) for rule in rules if rule in sites]
+    return ", ".join(
+        dict.fromkeys(sites[digest] for user, digest in password_rules if digest not in users.get(user, ()))
+    )
+
+
+def _password_rule(password: str) -> str:
+    """A password's hash, as an ACL rule."""
+    return f"#{hashlib.sha256(password.encode()).hexdigest()}"
+
+
+def update_relay_users(
+    experiment: Experiment, folder: Path, passwords: dict[str, str], users: dict[str, list[str]]
+) -> None:
+    """Replace the running relay's users by these. Raises UsageError: the relay does not answer."""
+    address = NodeAddress(*nodes.nodes_of(experiment)[0].place)
+    access = _access(folder, ORGANISER_USER, passwords[ORGANISER_ENTRY])
+    with folder_errors(folder):
+        client: Any = make_client(address.url, access)
+    try:
+        for _, user, *rules in (line.split() for line in client.acl_list()):
+            # A new password leaves a user's connections open, with the new rights. Deleting the user closes them.
+            if user not in users or any(rule.startswith("#") and rule not in users[user] for rule in rules):
+                client.acl_deluser(user)
+        for user, rules in users.items():
+            client.execute_command("ACL", "SETUSER", user, *rules)
+        # The relay may be on another machine, with its own ACL file.
+        client.acl_save()
+    except redis.RedisError as error:
+        with degan_wording():
+            cause = diagnose(error, address.url, access)
+        raise UsageError(
+            f"the relay does not answer ({cause.seen}); the change applies once it starts with "
+            f"{folder / RELAY / nodes.USERS}, so copy that file if the relay is on another machine"
+        ) from None
+    finally:
+        disconnect(client)
+
+
+def read_passwords(folder: Path, file: str) -> dict[str, str]:
+    try:
+        passwords = msgspec.json.decode((folder / PASSWORDS).read_bytes(), type=dict[str, str])
+    except (OSError, msgspec.DecodeError):
+        passwords = {}
+    if ORGANISER_ENTRY not in passwords:
+        raise UsageError(f"{folder} is not a study's folder; python -m launch relay {file} creates one")
+    return passwords

@@ -1,0 +1,157 @@
+"""The report that each site sends to a study's organiser, and `sites.json`, which collects them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from degan.features.study.records.site_details import ByClass, History
+from degan.features.verdict.model_tests import ModelTest
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.cellular import Cellular
+from degan.storage.runs import outgoing, provenance
+from degan.storage.runs.lines import read_object
+from degan.storage.runs.provenance import Provenance, Vote
+from degan.storage.runs.verdict import Count, Verdict
+from degan.utils.atomic import write_atomically
+from degan.utils.content_digests import ContentDigests
+
+FILE = "sites.json"
+# The key of the weights' digest in the values of the final model's checkpoint.
+WEIGHTS_KEY = "weights"
+# The key of `init_from` in `Study.digests`.
+INITIAL_WEIGHTS = "the initial weights"
+# The states of a site whose metrics do not describe this experiment's result.
+OTHER_SETTINGS, OTHER_MODEL = "other settings", "other model"
+
+
+class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What a site stores at the relay when it finishes, stops or fails.
+
+    Attributes:
+        step: the step of its model.
+        took_part: the number of steps in which it trained.
+        samples: its number of training samples; None if the mode does not send this number.
+        metrics: its newest metrics.jsonl record for each scalar metric, and the record of the best round.
+        verdict: its verdict without per-class rows; None unless the study has `run.share_verdict`.
+        provenance: None in a report of degan 0.2.0.
+        has_failed: whether the site ended with an error. The message is not sent, because it may quote the data.
+        tests: its results for models that it did not train and, for comparison, for its own models.
+        data: the tags of its data (`degan.features.study.site.data_tags`); None if they are unknown or withheld.
+    """
+
+    step: Count
+    took_part: Count
+    samples: Count | None = None
+    metrics: dict[str, dict[str, Any]] = {}
+    verdict: Verdict | None = None
+    provenance: Provenance | None = None
+    has_failed: bool = False
+    history: History | None = None
+    by_class: ByClass | None = None
+    tests: list[ModelTest] = []
+    data: ContentDigests | None = None
+
+
+class SiteRecord(msgspec.Struct, frozen=True):
+    """One seat. `state` comes from `launch.status.remote`, and `provenance` from the site's newest record."""
+
+    worker: Count
+    name: str
+    state: str
+    step: Count
+    report: SiteReport | None = None
+    provenance: Provenance | None = None
+    # Taken from the site's report or from its live metrics, whichever is newer.
+    history: History | None = None
+    by_class: ByClass | None = None
+    # From the site's service; see `degan.features.study.records.contributors`.
+    contributors: tuple[str, ...] = ()
+
+
+class Study(msgspec.Struct, frozen=True):
+    """The content of `sites.json`.
+
+    Attributes:
+        digests: the SHA-256 of each file of the study's code, and of its initial weights.
+        experiment: as in `Provenance`; "" in a folder of degan 0.2.0.
+    """
+
+    sites: list[SiteRecord]
+    digests: dict[str, str] = {}
+    experiment: str = ""
+
+
+def vote(found: Sequence[SiteRecord], board: str = provenance.RESULT) -> Vote:
+    """Count the votes on a board's model among the sites that have finished this experiment."""
+    finished = [site for site in found if site.state != OTHER_SETTINGS]
+    return provenance.agreed_model([site.provenance for site in finished if site.provenance], board)
+
+
+def final_step(found: Sequence[SiteRecord], settings: Experiment, board: str = provenance.RESULT) -> int:
+    """The step of a board's model, as reported by most sites."""
+    return vote(found, board).step or settings.run.steps
+
+
+def mark_mismatches(found: Sequence[SiteRecord], settings: Experiment) -> list[SiteRecord]:
+    """Compare provenances, and mark mismatching sites as `OTHER_SETTINGS` (dropping their metrics) or `OTHER_MODEL`."""
+    known = {site.name: site.provenance for site in found if site.provenance}
+    mismatched = known.keys() - provenance.select_current(settings, known).keys()
+    found = [
+        SiteRecord(site.worker, site.name, OTHER_SETTINGS, 0, None, site.provenance)
+        if site.name in mismatched
+        else site
+        for site in found
+    ]
+    votes = vote(found)
+    classes = Counter(one.classes for seat, one in known.items() if seat not in mismatched and one.classes)
+
+    def agrees(site: SiteRecord) -> bool:
+        if site.provenance is None:
+            return True
+        if site.provenance.classes and 2 * classes[site.provenance.classes] <= classes.total():
+            return False
+        model = site.provenance.models.get(provenance.RESULT)
+        reported = site.report.provenance.models if site.report and site.report.provenance else {}
+        if model is not None and reported.get(provenance.RESULT, model) != model:
+            return False
+        return model is None or not provenance.has_one_model(settings) or votes.accepts(settings, model.weights)
+
+    return [
+        msgspec.structs.replace(site, state="finished" if agrees(site) else OTHER_MODEL)
+        if site.state in ("finished", OTHER_MODEL)
+        else site
+        for site in found
+    ]
+
+
+def is_mixed_by_organiser(settings: Experiment) -> bool:
+    """Whether the organiser mixes the final model from the sites' generators; a custom algorithm may differ."""
+    if isinstance(settings.mode, Cellular):
+        return outgoing.is_sent(settings, "final")
+    return settings.mode.algorithm == "Mixture" and not settings.mode.is_own
+
+
+def parse_report(plain: dict[str, Any]) -> SiteReport | None:
+    """Validate a report from another machine; None if it is empty or malformed."""
+    try:
+        return msgspec.convert(plain, SiteReport)
+    except msgspec.ValidationError:
+        return None
+
+
+def read(folder: Path) -> Study | None:
+    """The study in an organiser's folder; None for any other folder."""
+    try:
+        return msgspec.convert(read_object(folder / FILE), Study)
+    except msgspec.ValidationError:
+        return None
+
+
+def write(folder: Path, study: Study) -> None:
+    """Write `sites.json`. Raises OSError."""
+    write_atomically(folder / FILE, msgspec.json.format(msgspec.json.encode(study), indent=1))

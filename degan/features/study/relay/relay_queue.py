@@ -1,0 +1,218 @@
+"""A study's queue at the relay. Values are encrypted with the run key, and bound to their Redis key.
+
+| key, after `degan-queue:` | writer | content |
+| --- | --- | --- |
+| index, experiment:NUMBER | the organiser | the signed records of `degan.features.study.submission` |
+| file:SHA256:PART | the organiser | attached code and weights |
+| site:SEAT:states | that site | its `SiteState` for each experiment |
+| site:SEAT:online | that site | the ID of its service; expires after `PRESENCE_TTL_S` |
+| saved | the relay | the SHA-256 of the index that is on its disk |
+
+The relay's ACL enforces the writers, so no site can forge another's state. Each site logs in under its name, which
+survives a change of the seats; each experiment adds the rules for the site's worker number in it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import zlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+import redis
+
+from degan.features.study.submission import Submission, sha256
+from launch.hosts import nodes
+from peers.bus.redis.cipher import Cipher
+from peers.bus.redis.client import disconnect, make_client
+from peers.bus.redis.diagnosis import diagnose
+from peers.bus.redis.tls import Access
+
+PREFIX = "degan-queue:"
+INDEX = f"{PREFIX}index"
+SAVED = f"{PREFIX}saved"
+PRESENCE_TTL_S = 20.0
+# One chunk of a file must cross a slow link within the client's socket timeout.
+CHUNK_BYTES = 2**19
+MAX_STATES_BYTES = 8 * 2**20
+MAX_REASON_LENGTH = 300
+
+State = Literal[
+    "unseen", "waiting", "accepted", "running", "finished", "declined", "failed", "missed", "stopped", "expired"
+]
+# In these states a site will not take part, unless its operator acts.
+DROPPED_OUT = frozenset({"declined", "failed", "missed", "stopped", "expired"})
+
+
+class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A site's state in one experiment.
+
+    Attributes:
+        state: `waiting` means waiting for the operator's approval; `missed` means that the experiment ended while the
+            site was offline.
+        reason: the explanation for the organiser. It never quotes an error, which could name the site's files.
+        is_busy: whether the running worker is past the rendezvous, so that the site cannot switch experiments.
+        has_begun: whether the site has ever started the worker.
+        needs: the seats without which, as its worker has found, the experiment cannot continue.
+        contributors: the seats that its sums are over, if these may omit seats.
+        exposed: the seats whose part a difference from the site's earlier sums would give away.
+        is_sum_held: whether it waits for an approval of the sum itself, which the other sites then do not begin.
+    """
+
+    state: State = "unseen"
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] = ""
+    is_busy: bool = False
+    has_begun: bool = False
+    needs: tuple[str, ...] = ()
+    contributors: tuple[str, ...] = ()
+    exposed: tuple[str, ...] = ()
+    is_sum_held: bool = False
+
+
+States = Mapping[str, Mapping[int, SiteState]]
+
+
+def user_of(seat: str) -> str:
+    """The Redis user of a site's service and of its workers."""
+    return f"site-{seat}"
+
+
+def site_rules(seat: str, submissions: Sequence[Submission]) -> list[str]:
+    """The ACL rules of `user_of(seat)`. Redis tries them in order, so the newest experiment comes first."""
+    commands = [f"+{command}" for command in (*nodes.COMMANDS, "select", "keys")]
+    rules = ["resetkeys", "resetchannels", "-@all", *commands, f"%R~{PREFIX}*"]
+    rules += [f"%W~{_states_key(seat)}", f"%W~{_online_key(seat)}"]
+    for submission in reversed(submissions):
+        if seat in submission.seats:
+            rules += nodes.key_rules(submission.name, submission.seats.index(seat))
+    return rules
+
+
+def _states_key(seat: str) -> str:
+    return f"{PREFIX}site:{seat}:states"
+
+
+def _online_key(seat: str) -> str:
+    return f"{PREFIX}site:{seat}:online"
+
+
+def _experiment_key(number: int) -> str:
+    return f"{PREFIX}experiment:{number}"
+
+
+class RelayQueue:
+    """A connection to the queue. Methods raise redis.RedisError; a value that fails decryption reads as b"".
+
+    Raises:
+        SetupError: the URL or the credentials cannot be used.
+    """
+
+    def __init__(self, url: str, access: Access, run_key: bytes):
+        self.client: Any = make_client(url, access)
+        self.run_key = run_key
+        self._url = url
+        self._access = access
+        # By seat, the last value read and its decoded states.
+        self._decoded: dict[str, tuple[bytes | None, dict[int, SiteState]]] = {}
+
+    def close(self) -> None:
+        disconnect(self.client)
+
+    def explain(self, error: redis.RedisError) -> str:
+        """The cause of an error, and its fix."""
+        cause = diagnose(error, self._url, self._access)
+        return f"{cause.seen}; {cause.fix}"
+
+    def _encrypt(self, key: str, content: bytes) -> bytes:
+        return Cipher(self.run_key, key).field("", content)
+
+    def _decrypt(self, key: str, value: bytes | None) -> bytes | None:
+        return None if value is None else Cipher(self.run_key, key).open_field("", value) or b""
+
+    def _get(self, key: str) -> bytes | None:
+        return self._decrypt(key, self.client.get(key))
+
+    def _set(self, key: str, content: bytes, **options: Any) -> None:
+        self.client.set(key, self._encrypt(key, content), **options)
+
+    # --- reading ------------------------------------------------------------------------------
+
+    def index(self) -> bytes | None:
+        return self._get(INDEX)
+
+    def experiment(self, number: int) -> bytes | None:
+        return self._get(_experiment_key(number))
+
+    def file(self, digest: str) -> Iterator[bytes]:
+        """Yield the chunks of an attached file; the caller checks their digest."""
+        for chunk_index in itertools.count():
+            if not (content := self._get(f"{PREFIX}file:{digest}:{chunk_index}")):
+                return
+            yield content
+
+    def sites(self, seats: Collection[str]) -> tuple[dict[str, str], dict[str, dict[int, SiteState]]]:
+        """By seat, the ID of each service that is online, and the states of each site that has published any."""
+        online, states = {}, {}
+        keys = [key for seat in seats for key in (_online_key(seat), _states_key(seat))]
+        values = self.client.mget(keys) if keys else []
+        for seat, presence, value in zip(seats, values[::2], values[1::2], strict=True):
+            if service := self._decrypt(_online_key(seat), presence):
+                online[seat] = service.decode(errors="replace")
+            if seat not in self._decoded or self._decoded[seat][0] != value:
+                self._decoded[seat] = value, _decode_states(self._decrypt(_states_key(seat), value) or b"")
+            if site_states := self._decoded[seat][1]:
+                states[seat] = site_states
+        return online, states
+
+    def is_saved(self) -> bool:
+        """Whether the relay has the present index on its disk."""
+        index, saved = self.client.mget([INDEX, SAVED])
+        return index is not None and saved == sha256(index).encode()
+
+    # --- a site -------------------------------------------------------------------------------
+
+    def announce(self, seat: str, service: str) -> None:
+        self._set(_online_key(seat), service.encode(), px=int(1000 * PRESENCE_TTL_S))
+
+    def leave(self, seat: str) -> None:
+        self.client.delete(_online_key(seat))
+
+    def put_states(self, seat: str, states: Mapping[int, SiteState]) -> None:
+        self._set(_states_key(seat), zlib.compress(msgspec.json.encode(states)))
+
+    # --- the organiser ------------------------------------------------------------------------
+
+    def publish(self, index: bytes, experiments: Mapping[int, bytes], files: Sequence[Path]) -> None:
+        """Make the relay's queue equal to these records and files. The index comes last. Raises OSError too."""
+        # Delete unused files first: a full relay refuses all writes.
+        needed = tuple(f"{PREFIX}file:{path.name}:".encode() for path in files)
+        if unused := [key for key in self.client.keys(f"{PREFIX}file:*") if not key.startswith(needed)]:
+            self.client.delete(*unused)
+
+        contents = {_experiment_key(number): signed for number, signed in experiments.items()}
+        for (key, signed), value in zip(contents.items(), self.client.mget(list(contents)), strict=True):
+            if self._decrypt(key, value) != signed:
+                self._set(key, signed)
+
+        for path in files:
+            with open(path, "rb") as file:
+                for chunk_index, content in enumerate(iter(lambda: file.read(CHUNK_BYTES), b"")):
+                    key = f"{PREFIX}file:{path.name}:{chunk_index}"
+                    if self._get(key) != content:
+                        self._set(key, content)
+        self._set(INDEX, index)
+
+
+def _decode_states(packed: bytes) -> dict[int, SiteState]:
+    """Decode another machine's states, keeping only printable characters in reasons; empty if they are malformed."""
+    try:
+        text = zlib.decompressobj().decompress(packed, MAX_STATES_BYTES)
+        states = msgspec.json.decode(text, type=dict[int, SiteState])
+    except (zlib.error, msgspec.DecodeError, ValueError):
+        return {}
+    return {
+        number: msgspec.structs.replace(one, reason="".join(filter(str.isprintable, one.reason)))
+        for number, one in states.items()
+    }

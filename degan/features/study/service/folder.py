@@ -1,0 +1,173 @@
+"""The folder of a site's service.
+
+| path | content |
+| --- | --- |
+| policy.yaml | the `Policy` |
+| log.txt | the service's decisions, and thus everything that it has reported to the study |
+| NUMBER/ | an experiment's run folder |
+| keys/ | the site's identity for secure sums, and the identities that it has pinned; shared by all experiments |
+| queue/records.json | an `ExperimentRecord` for each experiment |
+| queue/NUMBER.yaml, queue/NUMBER.txt | its submitted settings, and its worker's output |
+| queue/NUMBER.retry | the operator's request to run it again |
+| queue/sums-recorded | marks that the sums of degan 0.3.0 in this folder are in the record of exact sums |
+| files/ | attached code and weights |
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from degan.errors import UsageError
+from degan.features.study.invitation import Invitation
+from degan.features.study.relay.relay_queue import SiteState, State
+from degan.features.study.submission import Submission
+from degan.utils.atomic import write_atomically
+from degan.utils.paths import run_folder
+
+Additions = dict[Literal["classes", "partners", "differences"], tuple[str, ...] | Literal["all"]]
+
+
+class ApprovalRequest(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What an experiment needs the operator to approve.
+
+    Attributes:
+        digest: the digest of its code and of all free text passed to the code; "" if the code needs no approval.
+        code: the SHA-256 of the attached code.
+        arguments: that free text by setting.
+        kinds: a description of each kind of data that the policy does not list.
+        additions: by key of the policy, the values that an approval adds to it.
+        reasons: a sentence on each addition. It may describe the site's data, so it is never published.
+    """
+
+    digest: str = ""
+    code: str = ""
+    arguments: dict[str, str] = {}
+    kinds: dict[str, str] = {}
+    additions: Additions = {}
+    reasons: tuple[str, ...] = ()
+
+
+class ExperimentRecord(msgspec.Struct, omit_defaults=True):
+    """What a site remembers of one experiment.
+
+    Attributes:
+        state, reason, needs, contributors, exposed: as in `degan.features.study.relay.relay_queue.SiteState`.
+        is_final: whether only the operator can change the state. Otherwise it follows the policy.
+        has_begun: whether its worker has been started; it then no longer expires.
+        crashes: how often its worker has exited with an error.
+        ended: when its worker last ended, in seconds since 1970.
+    """
+
+    state: State = "unseen"
+    reason: str = ""
+    request: ApprovalRequest | None = None
+    is_final: bool = False
+    has_begun: bool = False
+    crashes: int = 0
+    ended: float = 0.0
+    needs: tuple[str, ...] = ()
+    contributors: tuple[str, ...] = ()
+    exposed: tuple[str, ...] = ()
+
+    def published(self, is_busy: bool) -> SiteState:
+        """What the organiser and the other sites see."""
+        asked = self.request.additions.keys() if self.request else ()
+        return SiteState(
+            state=self.state,
+            reason=self.reason,
+            is_busy=is_busy,
+            has_begun=self.has_begun,
+            needs=self.needs,
+            contributors=self.contributors,
+            exposed=self.exposed,
+            is_sum_held="partners" in asked or "differences" in asked,
+        )
+
+
+class _RecordsFile(msgspec.Struct):
+    study: str
+    site: str
+    service: str
+    records: dict[int, ExperimentRecord]
+
+
+class ServiceFolder:
+    def __init__(self, path: Path):
+        self.path = path
+        self.policy = path / "policy.yaml"
+        self.keys = path / "keys"
+        self.files = path / "files"
+        self._queue = path / "queue"
+        self._records = self._queue / "records.json"
+
+    @staticmethod
+    def of(invited: Invitation, out: str | None) -> ServiceFolder:
+        return ServiceFolder(run_folder(out, f"{invited.study}-{invited.site}-service").absolute())
+
+    def run(self, number: int) -> Path:
+        return self.path / f"{number:04d}"
+
+    def settings(self, number: int) -> Path:
+        return self._queue / f"{number:04d}.yaml"
+
+    def output(self, number: int) -> Path:
+        return self._queue / f"{number:04d}.txt"
+
+    def code(self, digest: str) -> Path:
+        return self.files / f"{digest}.json"
+
+    def weights(self, submission: Submission) -> Path:
+        return self.files / f"{submission.weights}-{submission.manifest[:16]}" / "model.safetensors"
+
+    def retry(self, number: int) -> Path:
+        return self._queue / f"{number:04d}.retry"
+
+    def retries(self) -> list[int]:
+        return sorted(int(path.stem) for path in self._queue.glob("*.retry") if path.stem.isdecimal())
+
+    def open(self, invited: Invitation, new_id: str) -> str:
+        """Create the folder if it is new; returns the ID of its service.
+
+        Raises:
+            UsageError: it holds something else, or cannot be written.
+        """
+        other = f"{self.path} holds something other than the service of {invited.site} in this study"
+        try:
+            if not self._records.exists():
+                if self.path.exists() and {*self.path.iterdir()} - {self.policy, self._queue}:
+                    raise UsageError(f"{other}; choose another --out")
+                self._queue.mkdir(parents=True, exist_ok=True)
+                write_atomically(
+                    self._records, msgspec.json.encode(_RecordsFile(invited.study_identity, invited.site, new_id, {}))
+                )
+            for path in (self.keys, self.files):
+                path.mkdir(exist_ok=True)
+        except OSError as error:
+            raise UsageError(f"cannot write to {self.path}: {error.strerror or error}; choose another --out") from None
+        stored = self._read()
+        if (stored.study, stored.site) != (invited.study_identity, invited.site):
+            raise UsageError(f"{other}; choose another --out")
+        return stored.service
+
+    def records(self) -> dict[int, ExperimentRecord]:
+        """Read the experiments' records. Raises UsageError."""
+        return self._read().records
+
+    def save(self, invited: Invitation, service: str, records: dict[int, ExperimentRecord]) -> None:
+        """Write the experiments' records atomically. Raises OSError."""
+        write_atomically(
+            self._records, msgspec.json.encode(_RecordsFile(invited.study_identity, invited.site, service, records))
+        )
+
+    def _read(self) -> _RecordsFile:
+        try:
+            return msgspec.json.decode(self._records.read_bytes(), type=_RecordsFile)
+        except (FileNotFoundError, NotADirectoryError):
+            raise UsageError(
+                f"{self.path} is not the folder of a service; name the --out of `degan serve`, or work where that runs"
+            ) from None
+        except (OSError, msgspec.DecodeError) as error:
+            raise UsageError(f"cannot read {self._records}: {error}; restore it, or choose another --out") from None

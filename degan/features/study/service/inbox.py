@@ -1,0 +1,293 @@
+"""A site's view of the queue: it verifies the organiser's experiments, and keeps the site's decision on each."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import shlex
+import time
+from collections.abc import Callable, Iterator
+
+import msgspec
+import redis
+
+from degan.errors import UsageError
+from degan.features.secure_sum.sum_record import SumRecord
+from degan.features.study.relay.relay_queue import MAX_REASON_LENGTH, RelayQueue, State
+from degan.features.study.service.admission import DeclinedError, ServiceSite, WorkerCommand, admit
+from degan.features.study.service.folder import ApprovalRequest, ExperimentRecord
+from degan.features.study.site import policy as policies
+from degan.features.study.site.policy import Policy
+from degan.features.study.submission import InvalidRecordError, QueueIndex, Submission, verify_record, verify_submission
+from degan.utils import service_terms
+from degan.utils.logs import Log
+
+# The retry interval for problems that may be transient: a missing package, a full disk, a damaged record.
+RETRY_S = 30.0
+DISK_FULL = "the site's disk is full"
+# How the organiser is told of each addition that the policy needs.
+ADDITIONS = {"classes": "other classes", "partners": "a new partner", "differences": "a difference from an earlier sum"}
+
+
+class QueueInbox:
+    """The experiments in the queue, and this site's state in each. Methods that take the relay raise redis.RedisError.
+
+    Args:
+        service: the ID of this service.
+        keep_alive: called during long work.
+        now: a monotonic clock, in seconds.
+
+    Attributes:
+        queue: by number, the verified experiments in which this site has a seat.
+        commands: by number, the worker's command of each experiment that the present policy allows.
+    """
+
+    def __init__(
+        self, site: ServiceSite, service: str, log: Log, keep_alive: Callable[[], None], now: Callable[[], float]
+    ):
+        self._site = site
+        self._service = service
+        self._log = log
+        self._keep_alive = keep_alive
+        self._now = now
+        self.index = QueueIndex(site.invited.study_identity)
+        self.queue: dict[int, Submission] = {}
+        self.commands: dict[int, WorkerCommand] = {}
+        self.records = site.folder.records()
+        self._saved = msgspec.json.encode(self.records)
+        self._policy: Policy | None = None
+        self._policy_text: bytes | None = None
+        self._signed_index: bytes | None = None
+        self._verified: set[int] = set()
+        # The experiments to review at the next update.
+        self._due: set[int] = set()
+        # The experiments that are declined for a possibly transient cause.
+        self._to_retry: set[int] = set()
+        self._retried_s = now()
+        self._exposing: set[int] = set()
+        self._cohorts: set[tuple[bool, tuple[str, ...]]] = set()
+        self._warned: dict[str, str] = {}
+
+        for number, record in self.records.items():
+            # The operator may have restored the data, so the worker compares it again.
+            with contextlib.suppress(OSError):
+                (site.folder.run(number) / service_terms.HELD).unlink()
+            if record.state == "running":
+                record.state = "accepted"
+
+    @property
+    def approved(self) -> tuple[str, ...]:
+        """The differences of sums that the policy allows."""
+        return self._policy.differences if self._policy else ()
+
+    def update(self, relay: RelayQueue, exposing: set[int], running: int | None) -> None:
+        """Read new experiments and a changed policy, and review the affected experiments.
+
+        Args:
+            exposing: the experiments whose sums, as other sites have found, would expose this site.
+            running: the experiment of the running worker, if any.
+        """
+        self._due |= exposing - self._exposing
+        self._exposing |= exposing
+        is_retry = self._now() - self._retried_s > RETRY_S
+        if is_retry:
+            self._retried_s = self._now()
+            self._due |= self._to_retry
+            self._to_retry.clear()
+        if self._read_index(relay) or is_retry or len(self._verified) + self._count_unverified() < self.index.last:
+            self._read_experiments(relay)
+        if self._read_policy():
+            self._due |= self.queue.keys()
+        self._process_retries()
+
+        for number, submission in self.queue.items():
+            record = self.records.setdefault(number, ExperimentRecord())
+            if record.is_final:
+                if number == running and number in self._due:
+                    self.review(relay, number)
+            elif number in self.index.stopped:
+                self.conclude(number, "stopped", "by the organiser")
+            elif time.time() >= submission.expires and not record.has_begun:
+                day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(submission.expires))
+                self.conclude(number, "expired", f"on {day}, by the site's clock")
+            elif number in self._due:
+                self.review(relay, number)
+        self._due.clear()
+
+    def review(self, relay: RelayQueue, number: int) -> WorkerCommand | None:
+        """Check an experiment against the present policy; returns its worker's command if it may run."""
+        self._keep_alive()
+        record = self.records[number]
+        self.commands.pop(number, None)
+
+        def fetch(digest: str) -> Iterator[bytes]:
+            for chunk in relay.file(digest):
+                self._keep_alive()
+                yield chunk
+
+        def decide(state: State, reason: str = "", cause: str = "", request: ApprovalRequest | None = None) -> None:
+            if not record.is_final:
+                self.note(number, state, reason, cause)
+                record.request = request
+
+        if self._policy is None:
+            decide("waiting", "the site's policy file is invalid")
+            return None
+        try:
+            outcome, record.exposed = admit(
+                self._site, self._policy, self.queue[number], fetch, number in self._exposing
+            )
+        except DeclinedError as error:
+            decide("declined", error.reason, error.cause)
+            if error.may_pass:
+                self._to_retry.add(number)
+        except OSError as error:
+            self.postpone(number, error)
+        except redis.RedisError:
+            raise
+        except Exception as error:  # No experiment may end the service, and with it the queue.
+            decide("declined", "the site cannot read it; the site's log has the cause", repr(error))
+        else:
+            if isinstance(outcome, WorkerCommand):
+                if record.state not in ("accepted", "running"):
+                    decide("accepted")
+                self.commands[number] = outcome
+                return outcome
+            command = f"python -m launch approve {shlex.quote(str(self._site.folder.path))}"
+            cause = "; ".join([*outcome.reasons, f"to read and approve it: {command}"])
+            decide("waiting", _describe_request(outcome), cause, outcome)
+        return None
+
+    def note_sums(self) -> None:
+        """After a worker has ended: if it has added a cohort to the record, review all experiments again."""
+        with contextlib.suppress(UsageError):
+            record = SumRecord().of_seat(self._site.invited.study_identity, self._site.invited.site)
+            if (cohorts := {(one.is_masked, one.cohort) for one in record}) != self._cohorts:
+                self._cohorts = cohorts
+                self._due |= self.queue.keys()
+
+    def hold(self, number: int) -> None:
+        """Review an experiment whose worker has found that it needs approval."""
+        self.records[number].state = "accepted"
+        self._due.add(number)
+
+    def note(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
+        """Change an experiment's state, and log that. Only `reason` is published; `cause` is for the log."""
+        record = self.records.setdefault(number, ExperimentRecord())
+        reason = reason[:MAX_REASON_LENGTH]
+        if (record.state, record.reason) == (state, reason):
+            return
+        record.state = state
+        record.reason = reason
+        label = self.queue[number].label if number in self.queue else number
+        line = f"experiment {label}: {state}" + f": {reason}" * bool(reason) + f" ({cause})" * bool(cause)
+        write = self._log.warn if state in ("declined", "failed", "missed") else self._log.log
+        write("".join(filter(str.isprintable, line)))
+
+    def postpone(self, number: int, error: OSError) -> None:
+        """Decline an experiment because of a local error, and schedule a retry."""
+        if not self.records[number].is_final:
+            is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            reason = DISK_FULL if is_full else f"at the site: {error.strerror or 'an error'}"
+            self.note(number, "declined", reason, f"{error}; the service tries again")
+            self._to_retry.add(number)
+
+    def conclude(self, number: int, state: State, reason: str = "", cause: str = "") -> None:
+        """Like `note`, but the state is final."""
+        self.note(number, state, reason, cause)
+        self.records[number].is_final = True
+        self.records[number].request = None
+
+    def save(self) -> None:
+        """Write the records if they have changed. After an error the next call tries again."""
+        if (content := msgspec.json.encode(self.records)) != self._saved:
+            try:
+                self._site.folder.save(self._site.invited, self._service, self.records)
+                self._saved = content
+                self.warn_once("disk", "")
+            except OSError as error:
+                self.warn_once("disk", f"cannot write to {self._site.folder.path}: {error.strerror}; make room there")
+
+    def warn_once(self, topic: str, text: str) -> bool:
+        """Log a warning unless it repeats this topic's last one; "" clears it. Returns whether the text changed."""
+        if self._warned.get(topic, "") == text:
+            return False
+        self._warned[topic] = text
+        if text:
+            self._log.warn(f"warning: {text}")
+        return True
+
+    def _read_index(self, relay: RelayQueue) -> bool:
+        """Read and verify the relay's index; returns whether it is new."""
+        signed = relay.index()
+        if signed is None or signed == self._signed_index:
+            return False
+        self._signed_index = signed
+        try:
+            index = verify_record(signed, QueueIndex, self._site.invited.organiser_key, self.index.study)
+            if index.serial < self.index.serial:
+                raise InvalidRecordError("it is a replay of an older one")
+        except InvalidRecordError as error:
+            self.warn_once("index", f"the relay's list of experiments is ignored: {error}; tell the organiser")
+            return False
+        self.warn_once("index", "")
+        self.index = index
+        return True
+
+    def _count_unverified(self) -> int:
+        return sum(number not in self._verified for number in self.records if number <= self.index.last)
+
+    def _read_experiments(self, relay: RelayQueue) -> None:
+        invited = self._site.invited
+        for number in range(1, self.index.last + 1):
+            if number in self._verified:
+                continue
+            self._keep_alive()
+            try:
+                if (signed := relay.experiment(number)) is None:
+                    raise InvalidRecordError("it is missing at the relay")
+                submission = verify_submission(signed, number, invited.organiser_key, invited.study_identity)
+            except InvalidRecordError as error:
+                # Not final: the organiser's genuine record may still appear under this number.
+                if not self.records.get(number, ExperimentRecord()).is_final:
+                    self.note(number, "declined", str(error))
+                continue
+            self._verified.add(number)
+            if invited.site in submission.seats:
+                self.queue = dict(sorted({**self.queue, number: submission}.items()))
+                self._due.add(number)
+
+    def _read_policy(self) -> bool:
+        """Reload the policy; returns whether the file has changed. While it is invalid, nothing runs."""
+        path = self._site.folder.policy
+        try:
+            text = path.read_bytes()
+        except OSError:
+            text = b""
+        if text == self._policy_text:
+            return False
+        self._policy_text = text
+        try:
+            self._policy = policies.read(path)
+            self.warn_once("policy", "")
+        except UsageError as error:
+            self._policy = None
+            self.warn_once("policy", f"no experiment runs until the policy is valid: {error}")
+        return True
+
+    def _process_retries(self) -> None:
+        for number in self._site.folder.retries():
+            if number in self.queue:
+                self._site.folder.retry(number).unlink(missing_ok=True)
+                if self.records.get(number, ExperimentRecord()).state != "running":
+                    self.records[number] = ExperimentRecord(
+                        has_begun=self.records.get(number, ExperimentRecord()).has_begun
+                    )
+                    self._due.add(number)
+
+
+def _describe_request(request: ApprovalRequest) -> str:
+    items = [f"the code {request.digest[:16]}"] * bool(request.digest)
+    items += [f"sending {', '.join(request.kinds)}"] * bool(request.kinds)
+    items += [ADDITIONS[key] for key in request.additions]
+    return f"for approval of {' and of '.join(items) or 'this experiment'}"

@@ -1,0 +1,53 @@
+"""Reads and deletes the keys of a service's workers at the relay. Functions raise redis.RedisError."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from degan.features.study.relay.relay_queue import RelayQueue
+from degan.features.study.submission import Submission
+from peers.bus.redis.authenticate import Authenticator
+from peers.bus.redis.keys import Keys
+
+# How many models per site the relay keeps: normally, and once its memory is half full.
+MAX_KEPT_MODELS = 8
+KEPT_MODELS_WHEN_FULL = 2
+# The small records from which the organiser's report is made.
+ALWAYS_KEPT_SUFFIXES = (":finished", ":news")
+
+
+def worker_phase(relay: RelayQueue, submission: Submission, worker: int) -> tuple[str | None, bool]:
+    """The phase in a worker's lease, or None without one; and whether the worker has marked the run as finished."""
+    keys = Keys(submission.name)
+    value, mark = relay.client.mget([keys.lease(worker), keys.finished(worker)])
+    lease = Authenticator(relay.run_key, keys, lambda line: None).open_lease(worker, value)
+    return lease.phase if lease else None, mark is not None
+
+
+def has_model(relay: RelayQueue, submission: Submission, worker: int) -> bool:
+    """Whether another worker's boards, which hold the result of a finished run, are still at the relay."""
+    worker_prefix = f"degan:{submission.name}:{worker}:".encode()
+    return any(not key.startswith(worker_prefix) for key in relay.client.keys(f"degan:{submission.name}:*:board*"))
+
+
+def trim(relay: RelayQueue, ended: Sequence[Submission], seat: str, spared: Mapping[int, object]) -> None:
+    """Delete a site's own streams of experiments that have ended, and all but the newest models.
+
+    Args:
+        ended: the experiments that have ended, newest first.
+        spared: the experiments whose models are always kept.
+    """
+    memory = relay.client.info("memory")
+    is_full = 0 < int(memory.get("maxmemory", 0)) < 2 * int(memory.get("used_memory", 0))
+    newest = {one.number for one in ended[: KEPT_MODELS_WHEN_FULL if is_full else MAX_KEPT_MODELS]}
+    numbers = {f"degan:{one.name}:{one.seats.index(seat)}": one.number for one in ended}
+
+    unused = []
+    for key in (found.decode(errors="replace") for found in relay.client.keys("degan:*")):
+        number = numbers.get(":".join(key.split(":")[:3]))
+        if number is not None and not key.endswith(ALWAYS_KEPT_SUFFIXES):
+            is_model = ":board" in key or key.endswith(":incarnation")
+            if not (is_model and (number in newest or number in spared)):
+                unused.append(key)
+    if unused:
+        relay.client.delete(*unused)

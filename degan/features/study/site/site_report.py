@@ -1,0 +1,116 @@
+"""The report that a site stores at the relay for the organiser, after it has disconnected from its peers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from degan.core.runtime import connect, final_model
+from degan.core.worker.setup import Setup
+from degan.features.study.records.sites import SiteReport
+from degan.features.study.site import data_tags
+from degan.features.study.site.site_details import SiteDetails
+from degan.features.verdict import model_tests
+from degan.settings import Experiment
+from degan.storage.runs import attendance, choice, outgoing, provenance, verdict
+from degan.storage.runs.folder import METRICS, STATS
+from degan.storage.runs.lines import read_lines
+from degan.storage.runs.records import as_count, as_finite
+from peers.bus.interface import Bus
+from peers.errors import PeersError
+
+
+def publish(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]) -> None:
+    """Send the report, if this run sends one. The model is saved, so a failure is only a warning.
+
+    Args:
+        step: the step of the site's model; None if the site has failed.
+    """
+    if not outgoing.is_sent(setup.settings, "report"):
+        return
+    try:
+        with contextlib.closing(connect.open_briefly(setup.settings, setup.worker, run / f"w{setup.worker}")) as bus:
+            send(bus, setup, run, step)
+    except PeersError as error:
+        warn(f"the organiser did not receive this site's report: {error}; the same command sends it again")
+
+
+def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
+    """Like `publish`, on an open bus. Raises PeersError."""
+    settings = setup.settings
+    if step is None:
+        send_failure(bus, settings, run / f"w{setup.worker}", setup.facts)
+        return
+
+    marked = final_model.own_provenance(bus, settings)
+    record = attendance.read(run / f"w{setup.worker}", settings.run.log_every)
+    if marked is not None and not marked.is_taken and record.giver is not None and not record.took_part:
+        # This seat has trained in another folder, and that report describes the model.
+        return
+    report = _build_report(setup, run, step)
+    # The metrics belong to the current weights, even if the finish mark lists different weights.
+    has_model = marked is not None and final_model.BOARD in marked.models
+    models = final_model.models_of(settings, setup.learner, {}, step) if has_model else {}
+    models = {**marked.models, **models} if marked is not None and has_model else models
+
+    own_provenance = provenance.of(settings, setup.worker, setup.facts, models, marked is not None and marked.is_taken)
+    _store(bus, report, own_provenance)
+
+
+def send_failure(bus: Bus, settings: Experiment, home: Path, facts: Mapping[str, Any] = provenance.EMPTY) -> None:
+    """Report that the site has failed, unless it has finished: that report stays true. Raises PeersError."""
+    if final_model.own_provenance(bus, settings) is None:
+        _store(bus, _failure_report(home, settings.run.log_every), provenance.of(settings, bus.worker, facts))
+
+
+def _store(bus: Bus, report: SiteReport, own_provenance: provenance.Provenance) -> None:
+    bus.leave_report(
+        msgspec.json.encode(msgspec.structs.replace(report, provenance=own_provenance)), final_model.STUDY_MARK_TTL_S
+    )
+
+
+def _failure_report(home: Path, log_every: int) -> SiteReport:
+    took_part = attendance.read(home, log_every).took_part
+    logged = [as_count(line.get("step")) or 0 for line in read_lines(home / STATS)] if (home / STATS).is_file() else []
+    step = max([0, *logged, *(last for _, last in took_part)])
+    return SiteReport(step=step, took_part=attendance.size(took_part), has_failed=True)
+
+
+def _build_report(setup: Setup, run: Path, step: int) -> SiteReport:
+    settings = setup.settings
+    home = run / f"w{setup.worker}"
+    lines = read_lines(run / METRICS) if (run / METRICS).is_file() else []
+    # A resumed run may have records of steps that it has not reached again.
+    reached = [
+        line for line in lines if line.get("worker") == setup.worker and (as_finite(line.get("step")) or 0) <= step
+    ]
+    numeric = [line for line in reached if as_finite(line.get("value")) is not None]
+    record = choice.read(home)
+    at_best = [line for line in numeric if record and line.get("step") == record.choice.best != step]
+    shared_verdict = verdict.read(home) if outgoing.is_sent(settings, "verdict") else None
+    shared_verdict = shared_verdict if shared_verdict and shared_verdict.step == step else None
+    details = SiteDetails(settings, setup.worker, run)
+    return SiteReport(
+        step=step,
+        took_part=attendance.size(attendance.read(home, settings.run.log_every).took_part),
+        samples=len(setup.shard)
+        if any(outgoing.is_sent(settings, kind) for kind in ("samples", "histogram"))
+        else None,
+        metrics={f"{line.get('metric')} at the best step": line for line in at_best}
+        | {str(line.get("metric")): line for line in numeric},
+        verdict=shared_verdict.as_shared() if shared_verdict else None,
+        history=details.history(step),
+        by_class=details.by_class(step, shared_verdict),
+        tests=_current_tests(setup, home) if outgoing.is_sent(settings, "tests") else [],
+        data=data_tags.of(settings, setup.worker, home),
+    )
+
+
+def _current_tests(setup: Setup, home: Path) -> list[model_tests.ModelTest]:
+    """The stored tests, if they were made with the current model and data."""
+    tests = model_tests.read(home, setup.found.digest)
+    return tests if tests and tests[0].weights == final_model.weights_digest(setup.settings, setup.learner) else []

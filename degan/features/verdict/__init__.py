@@ -1,0 +1,1 @@
+"""The verdict (did training together help?), the personal model, and tests of models across sites."""

@@ -1,0 +1,232 @@
+"""Trains the lone model (what a worker would reach without its peers), and fine-tunes the joint model.
+
+The lone model starts from the run's initial weights, and trains on the worker's shard for as many batches as a worker
+that takes part in every step. If there is validation data, its best weights are used, so that overfitting is not
+mistaken for a benefit of training together.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import msgspec
+import torch
+
+from degan.core.runtime.rehearsal import batches_a_step
+from degan.core.runtime.training import Training
+from degan.data.shard import Shard
+from degan.metrics.metric import Metric, score
+from degan.metrics.task_evaluator import Model, TaskEvaluator
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.modes.local import Local
+from degan.training import initial_weights
+from degan.training.names import CLASSIFIER
+from degan.training.random_generators import WorkerRandomState, seeded
+from degan.training.schedule import share
+from degan.training.task_learner import TaskLearner
+from degan.utils.seeds import libraries_seeded, spawn_seed
+
+# The lone model is validated whenever the run is, and at least this many times.
+MIN_VALIDATIONS = 10
+# Fine-tuning uses these fractions of the batches and of the learning rate.
+FINE_TUNE_BATCH_FRACTION, FINE_TUNE_LR_FACTOR = 0.2, 0.25
+
+Validate = Callable[[Model], Metric | None]
+
+
+class Alone(NamedTuple):
+    """A network trained for `batches` batches; it has the weights after `best_batches`, unless that is None."""
+
+    network: torch.nn.Module
+    batches: int
+    best_batches: int | None
+
+    @property
+    def trained_batches(self) -> int:
+        """The number of batches that the weights have seen."""
+        return self.batches if self.best_batches is None else self.best_batches
+
+
+def train(
+    settings: Experiment,
+    worker: int,
+    shard: Shard,
+    step: int,
+    took_part: int,
+    evaluator: TaskEvaluator,
+    device: torch.device,
+    progress: Callable[[float], None],
+) -> Alone:
+    """Train as the local mode does, with the run's schedule of learning rates spread over the batches.
+
+    Args:
+        shard: the worker's shard, at the position that its training has reached; the position does not change.
+        step: the run's last step.
+        took_part: the number of steps in which the worker has trained; 0 if that is not recorded.
+        progress: called with the completed fraction of the batches.
+
+    Raises:
+        DivergedError, UsageError: the training fails.
+    """
+    new_learner = functools.partial(_initial_learner, settings, worker, shard, evaluator, device)
+    batches = _count_batches(settings, shard.drawn // settings.data.batch_size, step, took_part, new_learner)
+    rate = _schedule(settings, step, batches)
+
+    learner = new_learner()
+    validate_at = _validation_points(batches, step, settings.run.evaluate_every)
+    validate_at |= {0} if settings.init_from else set()
+    best_batches = _fit(settings, worker, learner, shard, rate, validate_at, evaluator.validate, progress)
+    return Alone(learner.modules[CLASSIFIER], batches, best_batches)
+
+
+def retrain(
+    settings: Experiment,
+    worker: int,
+    shard: Shard,
+    step: int,
+    alone: Alone,
+    evaluator: TaskEvaluator,
+    device: torch.device,
+    progress: Callable[[float], None],
+) -> torch.nn.Module:
+    """Repeat on another shard the training that gave the weights of `alone`. Arguments and errors as in `train`."""
+    learner = _initial_learner(settings, worker, shard, evaluator, device)
+    rate = _schedule(settings, step, alone.batches)
+    _fit(settings, worker, learner, shard, rate, {alone.trained_batches}, lambda model: None, progress)
+    return learner.modules[CLASSIFIER]
+
+
+def tuning_batches(alone: Alone) -> int:
+    """The length of the fine-tuning."""
+    return math.ceil(FINE_TUNE_BATCH_FRACTION * alone.batches)
+
+
+def fine_tune(
+    settings: Experiment,
+    worker: int,
+    shard: Shard,
+    learner: TaskLearner,
+    batches: int,
+    validate: Validate,
+    progress: Callable[[float], None],
+) -> int:
+    """Train at a lower learning rate, keep the best weights on validation data, and return their batch.
+
+    Raises as `train`.
+    """
+    validate_at = _validation_points(batches, 1, 0)
+    best = _fit(settings, worker, learner, shard, lambda batch: FINE_TUNE_LR_FACTOR, validate_at, validate, progress)
+    return best or batches
+
+
+def learner_from_state_dict(
+    settings: Experiment, evaluator: TaskEvaluator, device: torch.device, tensors: Mapping[str, torch.Tensor]
+) -> TaskLearner:
+    """Create a learner from a network's state dict."""
+    learner = TaskLearner(settings, evaluator.sample_shape, evaluator.classes, device)
+    learner.modules[CLASSIFIER].load_state_dict(tensors)
+    return learner
+
+
+def _schedule(settings: Experiment, step: int, batches: int) -> Callable[[int], float]:
+    """The run's factors on the learning rate up to `step`, spread over `batches` batches."""
+
+    def rate(batch: int) -> float:
+        run_step = min(math.ceil(batch * step / batches), settings.run.steps)
+        return share(settings.optimiser, run_step, settings.run.steps)
+
+    return rate
+
+
+def _initial_learner(
+    settings: Experiment, worker: int, shard: Shard, evaluator: TaskEvaluator, device: torch.device
+) -> TaskLearner:
+    learner = TaskLearner(settings, evaluator.sample_shape, evaluator.classes, device)
+    if settings.init_from:
+        initial_weights.load(learner, settings, worker, shard.source.class_names)
+    return learner
+
+
+def _fit(
+    settings: Experiment,
+    worker: int,
+    learner: TaskLearner,
+    shard: Shard,
+    lr_factor: Callable[[int], float],
+    validate_at: set[int],
+    validate: Validate,
+    progress: Callable[[float], None],
+) -> int | None:
+    """Train up to the last `validate_at` batch, restore the best weights, and return their batch (`_Best.batches`).
+
+    Args:
+        lr_factor: maps a batch's number to its factor on the learning rate.
+        validate_at: the batches after which the model is validated; 0 is before the first.
+    """
+    shard, batches = shard.rewound(), max(validate_at)
+    # Workers that are threads of one process share the global random generators, one batch at a time.
+    generator = WorkerRandomState(spawn_seed(settings.seed, "global", worker), learner.device)
+    learner.wrap(generator.hold)
+    generator.hold(shard)
+    learner.adapt_to(shard)
+
+    best = _Best(learner, validate)
+    if 0 in validate_at:
+        best.offer(0)
+    training = Training(msgspec.structs.replace(settings, mode=Local()), learner, lambda line: None)
+    accumulate = settings.optimiser.accumulate
+    for done in range(0, batches, accumulate):
+        batch = min(done + accumulate, batches)
+        progress(done / batches)
+        learner.scale_rates(lr_factor(batch))
+        training.begin(shard.next_batch)
+        training.train()
+        training.end()
+        if not validate_at.isdisjoint(range(done + 1, batch + 1)):
+            best.offer(batch)
+    best.restore_best()
+    return best.batches
+
+
+def _count_batches(
+    settings: Experiment, drawn: int, step: int, steps_trained: int, build: Callable[[], TaskLearner]
+) -> int:
+    """The number of batches that a worker draws if it trains in every step; `drawn` is this worker's actual count."""
+    if steps_trained and isinstance(settings.mode, Federated) and settings.mode.local_time_s:
+        return max(drawn, round(drawn * step / steps_trained))
+    if steps_trained >= step and not settings.mode.traits.has_rounds:
+        return drawn
+    with seeded(settings.seed), libraries_seeded(settings.seed):
+        return max(drawn, round(step * batches_a_step(settings, build())))
+
+
+def _validation_points(batches: int, steps: int, every: int) -> set[int]:
+    """The batches after which the model is validated."""
+    every = min(every or steps, steps)
+    validate_at = {round(batches * step / steps) for step in range(every, steps, every)} | {batches}
+    if len(validate_at) < MIN_VALIDATIONS:
+        validate_at |= {math.ceil(batches * number / MIN_VALIDATIONS) for number in range(1, MIN_VALIDATIONS)}
+    return validate_at
+
+
+class _Best:
+    """Keeps the weights with the best validation metric; on a tie, the later ones."""
+
+    def __init__(self, learner: TaskLearner, validate: Validate):
+        self._learner = learner
+        self._validate = validate
+        self._cost = math.inf
+        self.batches: int | None = None
+        self.restore_best: Callable[[], None] = lambda: None
+
+    def offer(self, batches: int) -> None:
+        metric = self._learner.measure(self._validate)
+        cost = None if metric is None else score([metric])
+        if cost is not None and math.isfinite(cost) and cost <= self._cost:
+            self._cost = cost
+            self.batches = batches
+            self.restore_best = self._learner.stash_state()

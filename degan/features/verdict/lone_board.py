@@ -1,0 +1,145 @@
+"""The exchange of lone models after a run with `run.cross_test`.
+
+A site trains its lone model (the baseline without peers) after it has left the run, which may take hours. Meanwhile it
+posts a heartbeat on the board `lone_state`; then it posts the model on `lone_model`, if it shares one, and a final
+state. A site waits for a peer only while that peer shows signs of life, so an absent site delays nobody.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from degan.core.runtime import final_model
+from degan.core.runtime.connect import BRIEF_TIMEOUT_S, agreed_values, fingerprint
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.provenance import LONE_MODEL, LONE_STATE
+from degan.training.protocol import Learner
+from peers.bus.interface import Bus
+from peers.errors import BusError, PeersError
+from peers.session.lease import heartbeat_s
+from peers.session.states import fetch_state, post_state, state_layout
+from peers.types import Lease, RoundQuery
+
+# The poll interval grows from MIN_POLL_S to MAX_POLL_S.
+MIN_POLL_S, MAX_POLL_S = 0.02, 1.0
+TRAINING, SHARED, WITHHELD = "training", "shared", "withheld"
+
+
+def read_leases(bus: Bus) -> dict[int, Lease]:
+    """The leases of the followed workers; nodes that do not answer are skipped."""
+    leases: dict[int, Lease] = {}
+    for server in range(len(bus.servers)):
+        with contextlib.suppress(BusError):
+            leases |= {worker: lease for worker, lease in bus.leases(server).items() if lease is not None}
+    return leases
+
+
+class LoneBoard:
+    """One site's part in the exchange.
+
+    Args:
+        bus: a bus that follows all other training workers.
+        learner: a scratch learner, into which each model is loaded.
+        facts: the values other than settings on which all workers agree.
+        now: a monotonic clock, in seconds.
+    """
+
+    def __init__(
+        self,
+        bus: Bus,
+        settings: Experiment,
+        learner: Learner,
+        facts: dict[str, Any],
+        now: Callable[[], float] = time.monotonic,
+    ):
+        self._bus, self._settings, self._learner, self._facts = bus, settings, learner, facts
+        self._now = now
+        self._layout = state_layout(fingerprint(agreed_values(settings, learner, facts)), {})
+        self._posts = itertools.count()
+
+    @contextlib.contextmanager
+    def announcing(self) -> Iterator[None]:
+        """Post heartbeats during this context, so that the other sites wait for this site's lone model."""
+        done = threading.Event()
+
+        def beat() -> None:
+            while True:
+                # A lost heartbeat only makes the others give up on this site.
+                with contextlib.suppress(PeersError):
+                    self._post(TRAINING)
+                if done.wait(heartbeat_s(self._settings.bus.lease_s)):
+                    return
+
+        thread = threading.Thread(target=beat, name="degan-lone-model", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
+
+    def share(self, classes: int) -> None:
+        """Post the learner's weights as this site's lone model. Raises PeersError."""
+        final_model.give(self._bus, self._settings, self._learner, self._facts, {}, classes=classes, board=LONE_MODEL)
+        self._post(SHARED)
+
+    def withhold(self) -> None:
+        """Tell the others not to wait for a model of this site. Raises PeersError."""
+        self._post(WITHHELD)
+
+    def models(self, is_stopped: Callable[[], bool], log: Callable[[str], None]) -> Iterator[int]:
+        """Load the lone model of each other worker into the learner, as it arrives, and yield that worker."""
+        bus, settings = self._bus, self._settings
+        # A site writes its report between the end of its lease and its first heartbeat.
+        timeout_s = settings.bus.lease_s + BRIEF_TIMEOUT_S
+        pending = {worker: self._now() for worker in range(settings.workers) if worker != bus.worker}
+        beats: dict[int, object] = {}
+        poll_s = MIN_POLL_S
+        while pending and not is_stopped():
+            # Read the leases first: a worker writes its mark before it releases its lease.
+            live, finished = read_leases(bus), final_model.marks(bus, settings)
+            for worker in list(pending):
+                incarnation, state, beat = self._read(worker)
+                if worker in live or beats.get(worker, beat) != beat:
+                    pending[worker] = self._now()
+                beats[worker] = beat
+
+                if state == SHARED and self._load(worker, incarnation):
+                    del pending[worker]
+                    yield worker
+                elif state == WITHHELD:
+                    del pending[worker]
+                    log(f"worker {worker} shares no lone model")
+                elif worker not in {*live, *finished} and not state or self._now() - pending[worker] > timeout_s:
+                    del pending[worker]
+                    log(f"the lone model of worker {worker} is not available; repeat this command once it has finished")
+            if pending:
+                time.sleep(poll_s)
+                poll_s = min(1.5 * poll_s, MAX_POLL_S)
+
+    def _post(self, state: str) -> None:
+        beat = next(self._posts)
+        post_state(self._bus, self._layout, LONE_STATE, beat, {}, {"state": state, "beat": beat}, kept=2)
+        self._bus.keep(LONE_STATE, self._settings.bus.keep_result_h * 3600)
+
+    def _read(self, worker: int) -> tuple[str, object, object]:
+        """A worker's newest incarnation, its state and its post's number; ("", None, None) if there is no post."""
+        with contextlib.suppress(BusError, *final_model.DECODE_ERRORS):
+            incarnation = self._bus.last(worker)
+            if post := incarnation and fetch_state(
+                self._bus, self._layout, worker, RoundQuery(incarnation, 0, None, LONE_STATE)
+            ):
+                return incarnation, post[1]["state"], post[1]["beat"]
+        return "", None, None
+
+    def _load(self, worker: int, incarnation: str) -> bool:
+        publishers, digest = {worker: incarnation}, self._layout.fingerprint
+        return (
+            final_model.take_from(self._bus, self._settings, publishers, digest, self._learner, None, LONE_MODEL)
+            is not None
+        )

@@ -1,0 +1,308 @@
+"""The tables of a comparison, as cells, as Markdown and as JSON."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
+
+from degan.features.attack.compare_attacks import attacked, attacks_table
+from degan.reports.pages import cross_validation
+from degan.reports.pages.compare_data import (
+    ComparedRun,
+    Group,
+    by_data,
+    cross_validations,
+    data_comparison,
+    differences,
+)
+from degan.reports.text import DASH, byte_size, count, finite, many, or_dash, seconds, short, word
+from degan.storage.runs import facts, metrics
+from degan.storage.runs.facts import EvaluationPoint
+
+TextTable = tuple[list[str], list[list[str]]]  # titles, rows of cells
+# The values summarised for each group, in the table and in JSON. Totals over only some workers are omitted.
+SPREADS: dict[str, Callable[[ComparedRun], float | None]] = {
+    "last": lambda entry: entry.last,
+    "coverage": lambda entry: facts.lowest_coverage(entry.run),
+    "sent_bytes": lambda entry: None if entry.run.absent else facts.total(entry.run, "sent_bytes"),
+    "images_per_s": lambda entry: None if entry.run.absent else facts.images_per_s(entry.run),
+}
+
+
+def _steps(entry: ComparedRun) -> str:
+    steps = facts.steps(entry.run)
+    if steps is None or facts.has_reached_end(entry.run):
+        return or_dash(steps, count)
+    return f"{steps:,} of {entry.run.planned_steps:,}"
+
+
+def _coverage(entry: ComparedRun) -> str:
+    lowest = facts.lowest_coverage(entry.run)
+    classes = facts.newest_value(entry.run, metrics.CLASSES)
+    suffix = f" of {short(classes)}" if classes is not None and lowest is not None else ""
+    return or_dash(lowest) + suffix
+
+
+def _total_formatter(
+    value_of: Callable[[ComparedRun], float | None], text: Callable[[float], str]
+) -> Callable[[ComparedRun], str]:
+    """Format a total. If the folder lacks some workers' records, say how many it covers: `1 MB (1 of 2)`."""
+
+    def show(entry: ComparedRun) -> str:
+        value = value_of(entry)
+        run = entry.run
+        return or_dash(value, text) + (f" ({run.seen} of {run.size})" if run.absent and value is not None else "")
+
+    return show
+
+
+def _faults(entry: ComparedRun) -> str:
+    dead = len(facts.lagging_workers(entry.run))
+    restarts = facts.restarts(entry.run)
+    dropped = _dropped(entry)
+    parts = [f"{dead} died"] if dead else []
+    parts += [many(restarts, "restart")] if restarts else []
+    parts += [f"{dropped:,} dropped"] if dropped else []
+    return ", ".join(parts) or "none"
+
+
+def _dropped(entry: ComparedRun) -> int:
+    return sum(facts.dropped(worker) for worker in entry.run.workers.values())
+
+
+def _remark(entry: ComparedRun) -> str:
+    """The remark about the row's metric: a distance from few test samples means little."""
+    doubt = facts.small_test_caveat(entry.run, entry.metric or "")
+    return f"{word(entry.metric or '')} {doubt}" if doubt else DASH
+
+
+def _real_data_baseline(entry: ComparedRun) -> str:
+    """The utility's real-data baseline, as a range over the workers."""
+    return " to ".join(dict.fromkeys(map(short, facts.last_value_range(entry.run, metrics.ON_REAL_DATA.key)))) or DASH
+
+
+def _metric_columns(kind: metrics.MetricKind) -> list[tuple[str, Callable[[ComparedRun], str]]]:
+    """The columns for the runs whose metric is of this kind."""
+
+    def column(title: str, value_of: Callable[[ComparedRun], float | None]) -> tuple[str, Callable[[ComparedRun], str]]:
+        return title, lambda entry: or_dash(
+            value_of(entry) if metrics.kind_of(entry.metric or "") == kind else None, finite
+        )
+
+    name = kind.word
+    return [
+        column(f"{name} first", lambda entry: entry.first),
+        column(f"{name} last", lambda entry: entry.last),
+        column(f"{name} best", lambda entry: entry.best),
+    ]
+
+
+# The title of a column, and a function that returns its text for a row; a column without any value is left out.
+COLUMNS: tuple[tuple[str, Callable[[ComparedRun], str]], ...] = (
+    ("run", lambda entry: entry.label),
+    ("mode", lambda entry: entry.run.mode or DASH),
+    ("data", lambda entry: entry.data),
+    ("split", lambda entry: entry.split or DASH),
+    ("seed", lambda entry: DASH if entry.run.seed in (None, "") else str(entry.run.seed)),
+    ("workers", lambda entry: f"{entry.run.seen} of {entry.run.size}" if entry.run.absent else str(entry.run.size)),
+    ("steps", _steps),
+    *(column for kind in metrics.RANKING_KINDS for column in _metric_columns(kind)),
+    (metrics.ON_REAL_DATA.word, _real_data_baseline),
+    ("floor", lambda entry: or_dash(entry.floor, finite)),
+    ("coverage", _coverage),
+    ("sent by all", _total_formatter(lambda entry: facts.total(entry.run, "sent_bytes"), byte_size)),
+    ("predicted", _total_formatter(lambda entry: facts.predicted_bytes(entry.run), byte_size)),
+    ("images/s", _total_formatter(lambda entry: facts.images_per_s(entry.run), short)),
+    ("time", lambda entry: or_dash(facts.seconds(entry.run), seconds)),
+    ("void rounds", lambda entry: or_dash(facts.void_rounds(entry.run), count)),
+    ("late", lambda entry: or_dash(facts.total(entry.run, "late"), count)),
+    ("deaths, drops", _faults),
+    ("remark", _remark),
+)
+
+
+def runs_table(entries: Sequence[ComparedRun]) -> TextTable:
+    """One row for each run; the dataset column is shown only if the datasets differ."""
+    custom = {
+        metrics.kind_of(entry.metric): None for entry in entries if entry.metric and metrics.is_custom(entry.metric)
+    }
+    insert_at = [title for title, _ in COLUMNS].index("steps") + 1
+    columns = [
+        *COLUMNS[:insert_at],
+        *(column for kind in custom for column in _metric_columns(kind)),
+        *COLUMNS[insert_at:],
+    ]
+    cells: dict[str, list[str]] = {}
+    for title, show in columns:
+        # A user's metric may have the name of a built-in one.
+        before = cells.get(title, [DASH] * len(entries))
+        cells[title] = [show(entry) if cell == DASH else cell for entry, cell in zip(entries, before, strict=True)]
+    if len(by_data(entries)) == 1:
+        del cells["data"]
+    data = data_comparison(entries)
+    cells["data, sites"] = [data.cell(position) or DASH for position in range(len(entries))]
+    shown = [title for title, column in cells.items() if any(cell != DASH for cell in column)]
+    return shown, [list(row) for row in zip(*(cells[title] for title in shown), strict=True)]
+
+
+def groups_table(groups: Sequence[Group]) -> TextTable:
+    """One row for each configuration: the median and the range over its seeds."""
+    metric_names = {word(entry.metric): None for group in groups for entry in group.entries if entry.metric}
+    titles = ["setting", "runs", f"{' or '.join(metric_names) or 'metric'} last", "coverage", "sent by all", "images/s"]
+    formatters: dict[str, Callable[[float], str]] = {
+        "last": finite,
+        "coverage": short,
+        "sent_bytes": byte_size,
+        "images_per_s": short,
+    }
+    rows = []
+    for group in groups:
+        counted = len(group.counted)
+        total = len(group.entries)
+        runs = str(total) if counted == total else f"{counted} of {total}"
+        rows.append(
+            [
+                group.label,
+                runs,
+                *(_format_spread(group.spread(SPREADS[what]), text) for what, text in formatters.items()),
+            ]
+        )
+    return titles, rows
+
+
+def _format_spread(spread: tuple[float, float, float] | None, text: Callable[[float], str]) -> str:
+    if spread is None:
+        return DASH
+    middle, low, high = map(text, spread)
+    return middle if low == high else f"{middle} ({low} to {high})"
+
+
+def has_repeats(groups: Sequence[Group]) -> bool:
+    """Whether any configuration was run more than once."""
+    return any(len(group.entries) > 1 for group in groups)
+
+
+def settings_table(entries: Sequence[ComparedRun]) -> tuple[TextTable, dict[str, list[tuple[str, str]]]]:
+    """Return the table of differing settings (one column per run), and each mode's exclusive settings.
+
+    A setting that only one mode has, with the same value in all of that mode's runs, does not count as a difference.
+    It is listed under the mode's name instead.
+    """
+    rows = []
+    exclusive: dict[str, list[tuple[str, str]]] = {}
+    for key, values in differences(entries).items():
+        modes = {entry.run.mode for entry, value in zip(entries, values, strict=True) if value is not None}
+        known = [_format_setting(value) for value in values if value is not None]
+        if key.startswith("mode.") and len(modes) == 1 and len(set(known)) == 1:
+            exclusive.setdefault(modes.pop(), []).append((key.removeprefix("mode."), known[0]))
+        else:
+            rows.append([key, *map(_format_setting, values)])
+    return (["setting", *(entry.label for entry in entries)], rows), exclusive
+
+
+def _format_setting(value: object) -> str:
+    if value is None:
+        return DASH
+    return value if isinstance(value, str) else json.dumps(value, default=str)
+
+
+def as_markdown(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
+    """Format the tables as Markdown: the groups, the runs, and any attack and cross-validation results."""
+    tables = [groups_table(groups), runs_table(entries)]
+    if attacked_runs := attacked(groups):
+        tables.append(attacks_table(attacked_runs))
+    folds = [
+        f"Cross-validation of {_plain('; '.join(names))}:\n\n{cross_validation.table(result).markdown().rstrip()}"
+        for names, result in cross_validations(entries)
+    ]
+    notes = _plain(" ".join(data_comparison(entries).sentences()))
+    return "\n\n".join([*(_markdown(*table) for table in tables), *filter(None, [notes]), *folds])
+
+
+def _markdown(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    lines = [titles, ["---"] * len(titles), *rows]
+    return "\n".join("| " + " | ".join(_plain(cell) for cell in line) + " |" for line in lines)
+
+
+def _plain(cell: str) -> str:
+    """Escape the characters that would end a cell or be read as HTML."""
+    cell = " ".join(cell.split()).replace("\\", "\\\\").replace("|", "\\|")
+    return cell.replace("&", "&amp;").replace("<", "&lt;")
+
+
+def as_json(entries: Sequence[ComparedRun], groups: Sequence[Group]) -> str:
+    """The whole comparison with its curves; null means an unknown value, or one that is not finite."""
+    comparison: dict[str, object] = {
+        "runs": [_run_to_dict(entry) for entry in entries],
+        "groups": [_group_to_dict(group) for group in groups],
+        "attacks": [_non_finite_to_none(asdict(row)) for row in attacked(groups)],
+        "settings": differences(entries),
+    }
+    if (data := data_comparison(entries)).sentences():
+        comparison["data"] = data.to_dict()
+    if folds := cross_validations(entries):
+        comparison["cross_validations"] = [{"runs": names, **cross_validation.to_dict(one)} for names, one in folds]
+    return json.dumps(comparison, indent=1, default=str)
+
+
+def _group_to_dict(group: Group) -> dict[str, object]:
+    row: dict[str, object] = {
+        "setting": group.label,
+        "runs": [entry.label for entry in group.entries],
+        "counted": [entry.label for entry in group.counted],
+    }
+    for what, value_of in SPREADS.items():
+        median, low, high = group.spread(value_of) or (None, None, None)
+        row[what] = _non_finite_to_none({"median": median, "low": low, "high": high})
+    return row
+
+
+def _run_to_dict(entry: ComparedRun) -> dict[str, object]:
+    run = entry.run
+    family = metrics.plain(metrics.parse(entry.metric or "fid").family)
+    row = {
+        "run": entry.label,
+        "folder": str(run.folder),
+        "mode": run.mode,
+        "split": entry.split,
+        "seed": run.seed,
+        "workers": run.size,
+        "seen": run.seen,
+        "steps": facts.steps(run),
+        "is_whole": facts.has_reached_end(run),
+        "metric": entry.metric and metrics.plain(entry.metric),
+        f"{family}_first": entry.first,
+        f"{family}_last": entry.last,
+        f"{family}_best": entry.best,
+        f"{family}_floor": entry.floor,
+        "coverage": facts.lowest_coverage(run),
+        "classes": facts.newest_value(run, metrics.CLASSES),
+        "sent_bytes": facts.total(run, "sent_bytes"),
+        "predicted_sent_bytes": facts.predicted_bytes(run),
+        "images": facts.total(run, "images"),
+        "images_per_s": facts.images_per_s(run),
+        "seconds": facts.seconds(run),
+        "void_rounds": facts.void_rounds(run),
+        "late": facts.total(run, "late"),
+        "dead": len(facts.lagging_workers(run)),
+        "restarts": facts.restarts(run),
+        "dropped": _dropped(entry),
+        "curves": {
+            metrics.plain(name): [_point_to_dict(name, point) for point in points]
+            for name, points in entry.curves.items()
+        },
+    }
+    return _non_finite_to_none(row)
+
+
+def _point_to_dict(name: str, point: EvaluationPoint) -> dict[str, object]:
+    row = {"step": point.step, "seconds": point.seconds, "sent_bytes": point.sent_bytes}
+    key = "value" if metrics.is_custom(name) else metrics.parse(name).family
+    return _non_finite_to_none({**row, "images": point.images, key: point.value})
+
+
+def _non_finite_to_none(row: Mapping[str, object]) -> dict[str, object]:
+    """Replace non-finite floats with None, because JSON cannot represent them."""
+    return {key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in row.items()}

@@ -1,0 +1,33 @@
+"""Renders a run as notebook cell output: its state, its metrics, and the top of its report."""
+
+from __future__ import annotations
+
+from degan.reports.assessment import status_of
+from degan.reports.page import render
+from degan.reports.pages.run_page import render_sections, subtitle
+from degan.reports.text import finite, join_dotted, metric_label
+from degan.storage.runs import facts, state
+from degan.storage.runs.folder import Run
+
+SHOWN_SECTIONS = ("verdict", "confusion", "samples", "classes", "quality")
+
+
+def cell_output(run: Run) -> str:
+    """Render the HTML. The report's sections are in a sandboxed iframe, so their CSS does not affect the notebook."""
+    status = status_of(run, state.run_state(run))
+    curves = {name: facts.curve(run, name) for name in facts.metric_names(run)}
+    rows = [
+        (metric_label(name), finite(curve[0].value), finite(curve[-1].value)) for name, curve in curves.items() if curve
+    ]
+
+    parts = {name: html for name, html in render_sections(run, SHOWN_SECTIONS).items() if html}
+    page = render("report.html", title=run.name, command="degan report", subtitle=subtitle(run), parts=parts)
+    return render(
+        "notebook.html",
+        folder=run.folder,
+        state=join_dotted(status.name, status.steps, status.time, status.assessment),
+        why=status.why,
+        rows=rows,
+        # Without a base, a link within the frame would load the notebook's own page.
+        page=page.replace("<head>", '<head><base href="about:srcdoc">', 1) if parts else "",
+    )

@@ -1,0 +1,135 @@
+"""The HTML report of a run: its state and results at the top, and the details in the sections below.
+
+A section is a function from a run to blocks, and is empty if the records lack its keys. A new mode or metric thus
+gets its section through its keys; no page checks a mode's name.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from markupsafe import Markup
+
+from degan.features.attack import report_section as attacks
+from degan.features.cellular import report_section as cells
+from degan.features.one_shot import report_section as students
+from degan.features.privacy import report_section as privacy
+from degan.features.study.reports import page as study
+from degan.features.study.reports.results import Results
+from degan.features.verdict import report_section as verdict
+from degan.reports.blocks import Block
+from degan.reports.labels import Labels
+from degan.reports.page import render, render_blocks, write_page
+from degan.reports.sections import classes, curves, data, faults, network, samples, settings, status, workers
+from degan.reports.text import join_dotted, many
+from degan.storage.runs import state
+from degan.storage.runs.folder import Run, last_write_s, read_run
+
+
+def _study_section(section: Callable[[Results], list[Block]]) -> Callable[[Run], list[Block]]:
+    """Wrap a section so that it appears only for the folder of a study's organiser."""
+    return lambda run: [] if (results := Results.of(run)) is None else section(results)
+
+
+SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
+    # The top of the page.
+    "state": status.line,
+    **{name: _study_section(section) for name, section in study.SECTIONS.items()},
+    "verdict": lambda run: [*verdict.advice(run), *verdict.summary(run), *verdict.across_sites(run)],
+    "confusion": classes.confusion,
+    "samples": samples.sample_slider,
+    "classes": classes.accuracies,
+    "quality": curves.quality,
+    # The rest.
+    "by-class": lambda run: [*classes.utilities(run), *classes.other_confusions(run), *verdict.by_class(run)],
+    "workers": workers.section,
+    "bytes": network.traffic,
+    "faults": faults.section,
+    "network": network.charts,
+    "training": curves.training,
+    "pictures": samples.worker_samples,
+    "nearest": samples.nearest,
+    "cells": cells.section,
+    "students": students.section,
+    "attacks": attacks.section,
+    "privacy": privacy.section,
+    "data": data.section,
+    "settings": settings.section,
+    "log": status.log,
+}
+
+
+def study_page(run: Run) -> str:
+    """Render the organiser's report. It omits the statistics sections, because this folder has only the last record."""
+    parts = render_sections(run, [*study.SECTIONS, "privacy", "settings"])
+    as_of = time.strftime("as of %Y-%m-%d %H:%M", time.localtime(last_write_s(run.folder)))
+    return render(
+        "report.html", title=run.name, command="degan report", subtitle=join_dotted(subtitle(run), as_of), parts=parts
+    )
+
+
+def run_page(run: Run, shows_reals: bool = False) -> str:
+    """Render the page. The user's real images are included only on request, because the file is meant to be shared."""
+    if shows_reals or not samples.has_private_reals(run):
+        parts = render_sections(run)
+    else:
+        parts = render_sections(samples.without_reals(run)) | {"nearest": render_blocks(samples.left_out(run))}
+    parts = {name: html for name, html in parts.items() if html}
+    run_state = state.run_state(run)
+    # The file is not updated while the run continues.
+    as_of = (
+        time.strftime("as of %Y-%m-%d %H:%M", time.localtime(run_state.changed_s))
+        if run_state.name == "running"
+        else ""
+    )
+    return render(
+        "report.html", title=run.name, command="degan report", subtitle=join_dotted(subtitle(run), as_of), parts=parts
+    )
+
+
+def render_sections(run: Run, names: Iterable[str] = SECTIONS) -> dict[str, Markup]:
+    """Render the sections by name; "" for those that this run does not have."""
+    return {name: render_blocks(SECTIONS[name](run)) for name in names}
+
+
+def subtitle(run: Run) -> str:
+    """The mode, the networks, the data, the loss, the workers and the seed."""
+    experiment = run.experiment
+    size = many(run.size, Labels.of(experiment).worker) + (f" ({run.seen} in this folder)" if run.absent else "")
+    if run.study is not None:
+        size = many(run.size, "site")
+    if experiment is None:
+        return size
+    if experiment.is_script:
+        return join_dotted(run.mode, "script", size)
+    network = experiment.model or experiment.classifier
+    name = str(network.__struct_config__.tag) if network else ""
+    if experiment.model is not None:
+        loss = str(experiment.loss)
+    elif name in ("own", "task"):
+        # Custom code may have its own loss.
+        loss = ""
+    else:
+        loss = "mean square error" if name == "matrix_factorisation" else "cross entropy"
+    return join_dotted(run.mode, name, experiment.data.name, loss, size, f"seed {experiment.seed}")
+
+
+def write_report(run: Path, shows_reals: bool = False) -> Path:
+    """Write `run`/report.html from the files of the folder, and return its path.
+
+    The run may still be in progress or have died; missing parts are left out. The organiser's folder of a study also
+    gets the files for a paper. For `shows_reals`, see `run_page`.
+
+    Raises:
+        UsageError: `run` is not a run folder, or cannot be written to.
+    """
+    path = Path(run) / "report.html"
+    loaded = read_run(Path(run))
+    if (results := Results.of(loaded)) is None:
+        write_page(path, run_page(loaded, shows_reals))
+    else:
+        study.write_files(results)
+        write_page(path, study_page(loaded))
+    return path

@@ -1,0 +1,208 @@
+"""The doctor's checks: first this host, then all nodes in parallel."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import msgspec
+import torch
+
+import degan.settings
+from degan import assemble
+from degan.core.runtime.connect import node_requirements
+from degan.core.runtime.requirements import Requirements, float_bytes
+from degan.core.worker import capacity
+from degan.core.worker.setup import check_fit
+from degan.data import sources
+from degan.data.base import Source
+from degan.errors import UsageError
+from degan.settings.credentials import access_of
+from degan.settings.peers_wording import degan_wording
+from degan.settings.schema.data import POINT_DATASETS
+from degan.storage.artifacts.learner_state import frozen_tensors, model_tensors
+from degan.training import build
+from degan.training.names import is_moment
+from degan.training.protocol import Learner
+from degan.utils.command_names import rewrite_commands
+from degan.worker import device_check
+from degan.worker.doctor_report import Section
+from launch.local import servers
+from peers.bus.redis.diagnosis import printable
+from peers.bus.redis.url import DatabaseAddress, RedisUrl
+from peers.doctor.checkup import look
+from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
+
+MAX_PARALLEL_CHECKS = 32
+# The channels to assume if the data is missing; 3 for any other dataset.
+ASSUMED_CHANNELS = {"digits": 1, "mnist": 1, "fashion-mnist": 1, "femnist": 1}
+# Assumed for a dataset that is not downloaded yet. The numbers of users and films are MovieLens-small's.
+ASSUMED_CLASSES = 10
+NON_IMAGE_SHAPES = {**dict.fromkeys(POINT_DATASETS, (2,)), "movielens": (610, 9724)}
+
+
+def check(settings: degan.settings.Experiment, file: str, out: Path) -> list[Section]:
+    """Check everything; the first section is this host.
+
+    Args:
+        file: the experiment file that the settings were loaded from.
+        out: the run folder that will be used.
+    """
+    source, data = _check_data(settings)
+    learner = _build_learner(settings, source)
+    needs = assemble.needs(settings, learner)
+    note = "" if source is not None else " (estimated, because the data is not here)"
+    networks = Finding("networks", OK, f"{learner.size:,} values{note}; a worker needs {needs}")
+    findings = [_settings_finding(settings, file), data, networks, device_check.finding(settings, source)]
+
+    nodes = _check_nodes(settings, needs)
+    local_workers = sum(len(node.workers) for node in nodes if node.is_own) if nodes else settings.places
+    if not nodes:
+        findings.append(_check_local_redis())
+    elif not local_workers:
+        findings.append(Finding("this host", OK, "no node is on this host, so it runs no worker"))
+
+    findings.append(capacity.finding(settings, local_workers, learner.size, needs.redis_bytes))
+    findings.append(_check_disk(settings, out, max(1, local_workers), _checkpoint_bytes(learner)))
+    return [Section("this host", (), True, findings), *nodes]
+
+
+# --- nodes ------------------------------------------------------------------------------------------
+
+
+def _workers_by_node(settings: degan.settings.Experiment) -> dict[str, tuple[int, ...]]:
+    """The URL of each node, once, with the node's workers; empty if `peers` is a number."""
+    if isinstance(settings.peers, int):
+        return {}
+    workers: dict[DatabaseAddress, list[int]] = {}
+    urls: dict[DatabaseAddress, str] = {}
+    for worker, url in enumerate(settings.peers):
+        # Workers of one node may differ in their login, and in whether they specify its Unix socket.
+        node = RedisUrl.of(url)
+        workers.setdefault(node.place, []).append(worker)
+        if node.near != node.far or node.place not in urls:
+            urls[node.place] = url
+    return {url: tuple(workers[place]) for place, url in urls.items()}
+
+
+def _check_nodes(settings: degan.settings.Experiment, needs: Requirements) -> list[Section]:
+    nodes = _workers_by_node(settings)
+    is_own = {url: is_here(url) for url in nodes}
+    # The doctor connects as the first worker of this host.
+    access, run_key = access_of(settings, min((nodes[url][0] for url in nodes if is_own[url]), default=0))
+
+    def check_node(url: str) -> Section:
+        with degan_wording():
+            findings = look(node_requirements(settings, url, needs, is_own[url], access, run_key))
+        reworded = [
+            finding._replace(seen=rewrite_commands(finding.seen), fix=rewrite_commands(finding.fix))
+            for finding in findings
+        ]
+        return Section(str(RedisUrl.of(url)), nodes[url], is_own[url], reworded)
+
+    with ThreadPoolExecutor(max_workers=MAX_PARALLEL_CHECKS) as pool:
+        return list(pool.map(check_node, nodes))
+
+
+def is_here(url: str) -> bool:
+    """Whether a node is on this host: one of its addresses can be bound here."""
+    place = RedisUrl.of(url).place
+    if not place.port:
+        return True
+    try:
+        addresses = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError, ValueError):
+        return False
+    for family, kind, protocol, _, address in addresses:
+        try:
+            with socket.socket(family, kind, protocol) as probe:
+                probe.bind(address)
+                return True
+        except OSError:
+            continue
+    return False
+
+
+def _check_local_redis() -> Finding:
+    """Check for the server program that the local launcher would start."""
+    try:
+        return Finding("redis", OK, printable(f"the local launcher would use {servers.find('auto').about()}"))
+    except UsageError as error:
+        return Finding("redis", FAIL, "the local launcher has no server to start", printable(str(error)))
+
+
+# --- this host --------------------------------------------------------------------------------------
+
+
+def _settings_finding(settings: degan.settings.Experiment, file: str) -> Finding:
+    mode = settings.mode.__struct_config__.tag
+    where = f"{settings.places} local workers" if isinstance(settings.peers, int) else f"{settings.places} workers"
+    return Finding(
+        "settings", OK, printable(f"{degan.settings.find_experiment(file)}: {settings.name}, {where}, {mode}")
+    )
+
+
+def _check_data(settings: degan.settings.Experiment) -> tuple[Source | None, Finding]:
+    """Return the training data (None on failure) and a finding. Downloads nothing; image metadata is cached."""
+    is_present = False
+    try:
+        # The dry run of the launcher checks the other folders of a list.
+        settings = settings.at_site(0)
+        summary = sources.prepare(msgspec.structs.replace(settings.data, download=False))
+        is_present = True
+        source = sources.load(settings.data, settings.image_size, "train")
+        check_fit(settings, source)
+    except UsageError as error:
+        why, _, fix = printable(str(error)).partition("; ")
+        if settings.data.download and settings.data.root is not None and not is_present:
+            return None, Finding("data", WARN, f"not here yet: {why}", "nothing to do: data.download fetches it")
+        return None, Finding("data", FAIL, why, fix)
+    seen = printable("; ".join([summary.summary(), *summary.details(), *summary.warnings]))
+    if summary.warnings:
+        return source, Finding("data", WARN, seen, "check these files; the run uses them unchanged")
+    return source, Finding("data", OK, seen)
+
+
+def _build_learner(settings: degan.settings.Experiment, source: Source | None) -> Learner:
+    """Build the networks that a worker trains, on the CPU."""
+    side = settings.image_size
+    guessed = NON_IMAGE_SHAPES.get(settings.data.name) or (ASSUMED_CHANNELS.get(settings.data.name, 3), side, side)
+    shape, classes = (guessed, ASSUMED_CLASSES) if source is None else (source.sample_shape, len(source.classes))
+    return build.build(settings, shape, classes, 0, torch.device("cpu"))
+
+
+def _checkpoint_bytes(learner: Learner) -> int:
+    """A checkpoint's approximate size: networks, optimiser state, and two parameter vectors for the mode's arrays."""
+    networks = sum(
+        tensor.numel() * tensor.element_size() for tensor in model_tensors(learner, frozen_tensors(learner)).values()
+    )
+    moments = {name: size for name, size in learner.sizes.items() if is_moment(name)}
+    return networks + float_bytes(moments) + 8 * learner.size
+
+
+def _check_disk(settings: degan.settings.Experiment, out: Path, local_workers: int, saved_bytes: int) -> Finding:
+    """Compare the checkpoints' size with the free space at the run folder, which need not exist yet."""
+    run = settings.run
+    kept = 0
+    if settings.checkpoint_every:
+        # The best checkpoint is kept in addition to the newest ones.
+        kept = run.keep_checkpoints + bool(run.keep_best and run.evaluate_every)
+    # One more checkpoint exists while it is written. The last one is written in any case.
+    needed_bytes = local_workers * (kept + 1) * saved_bytes
+    folder = next((path for path in (out, *out.absolute().parents) if path.exists()), Path("/"))
+    where = printable(str(folder))
+    if not folder.is_dir() or not os.access(folder, os.W_OK | os.X_OK):
+        return Finding("disk", FAIL, f"nothing can be written in {where}", "choose another --out")
+    try:
+        free = shutil.disk_usage(folder).free
+    except OSError as error:
+        return Finding("disk", WARN, printable(f"the free space is unknown ({where}: {error.strerror})"))
+    seen = (
+        f"{format_bytes(free)} free in {where}; the checkpoints that are kept take about {format_bytes(needed_bytes)}"
+    )
+    if free < needed_bytes:
+        return Finding("disk", FAIL, seen, "choose another --out, or lower run.keep_checkpoints")
+    return Finding("disk", OK, seen)

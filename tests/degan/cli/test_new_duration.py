@@ -1,0 +1,36 @@
+"""The length of a run that `degan new` writes."""
+
+import pytest
+import torch
+
+import config
+from degan.cli.new_duration import STEP_S, Costs, Machine, plan_run
+
+MACHINE = Machine(torch.device("cpu"), workers=2, cores=1.0, slowdown=1.0)
+
+
+def plan_of(costs, minutes, most_steps=None, overrides=()):
+    return plan_run(config.load("smoke", ["run.evaluate_every=1", *overrides]), costs, MACHINE, minutes, most_steps)
+
+
+@pytest.mark.parametrize("minutes", [1, 10, 60, 600])
+@pytest.mark.parametrize(("overrides", "batches"), [((), 1), (("mode={name: federated, local_steps: 20}",), 20)])
+def test_the_run_takes_the_minutes_with_its_evaluations(minutes, overrides, batches):
+    plan = plan_of(Costs(batch_s=0.01, evaluation_s=5, once_s=10), minutes, overrides=overrides)
+    steps, every = plan.run["steps"], plan.run["evaluate_every"]
+    assert plan.batches == batches * steps and steps % every == 0
+    assert plan.seconds == pytest.approx(steps * (0.01 * batches + STEP_S) + 5 * steps / every + 10)
+    assert plan.seconds == pytest.approx(60 * minutes, rel=0.05)
+
+
+def test_slow_evaluations_leave_half_of_the_minutes_to_training_and_are_told():
+    plan = plan_of(Costs(batch_s=1 - STEP_S, evaluation_s=600, once_s=0), 10)
+    assert (plan.run["steps"], plan.seconds) == (300, pytest.approx(1500)) and "25 min" in plan.line
+
+
+def test_a_short_first_run_is_not_stretched():
+    assert plan_of(Costs(0.001, 0, 0), 10, most_steps=2000).run["steps"] == 2000
+
+
+def test_long_steps_are_few():
+    assert plan_of(Costs(200, 0, 0), 10).run["steps"] == 3

@@ -1,0 +1,162 @@
+"""`degan new` on a folder of pictures: the recipe that fits, from the file to the page."""
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import config
+from benchmarks.shapes import draw
+from degan.cli.new_duration import Costs
+from degan.cli.new_recipe import are_drawings, blocks_for, declared_data, recipe
+from degan.data.base import ImageSource
+from degan.data.dataset_summary import DatasetSummary
+from degan.data.sources import dataset, load, prepare
+from degan.errors import DataError, UsageError
+from degan.models import pretrained
+from degan.settings.schema.data import Data
+from degan.storage.runs.lines import read_lines
+from launch.__main__ import main
+from launch.new import experiment_text
+from tests.support.pictures import make, save_dicom
+from tests.support.pretrained import need
+
+
+@pytest.mark.parametrize(
+    ("side", "cores", "has_gpu", "size"),
+    [(8, 1, True, 32), (500, 1, False, 32), (500, 8, False, 64), (200, 1, True, 128), (4000, 1, True, 256)],
+)
+def test_the_size_fits_the_pictures_and_the_machine(side, cores, has_gpu, size):
+    found = DatasetSummary(data="folder", classes=("a",), train=(100,), sizes=((2 * side, side),))
+    assert blocks_for(found, 2, cores, has_gpu)["model"]["image_size"] == size
+
+
+@pytest.mark.parametrize(
+    ("train", "is_conditional", "batch"),
+    [((50, 2), True, 16), ((9, 9), True, 9), ((4, 4), False, 4), ((99,), False, 16)],
+)
+def test_classes_and_batches_fit_the_number_of_pictures(train, is_conditional, batch):
+    found = DatasetSummary(data="folder", classes=tuple("ab"[: len(train)]), train=train, sizes=((32, 32),))
+    blocks = blocks_for(found, 2, 1, False)
+    assert (blocks["conditional"], blocks["data"]["batch_size"]) == (is_conditional, batch)
+
+
+@pytest.mark.parametrize("mode", ["partial_exchange", "gossip", "diloco", "mixture", "multi_discriminator", "cellular"])
+def test_photos_with_classes_get_a_file_for_unequal_sites(mode):
+    found = DatasetSummary(data="folder", classes=("a", "b"), train=(600, 600), sizes=((32, 32),))
+    plain = config.build(config.parse(experiment_text("a", "folder", "r", mode, 4)))
+    blocks = blocks_for(found, 4, 1, False, mode=plain.mode)
+    settings = config.build(config.parse(experiment_text("a", "folder", "r", mode, 4, blocks)))
+    has_recipe = mode != "cellular"
+    assert settings.class_statistics == settings.run.baseline == ("utility" in settings.run.metrics) == has_recipe
+    assert settings.keep_local == (("discriminator",) if has_recipe else ())
+    assert bool(settings.regularisation.reconstruction) == (has_recipe and mode != "multi_discriminator")
+    assert getattr(settings.mode, "own_classes", False) == (mode == "multi_discriminator")
+
+
+@pytest.fixture
+def shapes(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    draw(tmp_path / "my shapes", 75)
+    return ["new", "mine", "--data", "folder", "--root", "my shapes"]
+
+
+def test_drawings_are_told_from_photos_and_get_a_recipe_of_their_own(shapes):
+    folder = Data(name="folder", root="my shapes")
+    assert are_drawings(load(folder, 32, "train"))
+    grain = np.random.default_rng(1).integers(100, 110, (5, 3, 32, 32), dtype=np.uint8)
+    assert not are_drawings(ImageSource(grain, np.zeros(5, np.int64), ["all"]))
+
+    blocks = blocks_for(prepare(folder), 2, 1, True, is_drawn=True)
+    assert (blocks["model"]["name"], blocks["conditional"]) == ("dcgan", False)
+
+
+@pytest.mark.slow
+def test_without_the_weights_the_file_needs_none(shapes, tmp_path, monkeypatch, capsys):
+    for name, value in {"HF_HUB_OFFLINE": 1, "HF_HUB_CACHE": tmp_path / "hub", "DEGAN_CACHE": tmp_path / "c"}.items():
+        monkeypatch.setenv(name, str(value))
+    assert main(shapes) == 0
+    assert "fetch" in capsys.readouterr().err and not pretrained.required_weights(config.load("experiment.yaml"))
+
+
+@pytest.mark.slow
+def test_from_a_folder_to_the_page(shapes, tmp_path, capsys):
+    need(*pretrained.DIGESTS)
+    for path in tmp_path.glob("my shapes/*/*.png"):
+        # With grain they count as photos.
+        Image.blend(Image.open(path), Image.effect_noise((64, 64), 60).convert("RGB"), 0.3).save(path)
+    assert main([*shapes, "--workers", "4"]) == 0 and "the run takes about" in capsys.readouterr().out
+    assert config.load("experiment.yaml").mode.algorithm == "Mixture", "each of four sites has a few images a class"
+    (tmp_path / "experiment.yaml").unlink()
+    assert main([*shapes, "--mode", "partial_exchange"]) == 0
+    settings = config.load("experiment.yaml")
+    assert (settings.mode.algorithm, settings.model.pixel_head) == ("PartialExchange", 2)
+    assert main(["local", "--set", "run.steps=4", "--set", "run.evaluate_samples=64"]) == 0
+    run = tmp_path / "runs/mine"
+    values = {line["metric"]: line["value"] for line in read_lines(run / "metrics.jsonl")}
+    assert values["fd64_dinov2"] > values["fd64_dinov2_floor"] > 0
+    assert 0 <= values["utility"] <= 1 and (run / "w1/verdict.json").exists()
+    assert (run / "w0/nearest.png").exists() and "FD-DINOv2" in (run / "report.html").read_text()
+
+
+def test_the_declaration_has_the_classes_the_channels_and_the_window_of_ct(tmp_path, monkeypatch):
+    monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
+    for number in range(4):
+        path = tmp_path / "ct" / ("no", "010")[number % 2] / f"{number}.dcm"
+        save_dicom(path, np.full((4, 4), number, np.uint16), Modality="CT", WindowCenter=40, WindowWidth=400)
+    whole = dataset(Data(name="folder", root=str(tmp_path / "ct")))
+    text = experiment_text("a", "folder", "ct", "local", 2, {"data": declared_data(whole, whole.record("folder"))})
+    data = config.build(config.parse(text)).data
+    assert (data.classes, data.channels, data.window) == (("010", "no"), 1, (-160, 239))
+
+
+def test_images_on_which_a_run_would_stop_give_no_file(shapes, tmp_path, capsys, processes):
+    assert main([*shapes[:-1], "nowhere"]) == 2 and "nowhere" in capsys.readouterr().err
+    assert main([*shapes, "--set", "data.label_column=diagnosis"]) == 2
+    assert "data.label_column" in capsys.readouterr().err and not (tmp_path / "experiment.yaml").exists()
+
+
+def test_the_recipe_passes_the_checks_of_a_run_or_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr("degan.cli.new_duration.costs_of", lambda *words: Costs(1.0, 0.0, 0.0))
+    flat = {"root": str(make(tmp_path / "flat", *(f"{n}.png" for n in range(9)), size=32))}
+    assert recipe(flat, 2, "gossip", False)["blocks"]["run"]["evaluate_every"] == 0
+
+    root = make(tmp_path / "two", *(f"{'ab'[n % 2]}/{n}.png" for n in range(16)), size=32)
+    with pytest.raises(DataError, match="class z"):
+        recipe({"root": str(root), "classes": ["a", "b", "z"]}, 2, "gossip", False)
+
+
+@pytest.mark.parametrize(("side", "minutes", "size"), [(32, 99, 64), (130, 99, 128), (130, 1, 96), (130, 0.1, 64)])
+def test_a_classifier_gets_the_largest_size_that_fits(tmp_path, monkeypatch, side, minutes, size):
+    monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(pretrained, "fetch", lambda name: None)
+    monkeypatch.setattr("degan.cli.new_duration.image_s", lambda *words: 1.0)
+    root = make(tmp_path / "two", *(f"{'ab'[n % 2]}/{n}.png" for n in range(16)), size=side)
+    found = recipe({"root": str(root)}, 1, "federated", False, minutes, classify=True)
+    assert found["blocks"]["classifier"] == {"image_size": size}
+    assert found["blocks"]["data"]["classes"] == ["a", "b"]
+
+
+def test_with_an_epsilon_the_counts_are_those_of_the_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(pretrained, "fetch", lambda name: None)
+    root = make(tmp_path / "many", *(f"{name}/{number}.png" for name in "ab" for number in range(70)))
+    plain = {"name": "n", "peers": 1, "classifier": {"name": "private"}, "privacy": {"epsilon": 3}}
+    data = {"name": "folder", "root": str(root), "classes": ["a", "b"], "channels": 3, "size": 32}
+    held_out = len(dataset(config.build(plain | {"data": data, "mode": {"name": "federated"}}).data).read("test"))
+    (line,) = recipe({"root": str(root)}, 1, "federated", False, classify=True, epsilon=3)["lines"]
+    assert held_out != 14 and f" {held_out} test" in line
+
+    declared = {"root": str(root), "classes": ["a", "b", "x", "y", "z"]}
+    empty, noisy = recipe(declared, 8, "federated", False, classify=True, epsilon=0.1)["warnings"]
+    assert "x, y" in empty and 55 < int(noisy.split(" patients")[0].split()[-1]) < 70
+
+    few = make(tmp_path / "few", "a/1.png", "a/2.png", "b/1.png", "b/2.png")
+    with pytest.raises(DataError, match="data.root.*epsilon"):
+        recipe({"root": str(few)}, 1, "federated", False, classify=True, epsilon=3)
+
+
+def test_images_of_one_class_get_no_classifier(tmp_path, monkeypatch):
+    monkeypatch.setenv("DEGAN_CACHE", str(tmp_path / "cache"))
+    root = make(tmp_path / "flat", *(f"{n}.png" for n in range(9)), size=32)
+    with pytest.raises(UsageError, match="--classify"):
+        recipe({"root": str(root)}, 1, "federated", False, classify=True)

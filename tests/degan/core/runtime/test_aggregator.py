@@ -1,0 +1,72 @@
+"""The aggregators of a round: which answers count, and what `merge` gets."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+
+from degan.core.runtime.on_rounds.aggregator import Aggregation
+from degan.core.runtime.on_rounds.selection import CohortPolicy
+from degan.core.runtime.rehearsal import Rehearsal
+from peers.types import PeerMessage
+from peers.vectors.buffers import BufferPool
+from peers.vectors.update_filter import UpdateFilter
+from tests.support.federations import experiment
+
+SIZE = 4
+SHARED = np.full(SIZE, 99.0, np.float32)
+
+
+def aggregation_of(lines, offences=9, answer="model", **mode):
+    settings, found = experiment(3, **mode), Rehearsal({"model": SIZE}, answer={answer: SIZE})
+    choices = CohortPolicy(settings, {worker: {"samples": samples} for worker, samples in enumerate((1, 1, 2))})
+    return Aggregation(settings, found, UpdateFilter(0, 10.0, offences), choices, BufferPool(), lines.append)
+
+
+def filled(aggregation, values, round=1, incarnation="a", extras=({}, {}, {})):
+    aggregator = aggregation.begin(SHARED, 3)
+    for worker, value in values.items():
+        vector = np.full(SIZE, value, np.float32)
+        aggregator.add(PeerMessage("result", worker, incarnation, round, values=vector, extras=extras[worker]))
+    return aggregator
+
+
+@pytest.mark.parametrize(("reduce", "expected"), [("mean", 102.5), ("median", 102.0)])
+def test_merge_gets_the_weighted_mean_or_the_robust_rule(reduce, expected):
+    aggregator = filled(aggregation_of([], reduce=reduce), {2: 104.0, 0: 100.0, 1: 102.0})
+    assert aggregator.close()
+    answers = aggregator.result()
+    assert answers.weights == {0: 0.25, 1: 0.25, 2: 0.5} and answers[2]["model"][0] == 104.0
+    assert answers.mean("model").tolist() == [expected] * SIZE and answers.sum("model")[0] == 306.0
+
+
+def test_an_unreadable_answer_is_counted_as_not_finite_and_is_missing_from_the_quorum():
+    lines = []
+    aggregation = aggregation_of(lines, answer="change", codec="float16", quorum=1.0)
+    aggregator = filled(aggregation, {0: 5.0, 1: 1.0, 2: 1.0}, extras=({}, {"exponent": 999.0}, {"exponent": -1.0}))
+    assert not aggregator.close() and (aggregator.counted, aggregator.left_out) == ([0, 2], [1])
+    assert [vector[0] for vector in aggregator.release()] == [5.0, 2.0]
+    assert aggregation.screen.counts == {"not_finite": 1}
+    assert lines == ["round 1: the result of worker 1 is not finite; left out"]
+
+
+def test_an_answer_that_moves_the_model_far_more_than_usual_is_left_out():
+    lines = []
+    aggregation = aggregation_of(lines)
+    for round in range(1, 7):
+        aggregator = filled(aggregation, {1: 100.0, 2: 100.0 if round < 6 else 111.0}, round)
+        assert aggregator.close() == (round < 6)
+    # The value is twelve away where the others are one away; its own norm differs by a tenth.
+    assert aggregator.counted == [1] and aggregation.screen.counts == {"gated": 1}
+    assert lines == ["round 6: the result of worker 2 is far larger than usual; left out"]
+
+
+def test_a_banned_worker_is_heard_again_in_a_new_incarnation():
+    aggregation, found = aggregation_of([], offences=1), []
+    for value, incarnation in ((math.nan, "a"), (1.0, "a"), (1.0, "b")):
+        aggregator = filled(aggregation, {1: value}, incarnation=incarnation)
+        aggregator.close()
+        found.append(aggregator.counted)
+    assert found == [[], [], [1]] and aggregation.screen.counts == {"not_finite": 1, "banned": 1}

@@ -1,0 +1,28 @@
+"""The notice of a script that has failed before its loop, at a real Redis."""
+
+import contextlib
+import uuid
+
+import degan.settings
+from degan.core.runtime import connect, failure_notice
+
+
+def test_a_notice_counts_for_its_experiment_until_it_is_withdrawn(redis_url):
+    plain = {"name": f"s{uuid.uuid4().hex[:8]}", "peers": [redis_url] * 2, "data": {"name": "digits"}}
+    plain |= {"mode": {"name": "federated"}, "classifier": {"name": "mlp"}}
+    ours, later = (degan.settings.build(plain | {"security": {"study": "study-1", "inputs": one}}) for one in "ab")
+    with (
+        contextlib.closing(connect.open_bus(ours, 0, print)) as reader,
+        contextlib.closing(connect.open_briefly(ours, 1)) as failed,
+    ):
+
+        def seen():
+            reader.leases(0)
+            return [failure_notice.failed_peers(reader, settings) for settings in (ours, later)]
+
+        failed.leave_notice("it has other layers")
+        assert seen() == [[], []]
+        failed.leave_notice(failure_notice.of(ours, 1), 600)
+        assert seen() == [[1], []]
+        failed.withdraw_notice()
+        assert seen() == [[], []]

@@ -1,0 +1,1 @@
+"""Tests of `degan.features.secure_sum`."""

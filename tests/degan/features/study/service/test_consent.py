@@ -1,0 +1,190 @@
+"""What waits for a site's operator: partners, classes and differences of sums. The services run at a real relay."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+import degan.settings
+from degan.compat import service_folder
+from degan.core.worker.setup import Setup
+from degan.features.secure_sum import sum_guard
+from degan.features.secure_sum.sum_record import HeldError, SumRecord
+from degan.features.study.organiser import commands as organiser
+from degan.features.study.service import loop
+from degan.features.study.site import policy
+from degan.utils import service_terms
+from degan.utils.logs import Log
+from launch.__main__ import main
+from tests.degan.features.secure_sum.test_sum_guard import Site
+from tests.degan.features.study.service.test_service import CODE, FILE, study  # noqa: F401
+
+SECURE = """\
+data: {name: folder, root: ., classes: [ill, well], channels: 1, split: {kind: own}}
+classifier: {name: logistic, image_size: 8}
+privacy: {secure_sum: all}
+"""
+
+
+@pytest.fixture
+def secure(study):  # noqa: F811
+    """Three sites that are invited to sums over all sites; a fourth has data too."""
+    text = Path(FILE).read_text().replace("data: {name: digits}\nclassifier: {name: mlp}\n", SECURE)
+    Path(FILE).write_text(text)
+    study.data = {seat: Site(Path(seat), seed) for seed, seat in enumerate("abcd")}
+    for seat in "abc":
+        study.invite(seat)
+    return study
+
+
+def work(secure, seats):
+    """Do what the running workers do with their records, and end them."""
+    for seat in seats:
+        run = secure.services[seat].run
+        words = run.process.job.arguments
+        overrides = [value for option, value in zip(words, words[1:], strict=False) if option == "--set"]
+        settings = degan.settings.load(words[2], [*overrides, f"data.root={seat}"])
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in run.process.job.environment.items():
+                patch.setenv(name, value)
+            try:
+                sum_guard.guard_training(Setup.build(settings, run.worker), Path(words[4]), False, print)(
+                    settings.seats
+                )
+                run.process.returncode = 0
+            except HeldError:
+                run.process.returncode = 2
+    secure.poll_once()
+
+
+def add_seat(secure):
+    Path(FILE).write_text(Path(FILE).read_text().replace("[a, b, c]", "[a, b, c, d]"))
+    secure.invite("d")
+    secure.serve("d")
+
+
+def approve(secure, seats, number):
+    for seat in seats:
+        assert main(["approve", f"{seat}.invite", str(number)]) == 0
+    secure.poll_once()
+
+
+def shown(seat, capsys):
+    capsys.readouterr()
+    assert main(["approve", f"{seat}.invite"]) == 0
+    return " ".join(capsys.readouterr().out.split())
+
+
+def test_a_new_seat_waits_for_its_own_operator_and_for_each_partner(secure, capsys):
+    secure.serve(*"abc")
+    secure.submit()
+    add_seat(secure)
+    secure.submit("--grid", "seed=1,2")
+    work(secure, "abc")
+    assert secure.states(2) == "waiting waiting waiting waiting"
+    assert "new partner d" in shown("a", capsys) and "the part of d" in shown("a", capsys)
+    assert "this site's part" in shown("d", capsys)
+
+    approve(secure, "abc", 2)
+    assert (secure.states(2), secure.running()) == ("accepted accepted accepted waiting", {})
+    approve(secure, "d", 2)
+    work(secure, "abcd")
+    assert secure.running() == dict.fromkeys("abcd", 3)
+    work(secure, "abcd")
+
+    secure.submit("--set", "privacy.secure_sum=3")
+    assert secure.states(4) == "declined declined declined declined" and "secure_sum is all" in secure.reason(4)
+    secure.submit("--set", "peers.seats=[a, b, d]")
+    assert secure.states(5) == "waiting waiting declined" and "the part of c" in shown("a", capsys)
+
+
+def test_changed_data_waits_for_that_site_and_its_details_stay_there(secure, capsys):
+    secure.serve(*"abc")
+    secure.submit()
+    work(secure, "abc")
+    secure.data["b"].add("well")
+    secure.submit()
+    work(secure, "b")
+    secure.poll_once(after_s=loop.GRACE_S + 1)
+    assert (secure.states(2), secure.running()) == ("accepted waiting accepted", {})
+    assert "well: 1" in shown("b", capsys) and "well" not in secure.reason(2, "b")
+
+    approve(secure, "b", 2)
+    work(secure, "abc")
+    assert secure.states(2) == "finished finished finished"
+
+
+def test_statistics_with_a_new_seat_begin_when_all_have_approved(secure):
+    secure.serve(*"abc")
+    secure.submit()
+    work(secure, "abc")
+    add_seat(secure)
+    organiser.submit(FILE, Log(), kind="stats")
+    secure.poll_once()
+    secure.poll_once()
+    assert secure.states(2) == "waiting waiting waiting waiting"
+    approve(secure, "abd", 2)
+    assert secure.running() == {}
+    approve(secure, "c", 2)
+    assert secure.running() == dict.fromkeys("abcd", 2)
+    job = secure.services["a"].run.process.job
+    assert job.environment[service_terms.APPROVED] == "a+b+c+d"
+    assert job.arguments[job.arguments.index("--min-sites") + 1] == "4"
+
+
+def test_an_invitation_cannot_make_statistics_count_images_as_patients(secure):
+    Path(FILE).write_text(Path(FILE).read_text().replace("channels: 1", "channels: 1, group_by: none"))
+    secure.invite("a")
+    secure.serve("a")
+    organiser.submit(FILE, Log(), kind="stats")
+    secure.poll_once()
+    assert [word for word in secure.overrides("a") if word.startswith("data.group_by")][-1] == "data.group_by=null"
+
+
+def test_classes_outside_the_invitation_need_approval(secure, capsys):
+    secure.serve("a")
+    for classes in ("[well, ill]", "[ill, well, rare]", "[]"):
+        secure.submit("--set", f"data.classes={classes}")
+    assert [secure.states(number).split()[0] for number in (1, 2, 3)] == ["accepted", "waiting", "waiting"]
+    assert "new class rare" in shown("a", capsys)
+    approve(secure, "a", 2)
+    assert [secure.states(number).split()[0] for number in (2, 3)] == ["accepted", "waiting"]
+    secure.set_policy("a", classes=("ill",))
+    assert secure.states(1).startswith("waiting")
+
+
+def test_a_new_limit_restarts_the_running_worker_and_an_approval_does_not(study):  # noqa: F811
+    Path("net.py").write_text(CODE)
+    study.serve(*"ab")
+    study.submit("--code", "net.py")
+    approve(study, "ab", 1)
+    first = study.services["a"].run
+    study.set_policy("a", differences=("a+b+c",), code=(*policy.read(Path("runs/s-a-service/policy.yaml")).code, "0"))
+    assert study.services["a"].run is first
+    study.set_policy("a", min_patients=9)
+    assert first.process.returncode == 0
+    assert study.services["a"].run.process.job.environment[service_terms.MIN_PATIENTS] == "9"
+
+
+def test_a_service_of_the_release_keeps_all_and_remembers_its_sums(secure):
+    secure.serve("a")
+    secure.submit()
+    secure.services.clear()
+    folder = Path("runs/s-a-service")
+    (folder / service_folder.RECORDED).unlink()
+    (folder / "policy.yaml").write_text(f"{service_folder.OLD_COMMENT}\nsecure_sum: 3\n")
+    (folder / "summed-with.json").write_text(json.dumps(["a", "b", "c"]))
+    (home := folder / "0001" / "w0").mkdir(parents=True)
+    shutil.copy(folder / "queue" / "0001.yaml", home.parent / "experiment.yaml")
+    (home / "sums.safetensors").touch()
+    history = {"classes": ["ill"], "entries": [["n", "c1", 0, False], ["m", "c2", 0, True]]}
+    (home / "samples.json").write_text(json.dumps(history))
+
+    secure.serve("a")
+    own = policy.read(folder / "policy.yaml")
+    assert (own.secure_sum, own.min_sites) == ("all", 3)
+    earlier = SumRecord().of_seat(organiser.submission(FILE, 1).study, "a")
+    assert [(one.kind, one.cohort) for one in earlier] == [("statistics", tuple("abc")), ("sums", tuple("abc"))]

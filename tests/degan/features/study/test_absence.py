@@ -1,0 +1,59 @@
+"""What the user is told about the other sites when one drops out follows the rule by which a service runs them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+import config
+from degan.features.study.records import absence
+from degan.storage.runs.folder import SETTINGS
+from launch.local.plan import Limits
+from launch.local.supervise import Supervisor
+from launch.status.commands import _stop_message
+from tests.launch.local.test_supervise import Script
+
+PLAIN = {
+    "name": "lungs",
+    "peers": {"relay": "rediss://localhost:1", "seats": ["a", "b", "c", "d"]},
+    "security": {"study": "study-1"},
+    "data": {"name": "folder", "classes": ["x", "y"], "channels": 1, "split": {"kind": "own"}},
+    "classifier": {"name": "logistic"},
+    "mode": {"name": "federated", "fraction": 1},
+    "bus": {"on_isolation": "wait"},
+}
+PRIVATE = {"privacy": {"epsilon": 4}, "classifier": {"name": "private"}}
+
+
+@pytest.mark.parametrize(
+    ("blocks", "least", "verb"),
+    [
+        ({}, 2, "continue"),
+        ({"bus": {"on_isolation": "wait", "min_peers": 3}}, 4, "wait"),
+        ({"privacy": {"secure_sum": 3}}, 3, "continue"),
+        ({"privacy": {"secure_sum": "all"}}, 4, "wait"),
+        (PRIVATE, 4, "wait"),
+        (PRIVATE | {"bus": {"on_isolation": "wait", "begin_with": 3}}, 3, "wait"),
+    ],
+)
+def test_a_site_that_stops_is_told_whether_the_others_wait(tmp_path, blocks, least, verb):
+    settings = config.build(PLAIN | blocks)
+    (tmp_path / "w1").mkdir()
+    (tmp_path / SETTINGS).write_text(config.dump(settings))
+    message = _stop_message(tmp_path)
+    assert absence.sites_in_a_round(settings) == least
+    assert f"the others {verb}" in message and f"{least} sites" in message
+
+
+def test_nobody_waits_for_a_site_that_only_tests():
+    settings = config.build(PLAIN | {"run": {"test_sites": ["d"]}, "bus": {"min_peers": 2}})
+    assert ["wait" in absence.others_without(settings, worker) for worker in (2, 3)] == [True, False]
+
+
+@pytest.mark.parametrize(("least", "verb"), [(2, "continue"), (3, "wait")])
+def test_the_launcher_says_whether_the_others_wait_for_a_dead_worker(least, verb):
+    one = Script(3, {1: {0: -9}, 3: {1: 0, 2: 0}})
+    log = SimpleNamespace(log=one.said.append, record=lambda *event: None)
+    Supervisor(one.fleet, None, one.interrupts, log, Limits(), one.look, least_workers=least).run()
+    assert f"the others {verb}" in one.said[0]
