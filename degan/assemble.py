@@ -1,4 +1,4 @@
-"""Selects and builds the runner of an experiment."""
+"""Decides which features a run has. No other module maps settings to features."""
 
 from __future__ import annotations
 

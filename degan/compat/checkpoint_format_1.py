@@ -1,7 +1,7 @@
 """Reads checkpoints of format 1, which degan 0.1 wrote, as format 2.
 
-The files are the same. Settings have other names (`degan.compat.renamed_settings`), and so have the values that the exchange
-keeps beside its arrays. A cursor is now a round and a number; in format 1 a cursor was a list of each.
+The files are the same. Settings have other names (`degan.compat.renamed_settings`), and so have the values that the
+exchange keeps beside its arrays. A cursor is now a round and a number; in format 1 a cursor was a list of each.
 
 With alternating updates a step had two rounds, one for each network. Such a checkpoint loses its cursors and the norms
 of its update filter, which counted those rounds. One with `remote: hold` loses the gradients that were still held back.

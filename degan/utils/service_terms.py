@@ -24,7 +24,8 @@ TOO_FEW_PATIENTS = "too-few-patients"
 EMPTY_BUDGET = "empty-budget"
 # The differences between sums that the operator has approved, one a line; `degan join` sets it too.
 APPROVED = "DEGAN_APPROVED"
-# A worker whose sum needs approval writes the `degan.features.secure_sum.differences.Difference` to this file of its run.
+# A worker whose sum needs approval writes the `degan.features.secure_sum.differences.Difference` to this file of its
+# run.
 HELD = "held.json"
 
 

@@ -11,8 +11,8 @@ A snapshot has the run's name and steps, and for each worker
 | redis_bytes, redis_limit_bytes | the memory of its Redis, and its limit; 0 for no limit |
 | why | why its node did not answer; otherwise empty |
 | stats, metrics | its newest statistics record, and its newest metrics by name |
-| site, report | in a study: the name of its seat, and the `degan.features.study.records.sites.SiteReport` it published |
-| history, by_class | in a study: the records of `degan.features.study.records.site_details`; null unless the site shares them |
+| site, report | in a study: the name of its seat, and the `SiteReport` it published |
+| history, by_class | in a study: the records of `site_details`; null unless the site shares them |
 | provenance | in a study: the `degan.storage.runs.provenance.Provenance` of its records; null if they have none |
 """
 

@@ -2,9 +2,11 @@
 
 from tests.mutants.mutant import Mutant
 
-FORMATS, TESTS = (f"tests/degan/data/test_{name}.py::" for name in ("formats", "medical"))
-CHECK, DICOM, GEOMETRY, MEDICAL, NIFTI = (
-    f"degan/data/folder/{name}.py" for name in ("check", "dicom", "geometry", "medical", "nifti")
+FORMATS = "tests/degan/data/test_formats.py::"
+TESTS = "tests/degan/features/medical/test_medical.py::"
+CHECK = "degan/data/folder/check.py"
+DICOM, GEOMETRY, MEDICAL, NIFTI = (
+    f"degan/features/medical/{name}.py" for name in ("dicom", "geometry", "dataset_rules", "nifti")
 )
 
 MUTANTS = (

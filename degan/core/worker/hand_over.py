@@ -7,7 +7,8 @@
 | cellular | its networks, whose generators the organiser combines into a mixture | continues training |
 
 A worker that has finished writes a finish mark to its node, with the digests of its models.
-`degan.core.runtime.final_model` is the protocol at the nodes, and `degan.features.study.organiser.fetch_result` the organiser's side.
+`degan.core.runtime.final_model` is the protocol at the nodes, and `degan.features.study.organiser.fetch_result` the
+organiser's side.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An arena subprocess for when forking is impossible: `python -m degan.features.arena.child PARENT_PID DESCRIPTOR WORD...`.
+"""An arena subprocess, where forks fail: `python -m degan.features.arena.child PARENT_PID DESCRIPTOR WORD...`.
 
 It builds the contest from the arena's command line, and runs the jobs that arrive on the descriptor.
 """

@@ -18,7 +18,7 @@ class ExperimentKind(NamedTuple):
     Attributes:
         module: runs as `python -m MODULE` with a worker's arguments; its `main` takes them and returns the exit code.
         arguments: returns its extra arguments, given the site's policy, the experiment and the service's folder.
-        objection: returns why a policy declines it, or "". None for training, which `degan.features.study.site.policy` checks.
+        objection: returns why a policy declines it, or "". None for training, which `site.policy` checks.
     """
 
     module: str

@@ -6,8 +6,8 @@
 | conditional GAN | the classifier of `degan.metrics.utility` on the shard | the same on the shard and on samples |
 
 Both are tested on the worker's held-out data, and on every site's if all sites are on this machine. For a task, the
-lone model (trained without peers) is saved, and with `run.personal` also the personal model (`degan.features.verdict.personal`).
-Nothing here talks to a peer, or changes the worker's learner or shard.
+lone model (trained without peers) is saved, and with `run.personal` also the personal model
+(`degan.features.verdict.personal`). Nothing here talks to a peer, or changes the worker's learner or shard.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ Models = dict[str, nn.Module]
 
 @dataclass(frozen=True)
 class Candidates:
-    """Makes and measures one worker's candidates. Attributes as in `degan.features.verdict.baseline.VerdictEvaluator`."""
+    """Makes and measures one worker's candidates. Attributes as in `baseline.VerdictEvaluator`."""
 
     settings: Experiment
     worker: int

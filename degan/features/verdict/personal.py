@@ -1,9 +1,9 @@
 """Chooses a worker's personal model, for the least regret against the better of the lone and the joint model.
 
 The evidence is the validation set and, if that cannot decide, folds of the training patients
-(`degan.features.verdict.candidates`). It flatters the candidates that the worker makes: the lone and the fine-tuned model are
-taken at their best validation, and the best of several scores is too high. So the joint model, which has seen the most
-data, is the default. The choice is the best of the candidates that lead it by a margin:
+(`degan.features.verdict.candidates`). It flatters the candidates that the worker makes: the lone and the fine-tuned
+model are taken at their best validation, and the best of several scores is too high. So the joint model, which has seen
+the most data, is the default. The choice is the best of the candidates that lead it by a margin:
 
 | candidate | margin, in half-widths of the 95% interval of its lead |
 | --- | --- |

@@ -4,8 +4,8 @@
     publish   our folder -> our node, where the bundle stays readable for a day after our end
     gather    the others' nodes -> our folder, until all are there, or enough at the deadline (`quorum`)
 
-In a study a bundle stays for `bus.keep_result_h`, and a mark (`degan.core.runtime.final_model`) points to it: a site that
-comes after the others have finished finds their bundles, and so does the organiser.
+In a study a bundle stays for `bus.keep_result_h`, and a mark (`degan.core.runtime.final_model`) points to it: a site
+that comes after the others have finished finds their bundles, and so does the organiser.
 
 Weights are sent with the configured codec; running statistics and metadata are sent raw. A bundle that is damaged, has
 a different architecture, or is not finite is dropped and counted.

@@ -103,7 +103,7 @@ def _needs(settings: Experiment, learner: Learner, graph: Graph, rehearsal: Rehe
 
 
 class GraphRunner(PeerRunner[Neighbours], GraphExchange):
-    """See `degan.core.runtime.mode.Mode`. A subclass may override `new_transport`, `describe`, `restore` and `after_step`.
+    """See `Mode`. A subclass may override `new_transport`, `describe`, `restore` and `after_step`.
 
     Args:
         graph: the communication graph of all workers; also an attribute.

@@ -4,8 +4,8 @@
     member: read them -> `answer` -> `result` to the leader
     leader: `merge` the answers before the deadline -> the next shared vectors; without a quorum the round is void
 
-This module assembles `degan.core.runtime.on_rounds`: `leader` and `member` implement the two sides of a round, `aggregator`
-prepares the answers for `merge`, and `leader_state` holds what a leader knows and hands over.
+This module assembles `degan.core.runtime.on_rounds`: `leader` and `member` implement the two sides of a round,
+`aggregator` prepares the answers for `merge`, and `leader_state` holds what a leader knows and hands over.
 
 With `privacy.secure_sum` both sides come from `degan.features.secure_sum`.
 

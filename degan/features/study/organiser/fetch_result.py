@@ -1,4 +1,4 @@
-"""`python -m degan.features.study.organiser.fetch_result`: saves a study's final model for its organiser, who has no data.
+"""A program that saves a study's final model for its organiser, who has no data.
 
 `degan.features.study.organiser.report` starts it, because the networks need torch. It only reads from the relay.
 """

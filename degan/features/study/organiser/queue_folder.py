@@ -31,7 +31,8 @@ LOCK_TIMEOUT_S = 600.0
 class QueueFolder:
     """The queue's files in a study's folder.
 
-    Methods raise OSError, ValueError and msgspec.DecodeError; see `degan.features.study.organiser.study_folder.folder_errors`.
+    Methods raise OSError, ValueError and msgspec.DecodeError; see
+    `degan.features.study.organiser.study_folder.folder_errors`.
     """
 
     def __init__(self, study: Path):

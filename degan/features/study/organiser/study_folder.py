@@ -57,7 +57,8 @@ from peers.errors import SetupError
 PASSWORDS, RELAY, IDENTITY = "passwords.json", "relay", "identity"
 CODE, WEIGHTS, INPUTS = "code.json", "weights.sha256", "inputs.json"
 ORGANISER_USER = "keeper"
-# The keys in passwords.json for the organiser and for `degan.features.study.relay.finish_marks`. No seat can have these names.
+# The keys in passwords.json for the organiser and for `degan.features.study.relay.finish_marks`. No seat can have these
+# names.
 ORGANISER_ENTRY, MARKS_ENTRY = "(keeper)", "(marks)"
 # The validity of the CA and of the relay's certificate; invitations expire earlier.
 VALIDITY_DAYS = 3650

@@ -1,8 +1,9 @@
-"""`python -m degan.features.study.relay.finish_marks` runs in a relay's folder, and saves what must survive a restart of the relay.
+"""A program that runs in a relay's folder, and saves what must survive a restart of the relay.
 
-That is the sites' finish marks (`degan.core.runtime.final_model`), their reports (`degan.features.study.site.site_report`) and the queue
-(`degan.features.study.relay.relay_queue`), all encrypted. Nothing else is written to the relay's disk. Without the marks, late sites
-at a restarted relay could not know that an experiment is over, and would train a second model.
+That is the sites' finish marks (`degan.core.runtime.final_model`), their reports
+(`degan.features.study.site.site_report`) and the queue (`degan.features.study.relay.relay_queue`), all encrypted.
+Nothing else is written to the relay's disk. Without the marks, late sites at a restarted relay could not know that an
+experiment is over, and would train a second model.
 """
 
 from __future__ import annotations
