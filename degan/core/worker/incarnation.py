@@ -171,7 +171,7 @@ class Incarnation:
             mode = None
             progress = WorkerProgress(self.console, settings)
             try:
-                mode = assemble.build(self._context(setup, progress)._replace(site=site, before_mask=before_mask))
+                mode = assemble.build(self._context(setup, progress), before_mask, site)
                 progress.start()
                 hooks = injector.begin, progress.note, progress.evaluating
                 loop = Loop(setup, mode, self.out, checkpoints, steps, self.signals, log, *hooks)
