@@ -118,7 +118,7 @@ class Site:
 
     def _read_and_store(self, data: RunData, home: Path) -> dict:
         whole = dataset(data)
-        summary = whole.record(data.name, with_contents=self.reader == "raw")
+        summary = whole.record(data.name)
         sources = dict(zip(PARTS, (whole.read("train"), whole.valid, whole.read("test")), strict=True))
 
         (home / "checkpoints/000001").mkdir(parents=True, exist_ok=True)
@@ -132,10 +132,12 @@ class Site:
             for one in sources.values()
             if one is not None
         ]
+        # A raw source looks its digests up among the items of both splits.
+        contents = sources["test"].sample_digests().tolist() if self.reader == "raw" else None
         left_out = [f"left out: {count} {reason} ({first})" for reason, (count, first) in summary.left_out.items()]
         return {name: _numbers(source) for name, source in sources.items()} | {
             "history": _digest(whole.history),
-            "details": _digest([details, summary.digest, summary.in_folds, summary.contents, whole.is_test_given]),
+            "details": _digest([details, summary.digest, summary.in_folds, contents, whole.is_test_given]),
             "messages": [summary.parts, *filter(None, [whole.changes]), *left_out, *summary.warnings],
         }
 
