@@ -23,13 +23,14 @@ class Census(NamedTuple):
 
     Attributes:
         origins: a key for each, as in `degan.data.base.Source.origins`.
-        namings: for each way in which the data names patients, the patient of each; "" if it is unknown.
+        namings: for each way in which the data names patients, its `data.group_by` and the patient of each image;
+            "" if that is unknown.
         fingerprints: decodes those at the given indices; an unreadable one has no digests. The flag asks for
             `Fingerprint.released` of other containers too.
     """
 
     origins: Sequence[str]
-    namings: Sequence[Sequence[str]]
+    namings: Sequence[tuple[str | None, Sequence[str]]]
     fingerprints: Callable[[Sequence[int], bool], list[Fingerprint]]
 
 

@@ -37,4 +37,4 @@ def census(file: Path, group_bys: Sequence[str | None]) -> Census:
             fingerprint.add_names([short_hash(volumes[index].tobytes())])
         return found
 
-    return Census(origins, namings, fingerprints)
+    return Census(origins, list(zip(group_bys, namings, strict=True)), fingerprints)

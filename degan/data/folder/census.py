@@ -67,23 +67,24 @@ def census(root: Path, data: Data, own: Data) -> Census:
     files = list({file.path: file for one in trees.values() for file in one.all_images()}.values())
     headers = _headers(root, files)
 
-    namings = []
+    by_folder = []
     if data.group_by == FOLDER:
-        namings.append(_patient_folders(trees[data.exclude], data, files, headers))
+        by_folder.append(_patient_folders(trees[data.exclude], data, files, headers))
     if own.group_by == FOLDER and own != data:
         try:
-            namings.append(_patient_folders(trees[own.exclude], own, files, headers))
+            by_folder.append(_patient_folders(trees[own.exclude], own, files, headers))
         except UsageError as error:
             raise DataError(
                 f"--group-by folder: an invitation cannot decide the unit of epsilon, so {_REPEAT}; without it: {error}"
             ) from None
-        if any(invited and mine and invited != mine for invited, mine in zip(*namings, strict=True)):
+        if any(invited and mine and invited != mine for invited, mine in zip(*by_folder, strict=True)):
             log.warning(
                 "warning: --group-by folder finds other patients with the invitation's layout; the unit of epsilon "
                 "joins both. If the invitation is right, %s",
                 _REPEAT,
             )
 
+    namings: list[tuple[str | None, Sequence[str]]] = [(FOLDER, naming) for naming in by_folder]
     for group_by, label_file, file_column in itertools.product(
         {data.group_by, own.group_by} - {FOLDER, NONE}, {None, data.label_file}, {None, data.file_column}
     ):
@@ -92,7 +93,7 @@ def census(root: Path, data: Data, own: Data) -> Census:
             lists = LabelLists(tree, LeftOut(), plain, Guesses())
             one_class = layout.FolderLayout([tree], None, "", lists, Rules.CURRENT)
             patients = PatientResolver(dict.fromkeys(files, 0), one_class, headers, plain, Guesses())
-            namings.append(patients.of(files, headers))
+            namings.append((group_by, patients.of(files, headers)))
     return Census([file.path for file in files], namings, functools.partial(_fingerprints, root, files))
 
 

@@ -107,6 +107,10 @@ class Ledger:
         with _locked(self.folder):
             return self._max_total(more)
 
+    def budget_for(self, more: float) -> float:
+        """The least budget, in hundredths, that allows a further charge of `more` (in mu^2)."""
+        return _round_up(self.epsilon(more))
+
     def remember_images(self, images: np.ndarray) -> None:
         """Link the digests of each image, so that an earlier release's accounts survive a later conversion.
 
@@ -224,7 +228,7 @@ class Ledger:
         raise BudgetError(
             f"privacy.budget: {self.budget:g} is not enough: epsilon {before:.2f} has been spent on this data "
             f"(the ledger is {self.folder}){running}, and this run would make it {needed:.2f}; if this site allows "
-            f"that, {fix}{math.ceil(100 * needed - 1e-6) / 100:g}"
+            f"that, {fix}{_round_up(needed):g}"
         )
 
     def _max_total(self, amount: float, with_reserved: bool = False) -> float:
@@ -271,6 +275,10 @@ class Ledger:
 
     def _as_epsilon(self, squared: float) -> float:
         return float(epsilon_of(math.sqrt(squared), self._delta))
+
+
+def _round_up(epsilon: float) -> float:
+    return math.ceil(100 * epsilon - 1e-6) / 100
 
 
 def _links(digests: np.ndarray, groups: np.ndarray) -> np.ndarray:

@@ -28,6 +28,7 @@ class UnitCounts(msgspec.Struct, frozen=True, kw_only=True):
         is_patient: whether patients are named. Otherwise a unit is an image or a volume.
         unnamed: the number of images without a patient.
         joined: by how many the units are fewer because they share copies of an image.
+        invited_by: the `data.group_by` of an invitation, if the units are its groups and the site names no patients.
     """
 
     is_patient: bool
@@ -35,6 +36,7 @@ class UnitCounts(msgspec.Struct, frozen=True, kw_only=True):
     images: int
     unnamed: int = 0
     joined: int = 0
+    invited_by: str = ""
 
     @property
     def kind(self) -> Unit:
@@ -45,7 +47,9 @@ class UnitCounts(msgspec.Struct, frozen=True, kw_only=True):
             text = f"each of {self.units:,} patients with {self.images:,} images"
             text += f"; each of the {self.unnamed:,} images without a patient counts as one" * bool(self.unnamed)
             return text + f"; {self.joined:,} more are merged with these, as they share copies" * bool(self.joined)
-        if self.units + self.joined < self.images:
+        if self.invited_by:
+            text = f"each of {self.units:,} groups by the invitation's {self.invited_by!r}, with {self.images:,} images"
+        elif self.units + self.joined < self.images:
             text = f"each of {self.units:,} volumes or images, with {self.images:,} slices"
         else:
             text = f"each of {self.units:,} images"

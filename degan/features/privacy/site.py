@@ -126,6 +126,8 @@ class PrivateSite:
         """Lines for the site's log: what is protected, and how much budget is spent. Raises UsageError."""
         privacy, counts = self._settings.privacy, self.counts
         hint = "; if a patient has several, name the patients with data.group_by" * (not counts.is_patient)
+        if counts.invited_by:
+            hint = "; if these are patients, confirm that with --group-by, or else name the patients with it"
         lines = [
             f"privacy: epsilon {privacy.epsilon:g}, delta {privacy.delta:g} for {counts}{hint}",
             f"privacy: epsilon {self.ledger.epsilon():.2f} of the budget {self.ledger.budget:g} has been spent on this "
@@ -135,6 +137,12 @@ class PrivateSite:
             lines.append(
                 "warning: this ledger lacks charges of this run, which are entered again; it may lack those of other "
                 f"runs too, so if the run began with another ledger, stop it and set {LEDGER_VARIABLE} to that"
+            )
+        remaining = self._remaining()
+        if self._step and self.ledger.is_available(self._needed()) and not self.ledger.is_available(remaining):
+            lines.append(
+                "warning: this site has paid for a round that it had not saved; if the round is repeated, the run "
+                f"stops shortly before its end, unless privacy.budget is {self.ledger.budget_for(remaining):g}"
             )
         if privacy.delta * counts.units > 1:
             lines.append(
@@ -178,10 +186,13 @@ class PrivateSite:
         """The mu^2 that the run needs at least; a repeated round needs more."""
         if self._step is None:
             return self._mu**2
-        # An earlier release has no record of whether it had answered the round after its checkpoint.
-        later = self._share(self.recipe.stages[self._step + self._record.has_released_units :])
-        needed = min(later * self._mu**2, self._mu**2 - self._record.charged)
+        needed = min(self._remaining(), self._mu**2 - self._record.charged)
         return needed if needed > BUDGET_TOLERANCE * self._mu**2 else 0.0
+
+    def _remaining(self) -> float:
+        """The mu^2 of the rounds after the newest checkpoint."""
+        # An earlier release has no record of whether it had answered the round after its checkpoint.
+        return self._share(self.recipe.stages[(self._step or 0) + self._record.has_released_units :]) * self._mu**2
 
     def _unknown_charges(self) -> float:
         """The mu^2 that this worker has spent in this run, and that the ledger lacks."""

@@ -65,7 +65,10 @@ def find(data: Data, own: Data, source: Source, history: History | None, release
     size = len(census.origins)
     groups = range(len(source)) if source.groups is None else source.groups.tolist()
     names = [
-        (item, (way, name)) for way, naming in enumerate(census.namings) for item, name in enumerate(naming) if name
+        (item, (way, name))
+        for way, (_, naming) in enumerate(census.namings)
+        for item, name in enumerate(naming)
+        if name
     ]
     trained = set(item_of.tolist())
     # Without any names, the groups are files or copies, which are joined below.
@@ -83,12 +86,19 @@ def find(data: Data, own: Data, source: Source, history: History | None, release
 
     copies = [(item, digest) for item in trained for digest in digests[item]]
     unit_of = _components(size, [*((item, ("patient", one)) for item, one in enumerate(patient_of.tolist())), *copies])
+
+    # An invitation's groups may join units, but only the site can say that they are patients.
+    named = [item for item, (way, _) in names if census.namings[way][0] == own.group_by]
+    is_own_grouping = data.group_by == own.group_by
+    has_all_names = source.people is not None and is_own_grouping
+    is_patient = has_all_names or not trained.isdisjoint(named)
     counts = UnitCounts(
-        is_patient=any(item in trained for item, _ in names) or source.people is not None,
+        is_patient=is_patient,
         units=len(np.unique(unit_of[item_of])),
         images=len(source),
-        unnamed=0 if source.people is not None else int((~np.isin(item_of, [item for item, _ in names])).sum()),
+        unnamed=0 if has_all_names else int((~np.isin(item_of, named)).sum()),
         joined=len(np.unique(patient_of[item_of])) - len(np.unique(unit_of[item_of])),
+        invited_by="" if is_patient or is_own_grouping or data.group_by == NONE else data.group_by or "",
     )
 
     # Earlier releases, which may share the ledger, know an image by the digests of its history.

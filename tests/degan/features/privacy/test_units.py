@@ -20,6 +20,7 @@ from degan.data.sources import dataset
 from degan.errors import DataError
 from degan.features.privacy import noisy_sum, privacy_record
 from degan.features.privacy import site as site_module
+from degan.features.privacy.gaussian import mu_of
 from degan.features.privacy.ledger import BudgetError, Ledger
 from degan.utils import service_terms
 from tests.degan.features.privacy.private_sites import SHARES, WRITERS, noise, running, site_of, squared, train, write
@@ -114,6 +115,20 @@ def test_a_site_sets_its_own_unit_and_is_told_which_it_is(tmp_path, monkeypatch)
     assert weights(site_of(root, is_invited=True, group_by="who", budget=9)) == BY_PATIENT
     site = site_of(listed(root), is_invited=True, group_by="none", budget=9)
     assert weights(site) == [1] * 6 and "each of 6 images" in site.lines()[0]
+    assert privacy_record.read(tmp_path / "home").kind == "image"
+
+
+@pytest.mark.parametrize(("column", "expected"), [("scan", [1] * 6), ("who", BY_PATIENT)])
+@pytest.mark.parametrize("is_archive", [False, True])
+def test_only_the_site_can_say_that_groups_are_patients(tmp_path, column, expected, is_archive):
+    if is_archive:
+        root = archive(tmp_path / "a.npz", noise(0, (6, 9, 12)), who=BY_PATIENT, scan=np.arange(6))
+    else:
+        root = listed(tmp_path / "data", column="who")
+    site = site_of(root, is_invited=True, group_by=column)
+    assert weights(site) == expected
+    assert f"each of {len(set(expected)) if column == 'who' else 6} groups by the invitation's" in site.lines()[0]
+    assert "--group-by" in site.lines()[0]
     assert privacy_record.read(tmp_path / "home").kind == "image"
 
 
@@ -334,6 +349,22 @@ def test_a_resume_reserves_the_rest_and_is_refused_if_another_run_has_taken_it(t
     train(site_of(root, epsilon=0.1, budget=3))
     with pytest.raises(BudgetError), running(site_of(root, home)):
         pass
+
+
+def test_a_resume_names_the_budget_for_a_round_that_was_paid_but_not_saved(tmp_path):
+    root, home = folder(tmp_path / "data"), tmp_path / "w0"
+    stopped_after_one_stage(root, home)
+    with running(site_of(root, home)) as site:
+        site.release(1, {})
+    (warning,) = (line for line in site_of(root, home).lines() if "warning" in line)
+    budget = float(warning.split()[-1])
+
+    with pytest.raises(BudgetError):
+        site_of(root, home, budget=budget - 0.01).ledger.check(sum(SHARES[1:]) * mu_of(3, 1e-5) ** 2)
+    with running(site_of(root, home, budget=budget)) as site:
+        assert not any("warning" in line for line in site.lines())
+        for stage in range(1, len(SHARES)):
+            site.release(stage, {})
 
 
 @pytest.mark.parametrize("others", [0, 2])
