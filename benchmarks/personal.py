@@ -41,9 +41,9 @@ from benchmarks import heart, heart_task
 from benchmarks.quality import Results
 from benchmarks.table import finish, show
 from degan.data.sources import load
+from degan.features.verdict import records as verdict
 from degan.features.verdict.baseline import VerdictEvaluator
 from degan.storage.artifacts.rebuilding import load_settings
-from degan.storage.runs import verdict
 
 MODELS = "alone", "joint", "personal"
 RULE = "personal"

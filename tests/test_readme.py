@@ -16,9 +16,9 @@ from sklearn.datasets import load_digits
 import degan
 import degan.settings
 from degan.__main__ import main
+from degan.features.verdict import records as verdict
 from degan.models import pretrained
 from degan.models.backbone import Backbone
-from degan.storage.runs import verdict
 from tests.degan.test_pretrained_classifier import features_of
 from tests.support import promises
 from tests.support.pretrained import need

@@ -24,6 +24,8 @@ from degan.data.sources import load, prepare
 from degan.data.splits import split
 from degan.errors import UsageError
 from degan.features.verdict import baseline, model_advice, verdict_text
+from degan.features.verdict import records as verdict_file
+from degan.features.verdict.records import Verdict
 from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator
@@ -39,13 +41,11 @@ from degan.storage.artifacts import mixture, model_file
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.rebuilding import STUDENT, load_settings
 from degan.storage.artifacts.saved import Saved
-from degan.storage.runs import verdict as verdict_file
 from degan.storage.runs.facts import utility_basis
 from degan.storage.runs.folder import DATA, read_run, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import COPIES, TEST_SAMPLES, as_fields, doubt, is_distance, kind_of, parse, plain
 from degan.storage.runs.model_names import Name
-from degan.storage.runs.verdict import Verdict
 from degan.training.device import pick_for_command
 
 

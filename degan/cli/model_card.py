@@ -29,6 +29,7 @@ from degan.features.privacy import protection
 from degan.features.script.script_model import ScriptOrigin
 from degan.features.study.records import contributors, sites
 from degan.features.study.reports.study_table import contributor_sets
+from degan.features.verdict import records as verdict
 from degan.features.verdict import verdict_text
 from degan.metrics import intervals
 from degan.metrics.intervals import Bounds, Uncertainty
@@ -42,11 +43,12 @@ from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.artifacts.saved import Saved
-from degan.storage.runs import choice, metrics, model_names, provenance, verdict
+from degan.storage.runs import choice, metrics, model_names, provenance
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_count, as_finite
+from degan.storage.runs.values import Comparison
 from degan.synthetic import guarantee
 
 _MAX_CLASSES = 30
@@ -361,7 +363,7 @@ def _row(title: str, value: float, bounds: Bounds | None, is_share: bool, doubt:
     return f"| {title} | {format_value(value) if math.isfinite(value) else 'undefined'} | {interval} |"
 
 
-def _compare_with_alone(each: verdict.Comparison) -> str:
+def _compare_with_alone(each: Comparison) -> str:
     alone, together = (verdict_text.value(each, one) for one in (each.alone, each.together))
     return (
         f"Training together was {verdict_text.WORDS[each.outcome]}: {_escape(verdict_text.word(each))} {alone} alone, "

@@ -37,8 +37,8 @@ from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.privacy import Privacy
-from degan.storage.runs.verdict import short_list
 from degan.utils import console
+from degan.utils.spelling import short_list
 
 SIZES = 32, 64, 128, 256
 # With this many cores per worker, 64 pixels are about as fast as 32 on one core.

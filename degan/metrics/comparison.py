@@ -10,7 +10,7 @@ import numpy as np
 from degan.metrics import paired
 from degan.metrics.rows import BatchMean, PerCase, Rows, Statistic, WholeSet
 from degan.storage.runs import metrics
-from degan.storage.runs.verdict import MAX_MAGNITUDE, Comparison
+from degan.storage.runs.values import MAX_MAGNITUDE, Comparison
 
 ACCURACY = "accuracy"
 

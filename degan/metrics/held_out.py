@@ -6,7 +6,7 @@ from degan.data.dataset_summary import DatasetSummary
 from degan.errors import DataError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
-from degan.storage.runs.verdict import small_class_warning
+from degan.storage.runs.values import small_class_warning
 
 SAME_DATA_WARNING = (
     "with data.split own and one data.root, all workers on this machine have the same data, so the run shows no gain "

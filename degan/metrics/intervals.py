@@ -20,7 +20,7 @@ from scipy.special import ndtri, stdtrit
 
 from degan.metrics.paired import MIN_PATIENTS, RESAMPLES, resamples, undefined_caveat, undefined_fraction
 from degan.metrics.rows import PerCase, Statistic, WholeSet
-from degan.storage.runs.verdict import CONFIDENCE
+from degan.storage.runs.values import CONFIDENCE
 
 _UPPER_QUANTILE = (1 + CONFIDENCE) / 2
 # With more undefined resamples there are no bounds: the omitted ones could fill both tails.

@@ -20,7 +20,7 @@ import numpy as np
 from scipy.special import stdtrit
 
 from degan.metrics.rows import WholeSet
-from degan.storage.runs.verdict import CONFIDENCE
+from degan.storage.runs.values import CONFIDENCE
 
 # With fewer patients, even a unanimous difference is not significant at the 5% level (two-sided sign test).
 MIN_PATIENTS = 6

@@ -17,6 +17,11 @@ def many(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
+def printable(cell: str) -> str:
+    """Replace control characters; metric names and reasons come from other machines."""
+    return "".join(char if char.isprintable() else " " for char in cell)
+
+
 def total_qualifier(run: Run) -> str:
     """The qualifier of a total: `by all workers`, or `by the 1 of 2 workers whose records are here`."""
     workers = Labels.of(run.experiment).worker + "s"

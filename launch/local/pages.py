@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.features.verdict import model_advice, verdict_text
+from degan.features.verdict import model_advice, records, verdict_text
 from degan.reports.pages import compare_page, run_page
 from degan.reports.sections import attendance
-from degan.storage.runs.folder import METRICS, STATS, read_latest, read_verdicts, worker_folders
+from degan.storage.runs.folder import METRICS, STATS, read_latest, worker_folders
 from degan.utils.logs import Log
 from launch.interrupts import Interrupted, raise_on_signal
 
@@ -26,7 +26,7 @@ def report(folder: Path, log: Log) -> None:
 
 def verdict(folder: Path, log: Log) -> None:
     """Log the workers' verdicts on the run's final model, if there are any."""
-    verdicts = read_verdicts(worker_folders(folder))
+    verdicts = {worker: one for worker, home in worker_folders(folder).items() if (one := records.read(home))}
     if not verdicts:
         return
     run = read_latest(folder)

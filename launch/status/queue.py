@@ -10,7 +10,7 @@ from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import experiments
 from degan.features.study.organiser.commands import ExperimentProgress, Overview
 from degan.features.study.reports.comparison import number_ranges
-from degan.features.study.reports.study_table import printable
+from degan.reports.text import printable
 from launch.status import remote, remote_table
 
 # The states of a site that need more than one word.

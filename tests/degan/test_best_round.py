@@ -11,8 +11,9 @@ from torch import nn
 import degan
 from degan import user_code
 from degan.errors import SettingsError, UsageError
+from degan.features.verdict import records as verdict
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.storage.runs import choice, state, verdict
+from degan.storage.runs import choice, state
 from degan.storage.runs.choice import BestRoundChoice, ValidationScore
 from degan.storage.runs.folder import read_run
 from tests.degan.reports.reading import text_of

@@ -29,13 +29,15 @@ from degan.features.arena.claims import evaluate_claims
 from degan.features.arena.standings import Standings
 from degan.features.study.records import sites
 from degan.features.study.reports import study_table
+from degan.features.verdict import records as verdict
 from degan.features.verdict.baseline import VerdictEvaluator
+from degan.features.verdict.records import Verdict
 from degan.metrics import utility
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
-from degan.storage.runs import choice, verdict
+from degan.storage.runs import choice
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.records import Records
-from degan.storage.runs.verdict import Comparison, Verdict
+from degan.storage.runs.values import Comparison
 from degan.synthetic import membership
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.reals import RealImages

@@ -14,9 +14,10 @@ from benchmarks import plain_loop
 from degan import user_code
 from degan.cli import compare, evaluate, export
 from degan.errors import UsageError
+from degan.features.verdict import records as verdict
 from degan.settings import code_option
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.storage.runs import verdict
+from degan.storage.runs.values import Comparison
 from tests.support import tasks
 from tests.support.pacing import keep_in_step
 
@@ -110,8 +111,8 @@ def test_the_verdict_is_of_the_metric_and_respects_its_direction(run):
     found = verdict.read(run.folder / "w0").overall
     assert (found.metric, found.better, found.samples) == (NAME, "lower", 24)
     assert found.together == pytest.approx(curve(run)[12]) and found.low < found.difference < found.high
-    assert verdict.Comparison(9, 5.0, 3.0, -2.5, -1.5, "mae", "lower").outcome == "gain"
-    assert verdict.Comparison(9, 5.0, 3.0, -2.5, -1.5, "psnr", "higher").outcome == "loss"
+    assert Comparison(9, 5.0, 3.0, -2.5, -1.5, "mae", "lower").outcome == "gain"
+    assert Comparison(9, 5.0, 3.0, -2.5, -1.5, "psnr", "higher").outcome == "loss"
 
 
 def test_load_evaluate_and_export(run, tmp_path, capsys):

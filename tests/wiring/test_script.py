@@ -30,9 +30,9 @@ from degan.core.worker.incarnation import Incarnation
 from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.features.script import environment, rounds, site
 from degan.features.script.starting import StartupLock
+from degan.features.verdict import records as verdict
 from degan.metrics.paired import mean_difference_interval
 from degan.settings import code_option
-from degan.storage.runs import verdict
 from tests.support import clinics
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub

@@ -6,7 +6,7 @@ import pytest
 
 import degan
 from degan.features.script import rounds
-from degan.storage.runs import verdict
+from degan.features.verdict import records as verdict
 from tests.wiring import plain, test_script
 from tests.wiring.test_script import JOINT, saved
 

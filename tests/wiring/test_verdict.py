@@ -9,8 +9,9 @@ from sklearn.metrics import roc_auc_score
 
 import degan
 from degan import user_code
+from degan.features.verdict import records as verdict
 from degan.metrics.paired import mean_difference_interval
-from degan.storage.runs import choice, verdict
+from degan.storage.runs import choice
 from tests.support import clinics
 from tests.wiring import plain
 

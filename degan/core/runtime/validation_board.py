@@ -21,7 +21,7 @@ from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.choice import BestRoundChoice, ValidationScore
 from degan.storage.runs.provenance import VALIDATION
-from degan.storage.runs.verdict import Count
+from degan.storage.runs.values import Count
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
 from peers.session.states import fetch_state, post_state, state_layout

@@ -25,7 +25,7 @@ from degan.storage.runs import outgoing
 from degan.storage.runs.choice import BestRoundChoice, ValidationRecord, ValidationScore
 from degan.storage.runs.metrics import kind_of
 from degan.storage.runs.provenance import BEST
-from degan.storage.runs.verdict import MAX_MAGNITUDE
+from degan.storage.runs.values import MAX_MAGNITUDE
 from peers.bus.interface import Bus
 
 

@@ -32,14 +32,14 @@ from degan.features.script.site import INITIAL, ScriptSite
 from degan.features.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
 from degan.features.verdict import baseline, own_models, personal
 from degan.features.verdict import conclusion as of_any_learner
+from degan.features.verdict import records as record
+from degan.features.verdict.records import ALONE, OfClass, Personal, Verdict
 from degan.metrics import comparison
 from degan.settings import code_option
 from degan.storage.artifacts.checkpoints import MODEL, Checkpoints
-from degan.storage.runs import verdict as record
 from degan.storage.runs.folder import WITHOUT_PEERS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_finite
-from degan.storage.runs.verdict import ALONE, OfClass, Personal, Verdict
 from degan.utils.logs import EVENTS
 from degan.utils.sweeper import removed_if_killed
 

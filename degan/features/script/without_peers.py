@@ -35,7 +35,7 @@ from degan.features.script.scores import Scores
 from degan.features.script.site import StopScript
 from degan.features.script.tensors import Tensors
 from degan.features.verdict import personal
-from degan.storage.runs.verdict import ALONE
+from degan.features.verdict.records import ALONE
 from degan.utils.atomic import write_atomically
 
 Name = Literal["alone", "personal"]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TypeAlias
 
-from degan.features.study.reports.study_table import CsvRow, printable
 from degan.features.verdict import model_tests
 from degan.features.verdict.model_tests import Estimate, ModelTest
 from degan.reports import text
 from degan.reports.blocks import Cell, Row, Table
+from degan.reports.text import printable
 from degan.storage.runs import metrics
 
 # Test results by the name of the site that ran the tests.
@@ -82,7 +82,7 @@ def test_sites_table(tests: Tests, note: str = "") -> Table | None:
     return Table(head, rows, "Tests without training", " ".join(filter(None, notes)), "stacked")
 
 
-def csv_rows(tests: Tests) -> Iterator[CsvRow]:
+def csv_rows(tests: Tests) -> Iterator[dict[str, float | str | None]]:
     """One row for each site, model and metric, for a CSV file."""
     for site, tests_at_site in tests.items():
         for test in tests_at_site:

@@ -28,6 +28,7 @@ from degan.errors import DivergedError, UsageError
 from degan.features.verdict import alone_training, own_models, personal
 from degan.features.verdict.alone_training import Alone
 from degan.features.verdict.candidates import Candidates
+from degan.features.verdict.records import ALONE, AtSite, OfClass, Personal, Verdict
 from degan.metrics import comparison, measures
 from degan.metrics.comparison import compare_accuracies
 from degan.metrics.rows import Cases, Rows
@@ -39,7 +40,7 @@ from degan.settings.schema.models import OwnTask
 from degan.storage.artifacts.rebuilding import load_student
 from degan.storage.runs import attendance
 from degan.storage.runs.records import as_finite
-from degan.storage.runs.verdict import ALONE, AtSite, Comparison, OfClass, Personal, Verdict
+from degan.storage.runs.values import Comparison
 from degan.training import summed
 from degan.training.names import CLASSIFIER
 

@@ -32,11 +32,11 @@ from degan.errors import DivergedError, UsageError
 from degan.features.verdict import alone_training, personal
 from degan.features.verdict.alone_training import Alone
 from degan.features.verdict.personal import BLEND, FINE_TUNED, JOINT, Fold, Results
+from degan.features.verdict.records import ALONE, Personal
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.metrics.task_evaluator import Model, TaskEvaluator
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.verdict import ALONE, Personal
 from degan.training import summed
 from degan.training.names import CLASSIFIER
 from degan.utils.seeds import spawn_seed

@@ -15,14 +15,14 @@ from degan.core.worker.progress import LINE_S
 from degan.core.worker.setup import Setup
 from degan.errors import UsageError
 from degan.features.verdict import baseline, model_advice, verdict_text
+from degan.features.verdict import records as record
+from degan.features.verdict.records import Verdict
 from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import conditional_generator
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.evaluating import evaluating
 from degan.storage.runs import choice
-from degan.storage.runs import verdict as record
-from degan.storage.runs.verdict import Verdict
 from degan.training.names import CLASSIFIER
 
 

@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from degan.features.verdict import verdict_text
+from degan.features.verdict.records import ALONE, Personal, Verdict
 from degan.features.verdict.verdict_text import Verdicts
 from degan.reports.text import DASH, many
-from degan.storage.runs.verdict import ALONE, Comparison, Personal, Verdict, short_list
+from degan.storage.runs.values import Comparison
+from degan.utils.spelling import short_list
 
 HEAD = "tested on", "model", "alone", "this model"
 # How each candidate completes the sentence "the personal model is ...".

@@ -25,7 +25,7 @@ from degan.metrics.task_evaluator import Model, TaskEvaluator
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from degan.storage.runs import metrics, outgoing, provenance
-from degan.storage.runs.verdict import MAX_MAGNITUDE
+from degan.storage.runs.values import MAX_MAGNITUDE
 from degan.training import build
 from degan.training.names import CLASSIFIER
 from degan.training.protocol import Learner

@@ -10,7 +10,7 @@ import msgspec
 
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import Better
-from degan.storage.runs.verdict import Count, Value
+from degan.storage.runs.values import Count, Value
 from degan.utils.atomic import write_atomically
 
 FILE = "tests.json"

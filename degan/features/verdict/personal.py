@@ -29,13 +29,14 @@ import numpy as np
 import torch
 
 from degan.data.shard import Shard
+from degan.features.verdict.records import ALONE, Personal
 from degan.metrics import comparison
 from degan.metrics.rows import Cases, Rows
 from degan.settings.schema.data import All, Iid, People
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics
 from degan.storage.runs.records import as_finite
-from degan.storage.runs.verdict import ALONE, MAX_MAGNITUDE, Comparison, Personal
+from degan.storage.runs.values import MAX_MAGNITUDE, Comparison
 
 JOINT, FINE_TUNED, BLEND = "joint", "fine-tuned", "blend"
 # The margin of a candidate that is made from the joint model. One more right answer stays below it.

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import PurePath
 
 from degan.features.verdict import across_sites as across
-from degan.features.verdict import model_advice, model_tests, verdict_text
+from degan.features.verdict import model_advice, model_tests, records, verdict_text
 from degan.features.verdict.verdict_text import TONES, Verdicts
 from degan.reports.blocks import Block, Cell, Fold, Row, Table
 from degan.reports.labels import Labels
@@ -14,7 +14,7 @@ from degan.reports.matrix import Matrix, by_position
 from degan.reports.text import DASH, count, percent
 from degan.storage.runs import provenance
 from degan.storage.runs.folder import Run
-from degan.storage.runs.verdict import Comparison
+from degan.storage.runs.values import Comparison
 
 # The number of workers shown at the top of the report.
 MAX_SHOWN_WORKERS = 4
@@ -48,9 +48,9 @@ def advice(run: Run) -> list[Block]:
 
 def summary(run: Run) -> list[Block]:
     """The summary and the table; only the summary if there is no verdict."""
-    if not run.verdicts:
-        return []
     verdicts = _by_name(run)
+    if not verdicts:
+        return []
     sentence = verdict_text.sentence(verdicts)
     first = dict(list(verdicts.items())[:MAX_SHOWN_WORKERS])
     if not any(verdict.overall for verdict in verdicts.values()):
@@ -87,8 +87,9 @@ def across_sites(run: Run) -> list[Block]:
 
 def _local_cross_site_table(run: Run) -> list[Block]:
     """The cross-site matrix from the verdicts, if all sites are on one machine."""
-    with_sites = {worker: verdict for worker, verdict in run.verdicts.items() if verdict.sites}
-    first = next((verdict.overall for verdict in run.verdicts.values() if verdict.overall), None)
+    verdicts = records.parse_all(run.verdicts)
+    with_sites = {worker: verdict for worker, verdict in verdicts.items() if verdict.sites}
+    first = next((verdict.overall for verdict in verdicts.values() if verdict.overall), None)
     roots = run.experiment.data.site_roots if run.experiment else ()
     if not with_sites or first is None or not roots:
         return []
@@ -132,7 +133,7 @@ def by_class(run: Run) -> list[Block]:
 
 
 def _by_name(run: Run) -> Verdicts:
-    return verdict_text.by_name(run.verdicts, run.experiment.seats if run.experiment else [])
+    return verdict_text.by_name(records.parse_all(run.verdicts), run.experiment.seats if run.experiment else [])
 
 
 def _rows(verdicts: Verdicts) -> Iterator[Row]:
@@ -160,7 +161,7 @@ def _unit_suffix(verdicts: Verdicts) -> str:
 
 def _outdated_note(run: Run) -> Iterator[str]:
     """A note if training has continued after a verdict."""
-    for worker, verdict in run.verdicts.items():
+    for worker, verdict in records.parse_all(run.verdicts).items():
         if worker in run.workers and verdict.step < (run.workers[worker].step or 0):
             unit = Labels.of(run.experiment).step
             yield f"This is the verdict of {unit} {count(verdict.step)}; the training has continued since."

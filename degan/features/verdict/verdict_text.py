@@ -8,16 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple, TypeAlias
 
+from degan.features.verdict.records import OfClass, Verdict
 from degan.reports.text import count, many
-from degan.storage.runs.verdict import (
-    CONFIDENCE,
-    Comparison,
-    OfClass,
-    Outcome,
-    Verdict,
-    short_list,
-    small_class_warning,
-)
+from degan.storage.runs.values import CONFIDENCE, Comparison, Outcome, small_class_warning
+from degan.utils.spelling import short_list
 
 # Verdicts by worker name.
 Verdicts: TypeAlias = Mapping[str, Verdict]

@@ -6,17 +6,18 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from degan.features.study.reports.study_table import StudyTable, TableCell, printable, remark_cell
+from degan.features.study.reports.study_table import StudyTable, TableCell, remark_cell
 from degan.features.verdict import verdict_text
+from degan.features.verdict.records import Verdict, parse_all
 from degan.reports import text
 from degan.reports.pages import data_differences
 from degan.reports.pages.data_differences import DataComparison
+from degan.reports.text import printable
 from degan.storage.runs import folds, metrics, provenance
 from degan.storage.runs.folder import Run
 from degan.storage.runs.folds import AT_BEST_SUFFIX, CombinedMetric, CrossValidation, FoldRun
 from degan.storage.runs.lines import Line
 from degan.storage.runs.records import as_finite
-from degan.storage.runs.verdict import Verdict
 
 ALONE, GAIN = " alone", " gain"
 METHOD_NOTE = (
@@ -66,17 +67,18 @@ def final_results(run: Run) -> FoldRun:
                 verdicts |= {site.name: verdict} if verdict and verdict.step == site.step else {}
     else:
         last = run.planned_steps or 0
+        stored = parse_all(run.verdicts)
         for worker, seat in enumerate(provenance.seats_of(run.experiment)):
-            lines[seat], verdict = _final_metrics(_newest_lines(run, worker), last), run.verdicts.get(worker)
+            lines[seat], verdict = _final_metrics(_newest_lines(run, worker), last), stored.get(worker)
             verdicts |= {seat: verdict} if verdict and verdict.step == last else {}
 
     # If the run had no evaluations, take the result from the verdict.
-    for seat, verdict in verdicts.items():
-        if (overall := verdict.overall) is not None:
-            custom = {"better": overall.better, "ranks": True} if overall.metric else {}
-            line = {"metric": verdict_text.word(overall), "value": overall.together, "cases": overall.samples, **custom}
-            lines[seat].setdefault(verdict_text.word(overall), line | {"step": verdict.step})
-    return FoldRun(run.experiment, {seat: seat_lines for seat, seat_lines in lines.items() if seat_lines}, verdicts)
+    gains = {seat: verdict.overall for seat, verdict in verdicts.items() if verdict.overall}
+    for seat, overall in gains.items():
+        custom = {"better": overall.better, "ranks": True} if overall.metric else {}
+        line = {"metric": verdict_text.word(overall), "value": overall.together, "cases": overall.samples, **custom}
+        lines[seat].setdefault(verdict_text.word(overall), line | {"step": verdicts[seat].step})
+    return FoldRun(run.experiment, {seat: seat_lines for seat, seat_lines in lines.items() if seat_lines}, gains)
 
 
 def _newest_lines(run: Run, worker: int) -> dict[str, Line]:

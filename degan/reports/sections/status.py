@@ -10,7 +10,7 @@ from degan.reports.sections import attendance, faults
 from degan.reports.text import many
 from degan.storage.runs import events, state, symptoms
 from degan.storage.runs.folder import Run
-from degan.storage.runs.verdict import short_list
+from degan.utils.spelling import short_list
 
 MAX_WARNINGS = 5
 

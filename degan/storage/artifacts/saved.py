@@ -18,6 +18,7 @@ from degan.errors import DamagedError, UsageError
 from degan.features.script.script_model import WEIGHTS_ONLY_HINT, is_from_script
 from degan.features.study.records import sites
 from degan.features.verdict import own_models
+from degan.features.verdict import records as verdict
 from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import cyclic_labels_per_batch, run_in_batches
 from degan.settings import Experiment
@@ -27,7 +28,7 @@ from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.rebuilding import load_export, load_settings, load_student, rebuild, run_generator
-from degan.storage.runs import choice, model_names, named_classes, verdict
+from degan.storage.runs import choice, model_names, named_classes
 from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name

@@ -26,12 +26,11 @@ from degan.features.attack.records import AttackFinding, read_findings
 from degan.features.study.records import sites
 from degan.settings import Experiment, agreed, build, parse
 from degan.settings.loading import FILE, PRIVATE
-from degan.storage.runs import choice, images, verdict
+from degan.storage.runs import choice, images
 from degan.storage.runs.feed import RecordFeed
 from degan.storage.runs.images import RunImage
 from degan.storage.runs.lines import Line, Tail, last_bytes, read_object
 from degan.storage.runs.records import Records, WorkerRecord, as_count, as_finite
-from degan.storage.runs.verdict import Verdict
 from degan.utils import content_digests
 from degan.utils.content_digests import ContentDigests
 from degan.utils.logs import LOG
@@ -50,6 +49,7 @@ NEAREST = "nearest.png"
 CONFUSION = "confusion.json"
 # In the folder of a worker with a student.
 STUDENT = "student/results.json"
+VERDICT = "verdict.json"
 # In a worker's folder: what its script wrote when it was run again without peers, for the verdict.
 WITHOUT_PEERS = "without-peers"
 MAX_SHOWN_IMAGES = 24
@@ -100,7 +100,7 @@ class Run(Records):
     attacks: list[AttackFinding] = field(default_factory=list)
     privacy: dict[str, Any] = field(default_factory=dict)
     students: dict[int, dict[str, Any]] = field(default_factory=dict)
-    verdicts: dict[int, Verdict] = field(default_factory=dict)
+    verdicts: dict[int, dict[str, Any]] = field(default_factory=dict)
     confusions: dict[int, dict[str, Any]] = field(default_factory=dict)
     study: sites.Study | None = None
     files: list[str] = field(default_factory=list)
@@ -343,15 +343,10 @@ def _read_small_files(run: Run, worker_dirs: Mapping[int, Path]) -> None:
         run.unreadable[ATTACKS] = damaged
     run.privacy = read_object(run.folder / PRIVACY)
     run.students = _read_per_worker(worker_dirs, STUDENT)
-    run.verdicts = read_verdicts(worker_dirs)
+    run.verdicts = _read_per_worker(worker_dirs, VERDICT)
     run.study = sites.read(run.folder)
     run.confusions = _read_per_worker(worker_dirs, CONFUSION)
     run.log = log_tail(run.folder)
-
-
-def read_verdicts(worker_dirs: Mapping[int, Path]) -> dict[int, Verdict]:
-    """The verdicts in the folders of workers, by worker."""
-    return {index: record for index, worker_dir in worker_dirs.items() if (record := verdict.read(worker_dir))}
 
 
 def _read_per_worker(worker_dirs: Mapping[int, Path], name: str) -> dict[int, Line]:

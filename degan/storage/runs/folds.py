@@ -18,7 +18,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import provenance
 from degan.storage.runs.metrics import Better, kind_of
 from degan.storage.runs.records import as_count, as_finite
-from degan.storage.runs.verdict import Verdict
+from degan.storage.runs.values import Comparison
 
 # The key in a metrics.jsonl record for the number of cases in all folds together.
 POOLED_CASES_KEY = "of_all_folds"
@@ -31,7 +31,7 @@ class FoldRun(NamedTuple):
 
     settings: Experiment
     metrics: Mapping[str, Mapping[str, Mapping[str, Any]]]
-    verdicts: Mapping[str, Verdict] = {}
+    gains: Mapping[str, Comparison] = {}
 
 
 class CombinedMetric(NamedTuple):
@@ -161,8 +161,8 @@ def _fold_values(run: FoldRun) -> Iterator[tuple[str, str, _FoldValue]]:
                 better = better if better in ("higher", "lower") else kind_of(name.removesuffix(AT_BEST_SUFFIX)).better
                 yield site, name, _FoldValue(value, cases, better, as_count(line.get(POOLED_CASES_KEY)))
 
-    for site, verdict in run.verdicts.items():
-        if (overall := verdict.overall) is not None and overall.samples:
+    for site, overall in run.gains.items():
+        if overall.samples:
             for suffix, value in (("alone", overall.alone), ("gain", overall.difference)):
                 yield (
                     site,

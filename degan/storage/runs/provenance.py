@@ -26,7 +26,7 @@ import msgspec
 import degan.settings
 from degan.features.privacy.privacy_record import Unit
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.verdict import Count
+from degan.storage.runs.values import Count
 
 # The board of the final model.
 RESULT = "result"

@@ -14,7 +14,7 @@ from PIL import Image
 import degan
 from degan.cli import evaluate
 from degan.data import history
-from degan.storage.runs import verdict
+from degan.features.verdict import records as verdict
 from tests.degan.reports.reading import text_of
 from tests.support.pictures import save
 

@@ -20,6 +20,7 @@ from degan.data.sources import dataset
 from degan.features.study.records.sites import SiteRecord, SiteReport
 from degan.features.study.reports.comparison import StudyComparison
 from degan.features.study.site import data_tags, site_report
+from degan.features.verdict.records import Verdict
 from degan.reports.pages import data_differences
 from degan.reports.pages.compare_data import groups, read
 from degan.reports.pages.compare_page import compare_page
@@ -27,7 +28,7 @@ from degan.reports.pages.compare_tables import as_json, as_markdown
 from degan.settings.schema.data import Data
 from degan.storage.runs import outgoing_fields
 from degan.storage.runs.journal import Journal
-from degan.storage.runs.verdict import Comparison, Verdict
+from degan.storage.runs.values import Comparison
 from degan.utils import content_digests
 from degan.utils.content_digests import ContentDigests
 from degan.utils.logs import Log

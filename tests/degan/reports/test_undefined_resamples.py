@@ -11,13 +11,14 @@ from sklearn.metrics import roc_auc_score
 
 from degan.features.study.reports.comparison import StudyComparison
 from degan.features.verdict import across_sites, model_advice, verdict_text
+from degan.features.verdict import records as verdict
 from degan.features.verdict.model_tests import Estimate, ModelTest
+from degan.features.verdict.records import OfClass, Personal, Verdict
 from degan.metrics import intervals, paired
 from degan.metrics.rows import WholeSet
 from degan.reports.pages.run_page import render_sections
-from degan.storage.runs import verdict
 from degan.storage.runs.folder import read_run
-from degan.storage.runs.verdict import Comparison, OfClass, Personal, Verdict
+from degan.storage.runs.values import Comparison
 from tests.degan.features.study.test_study_comparison import ACROSS, site, submitted
 from tests.degan.features.study.test_study_page import report, rows_of
 from tests.degan.reports.test_compare import make_run

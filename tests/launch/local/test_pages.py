@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 import config
-from degan.storage.runs import verdict
+from degan.features.verdict import records as verdict
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.folder import SETTINGS
+from degan.storage.runs.values import Comparison
 from launch.local import pages
 from launch.output import Output
 
@@ -28,7 +29,7 @@ def test_the_verdict_names_the_workers_that_never_trained_with_a_peer(records, n
     for number, record in enumerate(records):
         (home := tmp_path / f"w{number}").mkdir()
         record.write(home)
-        verdict.write(home, verdict.Verdict(step=8, overall=verdict.Comparison(50, 0.6, 0.8, 0.1, 0.3)))
+        verdict.write(home, verdict.Verdict(step=8, overall=Comparison(50, 0.6, 0.8, 0.1, 0.3)))
 
     pages.verdict(tmp_path, Output())
     shown = " ".join("".join(capsys.readouterr()).split())

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from degan.storage.runs.verdict import FEW_SAMPLES, Count, Share, Value
+from degan.storage.runs.values import FEW_SAMPLES, Count, Share, Value
 
 Text = Annotated[str, msgspec.Meta(max_length=200)]
 

@@ -11,12 +11,13 @@ import msgspec
 
 from degan.features.study.records.site_details import ByClass, History
 from degan.features.verdict.model_tests import ModelTest
+from degan.features.verdict.records import Verdict
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.runs import outgoing, provenance
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.provenance import Provenance, Vote
-from degan.storage.runs.verdict import Count, Verdict
+from degan.storage.runs.values import Count
 from degan.utils.atomic import write_atomically
 from degan.utils.content_digests import ContentDigests
 

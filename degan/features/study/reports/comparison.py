@@ -16,7 +16,6 @@ from degan.features.study.reports.study_table import (
     StudyTable,
     TableCell,
     doubts_by_site,
-    printable,
     privacy_mechanism,
     remark_cell,
     whose_data,
@@ -27,7 +26,7 @@ from degan.reports.page import render_page, write_page
 from degan.reports.pages import cross_validation, data_differences
 from degan.reports.pages.cross_validation import GAIN, format_value
 from degan.reports.pages.data_differences import DataComparison
-from degan.reports.text import joined
+from degan.reports.text import joined, printable
 from degan.storage.runs import metrics
 from degan.storage.runs.folds import CombinedMetric, CrossValidation
 
@@ -95,8 +94,7 @@ class ComparisonRow:
         """The name and the value of each site's gain over training alone."""
         if self.folds is not None:
             return {one.site: (one.metric, one.mean) for one in self.folds.rows if one.metric.endswith(GAIN)}
-        verdicts = cross_validation.final_results(self.first.run).verdicts
-        overall = {site: one.overall for site, one in verdicts.items() if one.overall}
+        overall = cross_validation.final_results(self.first.run).gains
         return {site: ((one.metric or "accuracy") + GAIN, one.difference) for site, one in overall.items()}
 
     @cached_property
@@ -104,8 +102,8 @@ class ComparisonRow:
         """By site, why its data cannot show whether its gain is real."""
         if self.folds is not None:
             return {one.site: one.doubt for one in self.folds.rows if one.doubt}
-        verdicts = cross_validation.final_results(self.first.run).verdicts
-        return {site: one.overall.doubt for site, one in verdicts.items() if one.overall and one.overall.doubt}
+        overall = cross_validation.final_results(self.first.run).gains
+        return {site: one.doubt for site, one in overall.items() if one.doubt}
 
     @cached_property
     def settings(self) -> dict[str, Any]:

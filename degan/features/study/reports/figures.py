@@ -10,14 +10,14 @@ from markupsafe import Markup
 from degan.features.study.records.site_details import ClassResult
 from degan.features.study.reports import charts
 from degan.features.study.reports.results import Results
-from degan.features.study.reports.study_table import doubts_by_site, left_out, printable
+from degan.features.study.reports.study_table import doubts_by_site, left_out
 from degan.features.verdict import across_sites, verdict_text
 from degan.reports import svg, text
 from degan.reports.blocks import Block, Cell, Figure, Row, Table
 from degan.reports.figures import needs_log_scale
-from degan.reports.text import joined
+from degan.reports.text import joined, printable
 from degan.storage.runs import metrics
-from degan.storage.runs.verdict import FEW_SAMPLES, Comparison
+from degan.storage.runs.values import FEW_SAMPLES, Comparison
 
 # --- gains ----------------------------------------------------------------------------------------------
 

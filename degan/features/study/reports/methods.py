@@ -14,9 +14,9 @@ import msgspec
 from degan.features.privacy import protection, run_units
 from degan.features.study.records.sites import INITIAL_WEIGHTS, SiteRecord, vote
 from degan.features.study.reports.results import Results
-from degan.features.study.reports.study_table import doubts_by_site, left_out, printable, privacy_mechanism, whose_data
+from degan.features.study.reports.study_table import doubts_by_site, left_out, privacy_mechanism, whose_data
 from degan.features.verdict import verdict_text
-from degan.reports.text import joined, many
+from degan.reports.text import joined, many, printable
 from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.storage.runs import metrics, outgoing

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from degan.features.study.records.sites import OTHER_MODEL, SiteRecord, Study, final_step
 from degan.features.study.reports import study_table
 from degan.features.verdict.model_tests import ModelTest
+from degan.features.verdict.records import Verdict
 from degan.reports.text import joined
 from degan.settings import Experiment
 from degan.storage.runs import outgoing
 from degan.storage.runs.folder import Run
-from degan.storage.runs.verdict import Verdict
 
 # The setting by which a study asks for each optional message kind.
 SHARE_SETTINGS = {"verdict": "run.share_verdict", "curves": "run.share_curves", "class_metrics": "run.share_classes"}

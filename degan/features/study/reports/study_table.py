@@ -17,11 +17,12 @@ from degan.features.study.records import contributors
 from degan.features.study.records.sites import OTHER_MODEL, OTHER_SETTINGS, SiteRecord, Study, final_step, vote
 from degan.features.verdict import verdict_text
 from degan.reports import text
+from degan.reports.text import printable
 from degan.settings import Experiment
 from degan.storage.runs import facts, metrics, outgoing
 from degan.storage.runs.provenance import BEST, training_seats
 from degan.storage.runs.records import Records, as_count
-from degan.storage.runs.verdict import Comparison
+from degan.storage.runs.values import Comparison
 from degan.utils.atomic import write_atomically
 
 FILES = ("table.md", "table.tex", "table.csv")
@@ -333,11 +334,6 @@ def as_csv(rows: Sequence[CsvRow]) -> str:
     writer.writeheader()
     writer.writerows(escaped_rows)
     return file.getvalue() if rows else ""
-
-
-def printable(cell: str) -> str:
-    """Replace control characters; metric names and reasons come from other machines."""
-    return "".join(char if char.isprintable() else " " for char in cell)
 
 
 def _escape_formula(value: float | str) -> float | str:

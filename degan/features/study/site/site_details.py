@@ -10,13 +10,13 @@ from pathlib import Path
 import msgspec
 
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions, withheld_classes
+from degan.features.verdict.records import Verdict
 from degan.settings import Experiment
 from degan.storage.runs import attendance, facts, metrics, outgoing
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import Tail
 from degan.storage.runs.records import Records, as_count
-from degan.storage.runs.verdict import Verdict
 
 # The most points per curve. The curves are sent with every renewal of the lease.
 MAX_POINTS = 200

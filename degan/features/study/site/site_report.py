@@ -15,8 +15,9 @@ from degan.features.study.records.sites import SiteReport
 from degan.features.study.site import data_tags
 from degan.features.study.site.site_details import SiteDetails
 from degan.features.verdict import model_tests
+from degan.features.verdict import records as verdict
 from degan.settings import Experiment
-from degan.storage.runs import attendance, choice, outgoing, provenance, verdict
+from degan.storage.runs import attendance, choice, outgoing, provenance
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_count, as_finite

@@ -17,10 +17,11 @@ from degan.core.runtime.on_end.bundles import BOARD
 from degan.core.worker.process.origin import ProcessContext
 from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.features.study.records.sites import SiteReport
+from degan.features.verdict.records import OfClass, Verdict
 from degan.storage.runs import outgoing, outgoing_fields
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.provenance import Provenance
-from degan.storage.runs.verdict import Comparison, OfClass, Verdict
+from degan.storage.runs.values import Comparison
 from degan.worker.__main__ import main
 from peers.session.lease import LeaseKeeper
 from peers.types import Lease

@@ -14,7 +14,7 @@ from degan.errors import UsageError
 from degan.features.script import environment, evidence, rounds, scores, verdict
 from degan.features.script.site import StopScript
 from degan.features.script.without_peers import CHOICE, PLAN, PROGRESS, RerunPlan, RerunProgress
-from degan.storage.runs.verdict import OfClass, Personal
+from degan.features.verdict.records import OfClass, Personal
 
 KEY, CASES = "classifier.weight", 20
 

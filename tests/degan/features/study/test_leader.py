@@ -23,12 +23,13 @@ from degan.features.study.records import sites
 from degan.features.study.records.sites import SiteRecord, SiteReport
 from degan.features.study.relay import finish_marks
 from degan.features.study.reports import study_table
+from degan.features.verdict import records as verdict
+from degan.features.verdict.records import Verdict
 from degan.reports.pages.run_page import render_sections
-from degan.storage.runs import verdict
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import Records
-from degan.storage.runs.verdict import Comparison, Verdict
+from degan.storage.runs.values import Comparison
 from launch.__main__ import main
 from launch.dashboard.follower import Follower
 from tests.degan.features.study.test_relay import bus_of, edit, invite, stack  # noqa: F401

@@ -14,7 +14,7 @@ import degan.settings
 from degan.features.study import invitation
 from degan.features.study.organiser import study_folder
 from degan.features.study.relay import server as relay
-from degan.storage.runs import verdict
+from degan.features.verdict import records as verdict
 from degan.storage.runs.lines import read_lines
 from launch.__main__ import main
 from launch.status import remote

@@ -14,11 +14,11 @@ from degan.errors import UsageError
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions, withheld_classes
 from degan.features.study.records.sites import SiteReport
 from degan.features.study.site.site_details import MAX_POINTS, SiteDetails
+from degan.features.verdict.records import OfClass, Verdict
 from degan.settings.schema.bus import Security
 from degan.storage.runs import outgoing, outgoing_fields
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.journal import Journal
-from degan.storage.runs.verdict import OfClass, Verdict
 from peers.types import Lease
 from tests.support.studies import STEPS, Study
 

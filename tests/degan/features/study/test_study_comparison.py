@@ -16,6 +16,7 @@ from degan.features.study.reports.comparison import StudyComparison, SubmittedEx
 from degan.features.study.reports.results import Results
 from degan.features.verdict import model_tests
 from degan.features.verdict.model_tests import Estimate, ModelTest
+from degan.features.verdict.records import Verdict
 from degan.reports import svg
 from degan.reports.pages.compare_data import groups, read
 from degan.reports.pages.compare_page import compare_page
@@ -23,7 +24,7 @@ from degan.reports.pages.compare_tables import as_json, as_markdown
 from degan.reports.pages.run_page import render_sections
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.storage.runs.journal import Journal
-from degan.storage.runs.verdict import Comparison, Verdict
+from degan.storage.runs.values import Comparison
 from tests.degan.features.study.test_study_page import PLAIN, SHARED, report, rows_of
 from tests.support.run_folders import Page
 

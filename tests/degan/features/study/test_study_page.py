@@ -13,9 +13,10 @@ import config
 from degan.features.study.records import sites
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions
 from degan.features.study.records.sites import SiteRecord, SiteReport
+from degan.features.verdict.records import Verdict
 from degan.reports.pages.run_page import render_sections, write_report
 from degan.storage.runs.folder import SETTINGS, read_run
-from degan.storage.runs.verdict import Comparison, Verdict
+from degan.storage.runs.values import Comparison
 from launch.status import remote
 from peers.bus.redis.observer import NodeStatus
 from tests.support import studies

@@ -24,12 +24,14 @@ from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.features.verdict import model_advice, personal
+from degan.features.verdict import records as verdict
 from degan.metrics import comparison
 from degan.metrics.rows import Cases, PerCase, Rows, WholeSet
 from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.rebuilding import load_settings
-from degan.storage.runs import outgoing_fields, verdict
+from degan.storage.runs import outgoing_fields
 from degan.storage.runs.metrics import custom_name
+from degan.storage.runs.values import Comparison
 from launch.hosts import export
 from tests.degan.reports.reading import text_of
 from tests.degan.test_evidence import FEDERATED, SGD, Level, cases, closeness, rising, squared
@@ -95,7 +97,7 @@ def test_without_validation_data_the_training_patients_decide_and_not_the_test(t
 
 @pytest.mark.parametrize(("low", "is_named"), [(0.1, True), (-0.1, False)])
 def test_the_advice_names_a_joint_model_that_beats_the_chosen_lone_one(low, is_named):
-    same, joint = verdict.Comparison(160, 0.3, 0.3, 0, 0), verdict.Comparison(160, 0.3, 0.6, low, 0.5)
+    same, joint = Comparison(160, 0.3, 0.3, 0, 0), Comparison(160, 0.3, 0.6, low, 0.5)
     found = verdict.Verdict(
         step=6, overall=joint, personal=verdict.Personal("alone", gain=same, of_joint=joint, decision="decided")
     )
@@ -103,7 +105,7 @@ def test_the_advice_names_a_joint_model_that_beats_the_chosen_lone_one(low, is_n
 
 
 def test_the_advice_does_not_count_unseen_classes_as_other_sites():
-    gain, loss = verdict.Comparison(160, 0.3, 0.6, 0.1, 0.5), verdict.Comparison(160, 0.6, 0.3, -0.5, -0.1)
+    gain, loss = Comparison(160, 0.3, 0.6, 0.1, 0.5), Comparison(160, 0.6, 0.3, -0.5, -0.1)
     base = {"step": 6, "overall": gain, "personal": verdict.Personal("alone", decision="decided")}
     unseen = {name: verdict.Verdict(**base, unseen=gain) for name in ("lyon", "oslo")}
     assert "has not seen, use the joint model" in model_advice.advice_text(unseen)

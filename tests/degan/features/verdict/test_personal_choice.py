@@ -13,10 +13,10 @@ import degan
 from benchmarks import personal as benchmark
 from degan import user_code
 from degan.features.verdict import candidates, model_advice, personal
+from degan.features.verdict import records as verdict
 from degan.features.verdict.personal import Fold
 from degan.metrics.rows import BatchMean
 from degan.models import discriminant
-from degan.storage.runs import verdict
 from degan.storage.runs.metrics import custom_name
 from tests.degan.features.verdict.test_personal import rows_of
 from tests.degan.reports.reading import text_of

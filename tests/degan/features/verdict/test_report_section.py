@@ -6,9 +6,10 @@ import json
 
 import pytest
 
+from degan.features.verdict import records as verdict
 from degan.features.verdict import verdict_text
-from degan.storage.runs import verdict
-from degan.storage.runs.verdict import Comparison, OfClass, Verdict
+from degan.features.verdict.records import OfClass, Verdict
+from degan.storage.runs.values import Comparison
 from tests.degan.reports.reading import html_of, text_of
 from tests.support.run_folders import Page, make_run
 

@@ -22,10 +22,10 @@ from degan.core.worker.console import Console
 from degan.core.worker.process.signals import Signals
 from degan.core.worker.setup import Setup
 from degan.features.arena.command import main as arena
+from degan.features.verdict import records as verdict
 from degan.features.verdict.conclusion import conclude
 from degan.metrics import utility
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.storage.runs import verdict
 from degan.storage.runs.folder import read_run
 from tests.degan.reports.reading import text_of
 from tests.support.pictures import save

@@ -12,7 +12,7 @@ from degan.features.verdict import model_tests
 from degan.features.verdict.model_tests import Estimate, ModelTest
 from degan.storage.runs import folds
 from degan.storage.runs.folds import FoldRun
-from degan.storage.runs.verdict import Comparison, Verdict
+from degan.storage.runs.values import Comparison
 
 
 def settings_of(fold, lr=0.1):
@@ -23,8 +23,8 @@ def settings_of(fold, lr=0.1):
 
 def run_of(fold, right, cases, pooled=60, lr=0.1):
     line = {"step": 4, "value": right / cases, "cases": cases, folds.POOLED_CASES_KEY: pooled}
-    verdict = Verdict(step=4, overall=Comparison(cases, 0.5, right / cases, -1, 1))
-    return FoldRun(settings_of(fold, lr), {"0": {"accuracy": line, "auroc": line | {"value": None}}}, {"0": verdict})
+    gain = Comparison(cases, 0.5, right / cases, -1, 1)
+    return FoldRun(settings_of(fold, lr), {"0": {"accuracy": line, "auroc": line | {"value": None}}}, {"0": gain})
 
 
 def test_the_mean_is_that_of_all_cases():
