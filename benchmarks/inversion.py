@@ -28,7 +28,7 @@ from torch.func import functional_call, stack_module_state, vmap
 
 import config
 from benchmarks.table import finish, show
-from degan.features.one_shot.bundle import Bundle
+from degan.core.runtime.on_end.bundle import Bundle
 from degan.features.one_shot.makers import ImageNormalisation, Inverter
 from degan.features.one_shot.teachers import Teacher
 from degan.models import classifiers

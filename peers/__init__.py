@@ -9,7 +9,7 @@ There are three communication patterns: all-to-all (`peers.exchange`), gossip on
 rounds with a leader (`peers.rounds`). They use these terms:
 
 * outbox: the stream of a worker's messages, which every peer reads in order.
-* board: a stream that keeps only a worker's latest states, by round.
+* board: a stream that keeps only a worker's latest states, by round. `peers.board` uses one outside of a pattern.
 * state: a set of named vectors. A helper is the peer that sends its state to a joining worker.
 * follow: to read a peer's streams.
 """

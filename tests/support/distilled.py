@@ -6,10 +6,10 @@ import numpy as np
 import torch
 
 import config
+from degan.core.runtime.on_end.bundle import Bundle
 from degan.data.shard import Shard
 from degan.data.sources import load
 from degan.data.splits import split
-from degan.features.one_shot.bundle import Bundle
 from degan.features.one_shot.parts import build_gan
 from degan.features.one_shot.stages import Stages
 from degan.features.one_shot.teachers import Teacher

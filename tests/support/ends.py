@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from degan import assemble
 from degan.core.runtime.context import Context
+from degan.core.runtime.on_end.bundle import FOLDER
 from degan.core.runtime.on_end.bundles import RECORD_FILE
 from degan.core.worker.loop import Loop
 from degan.core.worker.process.signals import Signals
 from degan.core.worker.setup import Setup
-from degan.features.one_shot.bundle import FOLDER
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.lines import read_object
 from tests.support.fleets import in_threads

@@ -11,10 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from peers.board import Board
 from peers.bus.interface import Bus
-from peers.errors import BusError, MessageError
-from peers.session.states import fetch_state, post_state, state_layout
-from peers.types import RoundQuery
+from peers.session.states import state_layout
 
 BOARD = "sums.vote"
 
@@ -24,8 +23,8 @@ class ContributorsVote:
 
     def __init__(self, bus: Bus, fingerprint: bytes):
         self._bus = bus
-        self._layout = state_layout(fingerprint, {})
-        self._posted: list[list[int] | None] = []
+        self._board = Board(bus, BOARD, state_layout(fingerprint, {}), kept=1)
+        self._posted: dict[str, list[int] | None] = {}
 
     def abstain(self) -> None:
         """Accept any set, because this worker takes its total from another."""
@@ -38,13 +37,10 @@ class ContributorsVote:
         return all(peer in incarnations and self._accepts(peer, incarnations[peer], workers) for peer in peers)
 
     def _post(self, workers: list[int] | None) -> None:
-        if self._posted[-1:] != [workers]:
-            post_state(self._bus, self._layout, BOARD, len(self._posted), {}, {"workers": workers})
-            self._posted.append(workers)
+        if (vote := {"workers": workers}) != self._posted:
+            self._board.post(vote)
+            self._posted = vote
 
     def _accepts(self, peer: int, incarnation: str, workers: list[int]) -> bool:
-        try:
-            state = fetch_state(self._bus, self._layout, peer, RoundQuery(incarnation, 0, None, BOARD))
-        except (BusError, MessageError):
-            return False
-        return state is not None and state[1].get("workers", ()) in (workers, None)
+        post = self._board.read(peer, incarnation)
+        return post is not None and post.fields.get("workers", ()) in (workers, None)

@@ -11,7 +11,6 @@ the offered models is taken. A slot is the worker number under which a site has 
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import sys
 import time
@@ -29,9 +28,10 @@ from degan.storage.runs import attendance, provenance
 from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Vote
 from degan.training import names
 from degan.training.protocol import Learner
+from peers.board import Board, live_leases
 from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
-from peers.session.states import Vectors, fetch_state, post_state, read_state, state_layout
+from peers.session.states import Vectors, read_state, state_layout
 from peers.types import PostedRound, RoundQuery
 from peers.vectors.buffers import BufferPool
 from peers.wire.header import decode_header
@@ -233,8 +233,8 @@ def give(
     vectors, counters = state
     shape: dict[str, Any] = {"sample_shape": list(learner.sample_shape), "classes": classes}
     shape |= {"blueprint": learner.blueprint} if learner.blueprint else {}
-    post_state(bus, layout, board, 0, vectors, {"counters": counters, "alone": alone_steps, **shape})
-    bus.keep(board, settings.bus.keep_result_h * 3600)
+    fields = {"counters": counters, "alone": alone_steps, **shape}
+    Board(bus, board, layout).post(fields, vectors, keep_s=settings.bus.keep_result_h * 3600)
 
 
 class Reoffer(NamedTuple):
@@ -362,8 +362,8 @@ def _fetch_offers(
     """Yield the intact models of these workers and incarnations, one at a time."""
     for worker, incarnation in publishers.items():
         try:
-            state = fetch_state(bus, layout, worker, RoundQuery(incarnation, 0, 0, board))
-            offer = None if state is None else _build_offer(settings, worker, *state)
+            post = Board(bus, board, layout).fetch(worker, incarnation)
+            offer = None if post is None else _build_offer(settings, worker, post.vectors, post.fields)
         except (BusError, *DECODE_ERRORS):
             continue
         if offer is not None:
@@ -506,12 +506,7 @@ def fetch_published(bus: Bus, slot: int, incarnation: str, board: str) -> Publis
 
 
 def _is_anyone_training(bus: Bus) -> bool:
-    for server in range(len(bus.servers)):
-        # The node of a site that has finished may be gone.
-        with contextlib.suppress(BusError):
-            if any(lease is not None and lease.phase == "training" for lease in bus.leases(server).values()):
-                return True
-    return False
+    return any(lease.phase == "training" for lease in live_leases(bus).values())
 
 
 class FinishWatch:

@@ -7,15 +7,14 @@ has read, so the weights spread over the graph.
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Mapping
 
 from degan.storage.runs.provenance import INITIAL
 from degan.training.protocol import Learner
+from peers.board import Board, Wait, live_leases
 from peers.bus.interface import Bus
 from peers.errors import BusError, StalledError
-from peers.session.states import POLL_S, fetch_state, post_state, state_layout
-from peers.types import RoundQuery
+from peers.session.states import POLL_S, state_layout
 
 
 class InitialWeights:
@@ -27,19 +26,19 @@ class InitialWeights:
 
     def __init__(self, bus: Bus, learner: Learner, fingerprint: bytes):
         self._bus, self._learner = bus, learner
-        self._layout = state_layout(fingerprint, learner.sizes)
+        self._board = Board(bus, INITIAL, state_layout(fingerprint, learner.sizes))
 
     def give(self) -> None:
         """Post this worker's weights. Raises BusError."""
         vectors, counters = self._learner.state()
-        post_state(self._bus, self._layout, INITIAL, 0, vectors, {"counters": counters})
+        self._board.post({"counters": counters}, vectors)
 
     def take(self, peers: Mapping[int, str]) -> bool:
         """Load the weights from one of these incarnations; returns whether any has them. Raises MessageError."""
         for peer, incarnation in sorted(peers.items()):
             with contextlib.suppress(BusError):
-                if state := fetch_state(self._bus, self._layout, peer, RoundQuery(incarnation, 0, 0, INITIAL)):
-                    self._learner.load(state[0], state[1].get("counters", {}))
+                if post := self._board.fetch(peer, incarnation):
+                    self._learner.load(post.vectors, post.fields.get("counters", {}))
                     self._learner.note_initial()
                     return True
         return False
@@ -53,23 +52,11 @@ class InitialWeights:
         Raises:
             StalledError: they have not arrived in time, or within a lease after a peer has gone.
         """
-        deadline_s = time.monotonic() + timeout_s
-        while not self.take(peers):
+        wait = Wait(timeout_s, POLL_S)
+        for _ in wait:
+            if self.take(peers):
+                return
             check()
-            if not self._are_live(peers):
-                deadline_s = min(deadline_s, time.monotonic() + lease_s)
-            if time.monotonic() >= deadline_s:
-                raise StalledError(
-                    f"worker {', '.join(map(str, sorted(peers)))} has not sent the initial weights; see its log"
-                )
-            time.sleep(POLL_S)
-
-    def _are_live(self, peers: Mapping[int, str]) -> bool:
-        live: dict[int, str] = {}
-        for server, group in enumerate(self._bus.servers):
-            with contextlib.suppress(BusError):
-                leases = (
-                    self._bus.leases(server, watched) if (watched := [one for one in group if one in peers]) else {}
-                )
-                live |= {peer: lease.incarnation for peer, lease in leases.items() if lease is not None}
-        return live == dict(peers)
+            if {peer: lease.incarnation for peer, lease in live_leases(self._bus, peers).items()} != dict(peers):
+                wait.shorten(lease_s)
+        raise StalledError(f"worker {', '.join(map(str, sorted(peers)))} has not sent the initial weights; see its log")

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import math
 import os
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -32,16 +31,15 @@ from degan.features.study.records import contributors
 from degan.storage.runs.provenance import training_seats
 from degan.training.summed import Summed, Total, digest_of
 from degan.utils.service_terms import ABSENT, absent_workers
+from peers.board import Board, Wait, live_leases
 from peers.bus.interface import Bus
-from peers.errors import AbsentError, BusError, MessageError
+from peers.errors import AbsentError
 from peers.session.rendezvous import Start
-from peers.session.states import fetch_state, post_state, state_layout
-from peers.types import RoundQuery
+from peers.session.states import state_layout
 
 # The board of the total. A term's board is `sums.WORKER`.
 BOARD = "sums"
 VECTOR = "values"
-MIN_POLL_S, MAX_POLL_S = 0.01, 0.5
 MIN_LOG_INTERVAL_S, MAX_LOG_INTERVAL_S = 5.0, 600.0
 
 
@@ -123,8 +121,8 @@ class SumOverSites:
         context, settings = self._context, self._context.settings
         # If bus.begin_with is in effect, wait for every contribution without a timeout.
         timeout_s = settings.connect_timeout_s if begin_with(settings) is None else math.inf
-        began_s, poll_s, next_log_s = time.monotonic(), MIN_POLL_S, MIN_LOG_INTERVAL_S
-        while True:
+        next_log_s = MIN_LOG_INTERVAL_S
+        for waited_s in Wait(timeout_s):
             check()
             self._poll_leases()
             # If others are already training, their total applies, even if the data has changed since.
@@ -137,19 +135,15 @@ class SumOverSites:
                 return total
 
             awaited = f"{self._summed.what} of worker {self._describe_missing()}"
-            waited_s = time.monotonic() - began_s
             if context.is_leaving() or self._bus.is_asked_to_stop:
                 raise StopRequestedError(f"{awaited} have not arrived yet")
-            if waited_s > timeout_s:
-                raise AbsentError(
-                    f"worker {self._bus.worker} waited {timeout_s:g} s for {awaited}, and trains on no partial sum; "
-                    "start all workers, or raise connect_timeout_s"
-                )
             if waited_s > next_log_s:
                 context.log(f"waiting for {awaited}; training begins when all sites have sent theirs")
                 next_log_s += min(next_log_s, MAX_LOG_INTERVAL_S)
-            time.sleep(poll_s)
-            poll_s = min(1.5 * poll_s, MAX_POLL_S)
+        raise AbsentError(
+            f"worker {self._bus.worker} waited {timeout_s:g} s for {awaited}, and trains on no partial sum; "
+            "start all workers, or raise connect_timeout_s"
+        )
 
     def _describe_missing(self) -> str:
         if not self._sees_all and not self._forwards:
@@ -159,14 +153,9 @@ class SumOverSites:
 
     def _poll_leases(self) -> None:
         """Record peers that joined after the rendezvous. An unrenewed lease may be left from an earlier run."""
-        for server in range(len(self._bus.servers)):
-            try:
-                leases = self._bus.leases(server)
-            except BusError:
-                continue
-            for peer, lease in leases.items():
-                if lease is not None and self._first_beats.setdefault(lease.incarnation, lease.beat) != lease.beat:
-                    self._incarnations[peer] = lease.incarnation
+        for peer, lease in live_leases(self._bus).items():
+            if self._first_beats.setdefault(lease.incarnation, lease.beat) != lease.beat:
+                self._incarnations[peer] = lease.incarnation
 
     def _sum_terms(self) -> Total | None:
         """The total of the terms; None while one is missing, or the vote is open. Raises UsageError."""
@@ -214,18 +203,15 @@ class SumOverSites:
             log(f"warning: {what} were added up when the run began, and have {which}; a new run adds them up again")
 
     def _post(self, board: str, values: np.ndarray, fields: dict[str, Any]) -> None:
-        post_state(self._bus, self._layout, board, 0, {VECTOR: values.astype("<f8").view("<f4")}, fields)
+        Board(self._bus, board, self._layout).post(fields, {VECTOR: values.astype("<f8").view("<f4")})
 
     def _read(self, peer: int, board: str) -> tuple[np.ndarray, dict[str, Any]] | None:
         """The values and the fields of a peer's board; None while they cannot be read. Raises UsageError."""
-        try:
-            state = fetch_state(self._bus, self._layout, peer, RoundQuery(self._incarnations[peer], 0, 0, board))
-        except (BusError, MessageError):
-            return None
-        if state is None:
+        post = Board(self._bus, board, self._layout).read(peer, self._incarnations[peer])
+        if post is None:
             return None
 
-        values = state[0][VECTOR].copy().view("<f8")
+        values = post.vectors[VECTOR].copy().view("<f8")
         if not np.isfinite(values).all():
             raise UsageError(f"{self._summed.what} from worker {peer} are not finite; ask its site to check its data")
-        return values, state[1]
+        return values, post.fields

@@ -10,8 +10,6 @@ A worker without a board takes no part and is not awaited. It joins as soon as i
 from __future__ import annotations
 
 import contextlib
-import itertools
-import time
 from collections.abc import Callable
 
 import msgspec
@@ -22,13 +20,11 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.choice import BestRoundChoice, ValidationScore
 from degan.storage.runs.provenance import VALIDATION
 from degan.storage.runs.values import Count
+from peers.board import Board, Wait, live_leases
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
-from peers.session.states import fetch_state, post_state, state_layout
-from peers.types import RoundQuery
+from peers.session.states import state_layout
 
-# The poll interval grows from MIN_POLL_S to MAX_POLL_S.
-MIN_POLL_S, MAX_POLL_S = 0.005, 0.5
 # How long the last post stays readable after a worker has exited.
 POST_TTL_S = 600.0
 
@@ -61,8 +57,7 @@ class ValidationBoard:
         self._settings = settings
         self._log = log
         self._is_stopped = is_stopped
-        self._layout = state_layout(fingerprint(between_workers(settings)), {})
-        self._posts = itertools.count()
+        self._board = Board(bus, VALIDATION, state_layout(fingerprint(between_workers(settings)), {}), kept=2)
         self._posted: ValidationPost | None = None
         # The boards of an earlier run of the same name may still be there.
         self._incarnations: dict[int, str] = {}
@@ -82,21 +77,16 @@ class ValidationBoard:
             return choice
 
         mine = ValidationPost(step, choice, [score] if score else [], frozenset([self._bus.worker]))
-        deadline = time.monotonic() + self._settings.bus.stall_timeout_s
-        poll_s = MIN_POLL_S
-        while True:
+        for _ in Wait(self._settings.bus.stall_timeout_s):
             mine = self._merge_posts(mine)
             missing = mine.awaited - mine.heard
             if mine.choice.step >= step or not missing or self._is_stopped():
                 break
-            if time.monotonic() > deadline:
-                names = ", ".join(map(str, sorted(missing)))
-                when = f"{self._settings.unit} {step}"
-                self._log(f"no validation metric of {when} arrived from worker {names}; choosing without it")
-                break
             self._post(mine)
-            time.sleep(poll_s)
-            poll_s = min(1.5 * poll_s, MAX_POLL_S)
+        else:
+            names = ", ".join(map(str, sorted(missing)))
+            when = f"{self._settings.unit} {step}"
+            self._log(f"no validation metric of {when} arrived from worker {names}; choosing without it")
 
         if mine.choice.step < step and not (missing and self._is_stopped()):
             mine = msgspec.structs.replace(
@@ -113,7 +103,7 @@ class ValidationBoard:
         """Let slower workers read the last post after this worker's end."""
         if self._posted is not None:
             with contextlib.suppress(BusError):
-                self._bus.keep(VALIDATION, POST_TTL_S)
+                self._board.keep(POST_TTL_S)
 
     def _has_anybody_posted(self) -> bool:
         return any(self._read(peer, is_live) for peer, is_live in self._peers().items())
@@ -143,32 +133,22 @@ class ValidationBoard:
 
     def _peers(self) -> dict[int, bool]:
         """The workers that this one can read, and whether each is training."""
-        is_training: dict[int, bool] = {}
-        for server, peers in enumerate(self._bus.servers):
-            is_training |= dict.fromkeys(peers, False)
-            with contextlib.suppress(BusError):
-                leases = self._bus.leases(server)
-                is_training |= {
-                    peer: one is not None and one.phase in ("training", "leaving") for peer, one in leases.items()
-                }
-        return is_training
+        training = {peer for peer, lease in live_leases(self._bus).items() if lease.phase in ("training", "leaving")}
+        return {peer: peer in training for peers in self._bus.servers for peer in peers}
 
     def _read(self, peer: int, is_live: bool) -> ValidationPost | None:
         """A peer's newest post. For a peer that is gone, reads only an incarnation that this worker has met."""
         try:
             incarnation = self._bus.last(peer) if is_live else self._incarnations.get(peer, "")
             self._incarnations[peer] = incarnation
-            state = incarnation and fetch_state(
-                self._bus, self._layout, peer, RoundQuery(incarnation, 0, None, VALIDATION)
-            )
-            return msgspec.msgpack.decode(state[1]["post"], type=ValidationPost) if state else None
+            post = incarnation and self._board.fetch(peer, incarnation)
+            return msgspec.msgpack.decode(post.fields["post"], type=ValidationPost) if post else None
         except (BusError, MessageError, msgspec.MsgspecError, KeyError, TypeError):
             return None
 
     def _post(self, post: ValidationPost) -> None:
         if post != self._posted:
-            fields = {"post": msgspec.msgpack.encode(post)}
-            post_state(self._bus, self._layout, VALIDATION, next(self._posts), {}, fields, kept=2)
+            self._board.post({"post": msgspec.msgpack.encode(post)})
             self._posted = post
 
 

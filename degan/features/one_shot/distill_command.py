@@ -38,10 +38,10 @@ def _parser() -> console.Parser:
 
 def _distill(arguments: argparse.Namespace) -> int:
     # Torch takes seconds to load; a mistyped option is reported before that.
+    from degan.core.runtime.on_end.bundle import FOLDER
     from degan.data.shard import Shard
     from degan.data.sources import load
     from degan.data.splits import split
-    from degan.features.one_shot.bundle import FOLDER
     from degan.features.one_shot.stages import Stages
     from degan.metrics.task_evaluator import TaskEvaluator
     from degan.settings.loading import FILE

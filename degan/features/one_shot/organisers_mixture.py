@@ -12,8 +12,8 @@ from collections.abc import Callable
 import numpy as np
 
 from degan.core.runtime import final_model
+from degan.core.runtime.on_end.bundle import Bundle, BundleError
 from degan.core.runtime.on_end.bundles import BOARD, BundleLayout, sample_fractions
-from degan.features.one_shot.bundle import Bundle, BundleError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance

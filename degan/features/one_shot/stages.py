@@ -21,11 +21,11 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+from degan.core.runtime.on_end.bundle import FOLDER as BUNDLES
+from degan.core.runtime.on_end.bundle import Bundle, workers_in
 from degan.data.base import to_floats
 from degan.data.shard import Shard
 from degan.errors import UsageError
-from degan.features.one_shot.bundle import FOLDER as BUNDLES
-from degan.features.one_shot.bundle import Bundle, workers_in
 from degan.features.one_shot.cooperation import Cooperation
 from degan.features.one_shot.makers import GanSampler, ImageNormalisation, Inverter, SyntheticBatch
 from degan.features.one_shot.parts import build_gan, bundle_sizes

@@ -21,10 +21,9 @@ from degan.features.secure_sum import masks
 from degan.features.secure_sum.masks import Card, Mask, sha256
 from degan.features.secure_sum.sites import Sites
 from degan.training.summed import Summed, Total, digest_of
+from peers.board import Board
 from peers.bus.interface import Bus
-from peers.errors import BusError, MessageError
-from peers.session.states import fetch_state, post_state, state_layout
-from peers.types import RoundQuery
+from peers.session.states import state_layout
 
 BOARD = "masked_sums"
 LIMBS, FRACTION_BITS = 6, 96
@@ -80,7 +79,8 @@ class MaskedSumOverSites(SumOverSites):
             raise UsageError(f"{summed.what} are not finite, or too large for the secure sum; check or scale the data")
         self._sites = sites
         self._seat = self._seats[bus.worker]
-        self._masked_layout = state_layout(self._layout.fingerprint, {VECTOR: LIMBS * (self._own.size + 1)})
+        layout = state_layout(self._layout.fingerprint, {VECTOR: LIMBS * (self._own.size + 1)})
+        self._masked = Board(bus, BOARD, layout, kept=1)
         # The digests of the cards with which this process has posted its term, oldest first.
         self._posted: list[str] = []
 
@@ -110,21 +110,15 @@ class MaskedSumOverSites(SumOverSites):
     def _post_term(self, cards: list[Card], digest: str) -> None:
         facts = [BOARD, self._layout.fingerprint.hex(), self._own.size]
         words = mask_term(self._own, self._sites().keyring.pair_masks(cards, facts))
-        vectors = {VECTOR: words.reshape(-1).view("<f4")}
-        post_state(self._bus, self._masked_layout, BOARD, len(self._posted), vectors, {"cards": digest})
+        self._masked.post({"cards": digest}, {VECTOR: words.reshape(-1).view("<f4")})
         self._posted.append(digest)
         self._terms = {self._bus.worker: words}
 
     def _read_term(self, peer: int, digest: str) -> np.ndarray | None:
-        try:
-            state = fetch_state(
-                self._bus, self._masked_layout, peer, RoundQuery(self._incarnations[peer], 0, None, BOARD)
-            )
-        except (BusError, MessageError):
+        post = self._masked.read(peer, self._incarnations[peer])
+        if post is None or post.fields.get("cards") != digest:
             return None
-        if state is None or state[1].get("cards") != digest:
-            return None
-        return state[0][VECTOR].view("<u4").reshape(LIMBS, -1)
+        return post.vectors[VECTOR].view("<u4").reshape(LIMBS, -1)
 
     def _fetch_peer_total(self) -> Total | None:
         total = super()._fetch_peer_total()

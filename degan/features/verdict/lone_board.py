@@ -8,7 +8,7 @@ state. A site waits for a peer only while that peer shows signs of life, so an a
 from __future__ import annotations
 
 import contextlib
-import itertools
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -19,24 +19,14 @@ from degan.core.runtime.connect import BRIEF_TIMEOUT_S, agreed_values, fingerpri
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.provenance import LONE_MODEL, LONE_STATE
 from degan.training.protocol import Learner
+from peers.board import Board, Wait, live_leases
 from peers.bus.interface import Bus
-from peers.errors import BusError, PeersError
+from peers.errors import PeersError
 from peers.session.lease import heartbeat_s
-from peers.session.states import fetch_state, post_state, state_layout
-from peers.types import Lease, RoundQuery
+from peers.session.states import state_layout
 
-# The poll interval grows from MIN_POLL_S to MAX_POLL_S.
-MIN_POLL_S, MAX_POLL_S = 0.02, 1.0
+MAX_POLL_S = 1.0
 TRAINING, SHARED, WITHHELD = "training", "shared", "withheld"
-
-
-def read_leases(bus: Bus) -> dict[int, Lease]:
-    """The leases of the followed workers; nodes that do not answer are skipped."""
-    leases: dict[int, Lease] = {}
-    for server in range(len(bus.servers)):
-        with contextlib.suppress(BusError):
-            leases |= {worker: lease for worker, lease in bus.leases(server).items() if lease is not None}
-    return leases
 
 
 class LoneBoard:
@@ -59,8 +49,8 @@ class LoneBoard:
     ):
         self._bus, self._settings, self._learner, self._facts = bus, settings, learner, facts
         self._now = now
-        self._layout = state_layout(fingerprint(agreed_values(settings, learner, facts)), {})
-        self._posts = itertools.count()
+        self._fingerprint = fingerprint(agreed_values(settings, learner, facts))
+        self._states = Board(bus, LONE_STATE, state_layout(self._fingerprint, {}), kept=2)
 
     @contextlib.contextmanager
     def announcing(self) -> Iterator[None]:
@@ -99,10 +89,11 @@ class LoneBoard:
         timeout_s = settings.bus.lease_s + BRIEF_TIMEOUT_S
         pending = {worker: self._now() for worker in range(settings.workers) if worker != bus.worker}
         beats: dict[int, object] = {}
-        poll_s = MIN_POLL_S
-        while pending and not is_stopped():
+        for _ in Wait(math.inf, MAX_POLL_S):
+            if is_stopped():
+                return
             # Read the leases first: a worker writes its mark before it releases its lease.
-            live, finished = read_leases(bus), final_model.marks(bus, settings)
+            live, finished = live_leases(bus), final_model.marks(bus, settings)
             for worker in list(pending):
                 incarnation, state, beat = self._read(worker)
                 if worker in live or beats.get(worker, beat) != beat:
@@ -118,27 +109,19 @@ class LoneBoard:
                 elif worker not in {*live, *finished} and not state or self._now() - pending[worker] > timeout_s:
                     del pending[worker]
                     log(f"the lone model of worker {worker} is not available; repeat this command once it has finished")
-            if pending:
-                time.sleep(poll_s)
-                poll_s = min(1.5 * poll_s, MAX_POLL_S)
+            if not pending:
+                return
 
     def _post(self, state: str) -> None:
-        beat = next(self._posts)
-        post_state(self._bus, self._layout, LONE_STATE, beat, {}, {"state": state, "beat": beat}, kept=2)
-        self._bus.keep(LONE_STATE, self._settings.bus.keep_result_h * 3600)
+        self._states.post({"state": state, "beat": self._states.posts}, keep_s=self._settings.bus.keep_result_h * 3600)
 
     def _read(self, worker: int) -> tuple[str, object, object]:
         """A worker's newest incarnation, its state and its post's number; ("", None, None) if there is no post."""
-        with contextlib.suppress(BusError, *final_model.DECODE_ERRORS):
-            incarnation = self._bus.last(worker)
-            if post := incarnation and fetch_state(
-                self._bus, self._layout, worker, RoundQuery(incarnation, 0, None, LONE_STATE)
-            ):
-                return incarnation, post[1]["state"], post[1]["beat"]
-        return "", None, None
+        post = self._states.read_latest(worker)
+        return (post.incarnation, post.fields.get("state"), post.fields.get("beat")) if post else ("", None, None)
 
     def _load(self, worker: int, incarnation: str) -> bool:
-        publishers, digest = {worker: incarnation}, self._layout.fingerprint
+        publishers, digest = {worker: incarnation}, self._fingerprint
         return (
             final_model.take_from(self._bus, self._settings, publishers, digest, self._learner, None, LONE_MODEL)
             is not None

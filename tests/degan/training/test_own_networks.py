@@ -15,11 +15,11 @@ import config
 from degan import user_code
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.context import Context
+from degan.core.runtime.on_end.bundle import Bundle
 from degan.core.runtime.on_end.bundles import run_digest
 from degan.data.base import Batch
 from degan.errors import SettingsError, UsageError
 from degan.features.cellular.opponents import Rivals
-from degan.features.one_shot.bundle import Bundle
 from degan.features.one_shot.teachers import Teacher
 from degan.models.evaluating import evaluating
 from degan.storage.artifacts import learner_state

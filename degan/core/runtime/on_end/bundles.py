@@ -31,9 +31,9 @@ from degan.algorithms import Received
 from degan.core.runtime import final_model
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
+from degan.core.runtime.on_end.bundle import FOLDER, Bundle, BundleError
 from degan.core.runtime.rehearsal import Sizes
 from degan.errors import UsageError
-from degan.features.one_shot.bundle import FOLDER, Bundle, BundleError
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import outgoing, outgoing_fields
 from degan.storage.runs.lines import read_object
@@ -42,6 +42,7 @@ from degan.training.learner import UNTRAINED_PREFIX
 from degan.training.names import BUFFERS, split
 from degan.utils.atomic import write_atomically
 from degan.utils.integer_vectors import holds_integers
+from peers.board import live_leases
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec, round_trip
 from peers.errors import BusError, MessageError
@@ -334,18 +335,13 @@ def _channels(context: Context) -> int:
 
 def _poll_leases(bus: Bus, missing: set[int], incarnations: dict[int, str], gone_since: dict[int, float]) -> None:
     """For each missing worker, record its newest incarnation, or the time at which its lease was first absent."""
-    for server, group in enumerate(bus.servers):
-        peers = [peer for peer in group if peer in missing]
-        try:
-            leases = bus.leases(server, peers) if peers else {}
-        except BusError:
-            leases = dict.fromkeys(peers)
-        for peer, lease in leases.items():
-            if lease is None:
-                gone_since.setdefault(peer, time.monotonic())
-            else:
-                gone_since.pop(peer, None)
-                incarnations[peer] = lease.incarnation
+    leases = live_leases(bus, missing)
+    for peer in missing:
+        if peer in leases:
+            gone_since.pop(peer, None)
+            incarnations[peer] = leases[peer].incarnation
+        else:
+            gone_since.setdefault(peer, time.monotonic())
 
 
 def run_digest(context: Context) -> str:

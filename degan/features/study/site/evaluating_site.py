@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -25,7 +26,7 @@ from degan.core.worker.console import Console
 from degan.core.worker.setup import Setup
 from degan.errors import UsageError
 from degan.features.verdict import model_testing
-from degan.features.verdict.lone_board import MAX_POLL_S, MIN_POLL_S, read_leases
+from degan.features.verdict.lone_board import MAX_POLL_S
 from degan.features.verdict.model_testing import CrossTest
 from degan.features.verdict.model_tests import ModelTest, TestedModel
 from degan.metrics.task_evaluator import TaskEvaluator
@@ -35,6 +36,7 @@ from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, plain
 from degan.storage.runs.provenance import BEST, RESULT, Model
 from degan.training.protocol import Learner
+from peers.board import Wait, live_leases
 from peers.bus.interface import Bus
 from peers.errors import BusError
 from peers.session.lease import LeaseKeeper
@@ -137,16 +139,15 @@ class EvaluatingSite:
         settings = self.setup.settings
         # With fixed membership, stop waiting if no worker appears in time, or once all leases have expired.
         deadline = time.monotonic() + settings.connect_timeout_s + settings.bus.stall_timeout_s
-        poll_s = MIN_POLL_S
         retry_at = 0.0
         tried = dict[int, str]()
-        while True:
+        for _ in Wait(math.inf, MAX_POLL_S):
             lease.check()
             if self.is_stopped() or bus.is_asked_to_stop:
                 raise StopRequestedError("this site was asked to stop")
 
             # Read the leases first: a worker writes its finish mark before it releases its lease.
-            phases = {one.phase for one in read_leases(bus).values()}
+            phases = {one.phase for one in live_leases(bus).values()}
             marks = {
                 number: one for number, one in final_model.marks(bus, settings).items() if number < settings.workers
             }
@@ -166,9 +167,8 @@ class EvaluatingSite:
             if phases:
                 deadline = time.monotonic() + settings.bus.lease_s
             elif time.monotonic() > deadline and not attendance.has_dynamic_membership(settings):
-                raise StopRequestedError("the training workers have left no final model; resume all workers")
-            time.sleep(poll_s)
-            poll_s = min(1.5 * poll_s, MAX_POLL_S)
+                break
+        raise StopRequestedError("the training workers have left no final model; resume all workers")
 
     def _saved_final_step(self) -> int | None:
         """The step of a final model saved by an earlier start. Raises UsageError: it is from another run."""

@@ -1,0 +1,134 @@
+"""A named board of each worker, for values that workers exchange outside of their rounds.
+
+    board = Board(bus, "scores", layout)
+    board.post({"score": 0.9})
+    for _ in Wait(timeout_s):
+        if post := board.read_latest(peer):
+            break
+    else:
+        raise StalledError(f"worker {peer} has not sent its score")
+
+A board belongs to one incarnation, and nothing notifies its readers. The caller decides whom it awaits, usually by
+`live_leases`, and when it has enough. Read the leases before the boards: a worker posts before it releases its lease.
+
+Invariant: a post is read completely, with the expected vectors and fingerprint, or not at all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from peers.bus.interface import Bus
+from peers.errors import BusError, MessageError
+from peers.session.states import Vectors, fetch_state, post_state
+from peers.types import Lease, RoundQuery
+from peers.wire.layout import WholeVectors
+
+MIN_POLL_S, MAX_POLL_S = 0.005, 0.5
+
+
+class Post(NamedTuple):
+    """What an incarnation has posted: plain values, which the reader must validate, and float32 vectors."""
+
+    incarnation: str
+    fields: dict[str, Any]
+    vectors: Vectors
+
+
+class Board:
+    """One worker's access to the boards of one name. One thread at a time may post.
+
+    Args:
+        layout: the fingerprint and the vectors of a post (`peers.session.states.state_layout`).
+        kept: how many posts stay readable, if posts replace each other; None if only an incarnation's first counts.
+
+    Attributes:
+        posts: the number of calls of `post`.
+    """
+
+    def __init__(self, bus: Bus, name: str, layout: WholeVectors, kept: int | None = None):
+        self._bus, self._name, self._layout, self._kept = bus, name, layout, kept
+        self.posts = 0
+
+    def post(
+        self, fields: dict[str, Any], vectors: Mapping[str, np.ndarray] | None = None, keep_s: float | None = None
+    ) -> None:
+        """Post on this worker's board; `keep_s` is as in `keep`. Raises as `Bus.post`."""
+        # A failed post may have arrived, so its number is not used again.
+        number = self.posts if self._kept else 0
+        self.posts += 1
+        post_state(self._bus, self._layout, self._name, number, vectors or {}, fields, self._kept or 1)
+        if keep_s is not None:
+            self.keep(keep_s)
+
+    def keep(self, seconds: float) -> None:
+        """Keep this worker's board readable for so long after its exit. Raises as `Bus.keep`."""
+        self._bus.keep(self._name, seconds)
+
+    def fetch(self, peer: int, incarnation: str) -> Post | None:
+        """The newest post of a peer's incarnation, if it has one. Raises BusError, MessageError."""
+        query = RoundQuery(incarnation, 0, None if self._kept else 0, self._name)
+        state = fetch_state(self._bus, self._layout, peer, query)
+        return None if state is None else Post(incarnation, state[1], state[0])
+
+    def read(self, peer: int, incarnation: str) -> Post | None:
+        """Like `fetch`, but None also if the node does not answer, or the post is damaged or has another layout."""
+        with contextlib.suppress(BusError, MessageError):
+            return self.fetch(peer, incarnation)
+        return None
+
+    def read_latest(self, peer: int) -> Post | None:
+        """`read` for a peer's latest incarnation, which may have exited, or belong to an earlier run."""
+        with contextlib.suppress(BusError, MessageError):
+            if incarnation := self._bus.last(peer):
+                return self.fetch(peer, incarnation)
+        return None
+
+
+def live_leases(bus: Bus, peers: Collection[int] | None = None) -> dict[int, Lease]:
+    """The leases that these peers hold, by default all that the bus follows. A node that does not answer has none."""
+    leases: dict[int, Lease] = {}
+    for server, group in enumerate(bus.servers):
+        if watched := [peer for peer in group if peers is None or peer in peers]:
+            with contextlib.suppress(BusError):
+                leases |= {peer: lease for peer, lease in bus.leases(server, watched).items() if lease is not None}
+    return leases
+
+
+class Wait:
+    """The polls of one wait. Iteration yields the seconds waited, and ends after a poll that finishes too late.
+
+    There is at least one poll. The pause between two grows from `MIN_POLL_S` to `max_poll_s`.
+
+    Args:
+        timeout_s: `math.inf` if the caller ends the wait by its own rule.
+    """
+
+    def __init__(
+        self,
+        timeout_s: float,
+        max_poll_s: float = MAX_POLL_S,
+        now: Callable[[], float] = time.monotonic,
+        sleep: Callable[[float], None] = time.sleep,
+    ):
+        self._max_poll_s, self._now, self._sleep = max_poll_s, now, sleep
+        self._began_s = now()
+        self._deadline_s = self._began_s + timeout_s
+
+    def shorten(self, seconds: float) -> None:
+        """End the wait in so many seconds at the latest."""
+        self._deadline_s = min(self._deadline_s, self._now() + seconds)
+
+    def __iter__(self) -> Iterator[float]:
+        poll_s = MIN_POLL_S
+        while True:
+            yield self._now() - self._began_s
+            if self._now() >= self._deadline_s:
+                return
+            self._sleep(poll_s)
+            poll_s = min(1.5 * poll_s, self._max_poll_s)
