@@ -124,9 +124,8 @@ def open_briefly(
 
 
 def _new_incarnation(settings: Experiment) -> str:
-    """Create a unique name for the keys of all streams and boards; in a study it begins with the study's ID."""
-    study = settings.security.study
-    return (f"{study[-8:]}." if study else "") + os.urandom(6).hex()
+    """Create a unique name for the keys of all streams and boards."""
+    return settings.security.incarnation_prefix + os.urandom(6).hex()
 
 
 def node_requirements(

@@ -12,7 +12,6 @@ the offered models is taken. A slot is the worker number under which a site has 
 from __future__ import annotations
 
 import hashlib
-import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -31,10 +30,7 @@ from degan.training.protocol import Learner
 from peers.board import Board, live_leases
 from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
-from peers.session.states import Vectors, read_state, state_layout
-from peers.types import PostedRound, RoundQuery
-from peers.vectors.buffers import BufferPool
-from peers.wire.header import decode_header
+from peers.session.states import Vectors, state_layout
 from peers.wire.layout import WholeVectors
 
 BOARD = provenance.RESULT
@@ -59,23 +55,6 @@ class ModelOrigin(NamedTuple):
     alone_steps: int
 
 
-class NetworkShape(NamedTuple):
-    """The shapes that the networks were built for; `blueprint` is `Learner.blueprint`."""
-
-    sample_shape: tuple[int, ...]
-    classes: int
-    blueprint: bytes = b""
-
-
-class PublishedState(NamedTuple):
-    """A state that a site has published in a slot of the relay, with its vectors still encoded."""
-
-    worker: int
-    fingerprint: bytes
-    form: NetworkShape
-    posted: PostedRound
-
-
 class OfferedModel(NamedTuple):
     """A model on a board; `weights` is the digest of the received weights."""
 
@@ -86,22 +65,13 @@ class OfferedModel(NamedTuple):
     alone_steps: int
 
 
-class RebuiltModel(NamedTuple):
-    """A fetched model, loaded into a learner that was built for it."""
-
-    learner: Learner
-    form: NetworkShape
-    weights: str
-    alone_steps: int
-
-
-def _sizes(learner: Learner) -> dict[str, int]:
+def model_sizes(learner: Learner) -> dict[str, int]:
     """The sizes of all networks' parameters and buffers, without optimiser state."""
     return {name: size for name, size in learner.sizes.items() if not names.is_moment(name)} | learner.fixed_sizes
 
 
 def _layout(settings: Experiment, learner: Learner, facts: dict[str, Any]) -> WholeVectors:
-    return state_layout(fingerprint(agreed_values(settings, learner, facts)), _sizes(learner))
+    return state_layout(fingerprint(agreed_values(settings, learner, facts)), model_sizes(learner))
 
 
 def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
@@ -116,12 +86,12 @@ def _digest(settings: Experiment, vectors: Mapping[str, np.ndarray]) -> str:
 
 def weights_digest(settings: Experiment, learner: Learner) -> str:
     """The digest by which marks and reports identify the learner's model."""
-    return _digest(settings, learner.state(_sizes(learner))[0])
+    return _digest(settings, learner.state(model_sizes(learner))[0])
 
 
 def models_of(settings: Experiment, learner: Learner, saved: Arrays, step: int, board: str = BOARD) -> dict[str, Model]:
     """The learner's model for `mark`; empty if noise forbids sending it. `saved` is as in `give`."""
-    state = state_to_send(settings, learner, _sizes(learner), saved)
+    state = state_to_send(settings, learner, model_sizes(learner), saved)
     return {} if state is None else {board: Model(step, _digest(settings, state[0]))}
 
 
@@ -328,7 +298,7 @@ def take(
     def read(slot: int) -> OfferedModel | None:
         return next(_fetch_offers(bus, settings, {slot: publishers[slot]}, layout, board), None)
 
-    offer = _choose_offer(settings, by_slot, votes, read, board)
+    offer = choose_offer(settings, by_slot, votes, read, board)
     return None if offer is None else _load(offer, learner, prepare)
 
 
@@ -342,7 +312,7 @@ def take_from(
     board: str = BOARD,
 ) -> ModelOrigin | None:
     """Like `take`, but load from the first of these incarnations that has published a model with this fingerprint."""
-    offers = _fetch_offers(bus, settings, publishers, state_layout(digest, _sizes(learner)), board)
+    offers = _fetch_offers(bus, settings, publishers, state_layout(digest, model_sizes(learner)), board)
     return next(filter(None, (_load(offer, learner, prepare) for offer in offers)), None)
 
 
@@ -363,20 +333,20 @@ def _fetch_offers(
     for worker, incarnation in publishers.items():
         try:
             post = Board(bus, board, layout).fetch(worker, incarnation)
-            offer = None if post is None else _build_offer(settings, worker, post.vectors, post.fields)
+            offer = None if post is None else build_offer(settings, worker, post.vectors, post.fields)
         except (BusError, *DECODE_ERRORS):
             continue
         if offer is not None:
             yield offer
 
 
-def _build_offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[str, Any]) -> OfferedModel:
+def build_offer(settings: Experiment, worker: int, vectors: Vectors, values: Mapping[str, Any]) -> OfferedModel:
     """Build an offer from a fetched state. Raises one of `DECODE_ERRORS`."""
     counters = {name: int(count) for name, count in values["counters"].items()}
     return OfferedModel(worker, _digest(settings, vectors), vectors, counters, int(values.get("alone", 0)))
 
 
-def _choose_offer(
+def choose_offer(
     settings: Experiment,
     slot_marks: Mapping[int, FinishMark],
     votes: Vote,
@@ -423,83 +393,6 @@ def _sketch(vectors: Vectors) -> np.ndarray:
     """Evenly spaced values of a model, float64; a non-finite value becomes an outlier."""
     values = np.concatenate([vector[:: 1 + vector.size // SKETCH_SIZE] for _, vector in sorted(vectors.items())])
     return np.where(np.isfinite(values), values.astype(np.float64), 1e40)
-
-
-# --- for the organiser of a study, who has no data to build the networks from ----------------------------
-
-
-def experiment_marks(bus: Bus, settings: Experiment) -> dict[int, FinishMark]:
-    """The marks of this experiment by slot, including marks from before a change of the seats."""
-    experiment = provenance.experiment_digest(settings)
-    by_slot = provenance.read_marks(settings, bus.finished())
-    return {slot: one for slot, one in by_slot.items() if one.provenance and one.provenance.experiment == experiment}
-
-
-def rebuild(
-    bus: Bus, settings: Experiment, build: Callable[[NetworkShape], Learner], votes: Vote, board: str = BOARD
-) -> RebuiltModel | None:
-    """Fetch the model that the vote accepts, and build its networks; None if no site offers it.
-
-    Raises:
-        BusError: the relay does not answer.
-        MessageError: every model is damaged, has a different architecture, or is from an earlier version that sent no
-            `NetworkShape`.
-    """
-    by_slot = experiment_marks(bus, settings)
-    errors = list[Exception]()
-    learners: dict[NetworkShape, Learner] = {}
-    shapes: dict[int, NetworkShape] = {}
-
-    def read(slot: int) -> OfferedModel | None:
-        try:
-            if (published := fetch_published(bus, slot, by_slot[slot].incarnation, board)) is None:
-                return None
-            shapes[slot] = published.form
-            if published.form not in learners:
-                learners[published.form] = build(published.form)
-            return _build_offer(
-                settings, slot, *decode_vectors(published, published.fingerprint, learners[published.form])
-            )
-        except DECODE_ERRORS as error:
-            errors.append(error)
-            return None
-
-    offer = _choose_offer(settings, by_slot, votes, read, board)
-    if offer is None:
-        if errors:
-            raise errors[0] if isinstance(errors[0], MessageError) else MessageError("layout", str(errors[0]))
-        return None
-
-    shape = shapes[offer.worker]
-    learners[shape].load(offer.vectors, offer.counters)
-    return RebuiltModel(learners[shape], shape, offer.weights, offer.alone_steps)
-
-
-def decode_vectors(published: PublishedState, digest: bytes, learner: Learner) -> tuple[Vectors, dict[str, Any]]:
-    """Decode the vectors and values of a model with this fingerprint and architecture. Raises MessageError."""
-    layout = state_layout(digest, _sizes(learner))
-    return read_state(layout, published.posted, layout.kinds, BufferPool())
-
-
-def fetch_published(bus: Bus, slot: int, incarnation: str, board: str) -> PublishedState | None:
-    """Fetch the state that a finished site has published on a board, if any. Raises as `rebuild`."""
-    posted = bus.fetch(slot, RoundQuery(incarnation, 0, 0, board), sys.maxsize)
-    if posted is None or not posted.entries:
-        return None
-
-    # The mark vouches for the settings. The fingerprint also covers properties of the data, which only sites know.
-    site_fingerprint = decode_header(posted.entries[0].header).f
-    _, values = read_state(
-        state_layout(site_fingerprint, {}), PostedRound(posted.round, posted.entries[:1]), (), BufferPool()
-    )
-    if "sample_shape" not in values:
-        raise MessageError("layout", "the sites have an earlier degan; ask one of them for its run folder")
-    return PublishedState(
-        slot,
-        site_fingerprint,
-        NetworkShape(tuple(values["sample_shape"]), values["classes"], values.get("blueprint", b"")),
-        posted,
-    )
 
 
 # --- waiting --------------------------------------------------------------------------------------------

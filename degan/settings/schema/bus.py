@@ -86,3 +86,8 @@ class Security(Settings, frozen=True):
     inputs: Private[Name | None] = None
     """A digest of the study's code, initial weights and batch size; `degan join` sets it from the invitation. Results
     with another digest belong to another experiment."""
+
+    @property
+    def incarnation_prefix(self) -> str:
+        """The start of the names of this worker's incarnations, which separates the keys of different studies."""
+        return f"{self.study[-8:]}." if self.study else ""

@@ -15,11 +15,12 @@ import torch
 
 import degan.settings
 from degan import user_code
-from degan.core.runtime import connect, final_model
+from degan.core.runtime import connect
 from degan.errors import UsageError
-from degan.features.one_shot import organisers_mixture
 from degan.features.script.learner import SharedWeights
 from degan.features.script.tensors import Layout
+from degan.features.study import published_models
+from degan.features.study.organiser.mixture import rebuild_mixture
 from degan.features.study.records import sites
 from degan.settings import Experiment
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint, Checkpoints
@@ -53,7 +54,7 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
         PeersError: the relay does not answer, or its models are damaged.
     """
 
-    def learner_for(shape: final_model.NetworkShape) -> Learner:
+    def learner_for(shape: published_models.NetworkShape) -> Learner:
         if settings.is_script:
             return SharedWeights(Layout.unpacked(shape.blueprint), is_personal=bool(settings.keep_local))
         return build.build(settings, shape.sample_shape, shape.classes, 0, torch.device("cpu"))
@@ -67,7 +68,7 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
     saved_values = checkpoints.values(step) if step in checkpoints.steps() else None
 
     if sites.is_mixed_by_organiser(settings):
-        mixture = organisers_mixture.rebuild(bus, settings, learner_for, _warn)
+        mixture = rebuild_mixture(bus, settings, learner_for, _warn)
         members = mixture[2] if mixture else []
         earlier = (saved_values or {}).get(MEMBERS, [])
         seats = provenance.seats_of(settings)
@@ -82,7 +83,7 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
             print(f"the mixture has the generators of {', '.join(members)}")
         else:
             raise _missing_model_error(settings, votes)
-    elif final := final_model.rebuild(bus, settings, learner_for, votes, board):
+    elif final := published_models.rebuild(bus, settings, learner_for, votes, board):
         _save(checkpoints, settings, step, final.learner, final.form, {sites.WEIGHTS_KEY: final.weights, **chosen})
         if final.alone_steps:
             _warn(f"one site has trained {final.alone_steps} of this model's {step} {settings.unit}s alone")
@@ -90,7 +91,7 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
         raise _missing_model_error(settings, votes)
 
     if best_vote.step and best_vote.step < step:
-        if best := final_model.rebuild(bus, settings, learner_for, best_vote, provenance.BEST):
+        if best := published_models.rebuild(bus, settings, learner_for, best_vote, provenance.BEST):
             _save(checkpoints, settings, best_vote.step, best.learner, best.form, {sites.WEIGHTS_KEY: best.weights})
         elif best_vote.step not in checkpoints.steps():
             _warn(
@@ -114,7 +115,7 @@ def _save(
     settings: Experiment,
     step: int,
     learner: Learner,
-    shape: final_model.NetworkShape,
+    shape: published_models.NetworkShape,
     extra_values: dict[str, Any],
 ) -> None:
     values = {"sample_shape": list(shape.sample_shape), "classes": shape.classes, "is_taken": True, **extra_values}

@@ -25,6 +25,7 @@ from degan.core.worker import describe
 from degan.core.worker.console import Console
 from degan.core.worker.setup import Setup
 from degan.errors import UsageError
+from degan.features.study import published_models
 from degan.features.verdict import model_testing
 from degan.features.verdict.lone_board import MAX_POLL_S
 from degan.features.verdict.model_testing import CrossTest
@@ -214,7 +215,7 @@ class EvaluatingSite:
         offered = set()
         for worker, incarnation in marks.items():
             with contextlib.suppress(BusError, *final_model.DECODE_ERRORS):
-                if offer := final_model.fetch_published(bus, worker, incarnation, RESULT):
+                if offer := published_models.fetch_published(bus, worker, incarnation, RESULT):
                     offered.add(offer.fingerprint)
         if offered and our_fingerprint not in offered:
             raise UsageError(

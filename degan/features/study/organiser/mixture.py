@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 import numpy as np
 
-from degan.core.runtime import final_model
 from degan.core.runtime.on_end.bundle import Bundle, BundleError
 from degan.core.runtime.on_end.bundles import BOARD, BundleLayout, sample_fractions
+from degan.features.study import published_models
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance
@@ -25,10 +25,13 @@ from peers.session.states import Vectors, read_state
 from peers.vectors.buffers import BufferPool
 
 
-def rebuild(
-    bus: Bus, settings: Experiment, build: Callable[[final_model.NetworkShape], Learner], warn: Callable[[str], None]
-) -> tuple[Learner, final_model.NetworkShape, list[str]] | None:
-    """Build the mixture; also returns its shape and the seats that are in it. Raises as `final_model.rebuild`."""
+def rebuild_mixture(
+    bus: Bus,
+    settings: Experiment,
+    build: Callable[[published_models.NetworkShape], Learner],
+    warn: Callable[[str], None],
+) -> tuple[Learner, published_models.NetworkShape, list[str]] | None:
+    """Build the mixture; also returns its shape and the seats that are in it. Raises as `published_models.rebuild`."""
     is_cellular = settings.mode.traits.evolves
     published = _published_by_seat(bus, settings, provenance.RESULT if is_cellular else BOARD)
     if not published:
@@ -61,9 +64,9 @@ def rebuild(
 
 
 def _bundle_generator(
-    published: final_model.PublishedState,
+    published: published_models.PublishedState,
     fingerprint: bytes,
-    shape: final_model.NetworkShape,
+    shape: published_models.NetworkShape,
     learner: Learner,
     mode: AtTheEnd,
 ) -> tuple[Vectors, float]:
@@ -78,20 +81,21 @@ def _bundle_generator(
     return bundle.vectors, sum(bundle.counts)
 
 
-def _cell_generator(published: final_model.PublishedState, fingerprint: bytes, learner: Learner) -> Vectors:
+def _cell_generator(published: published_models.PublishedState, fingerprint: bytes, learner: Learner) -> Vectors:
     """A cell's generator. Raises MessageError."""
-    vectors = final_model.decode_vectors(published, fingerprint, learner)[0]
+    vectors = published_models.decode_vectors(published, fingerprint, learner)[0]
     if not all(np.isfinite(vector).all() for vector in vectors.values()):
         raise MessageError("values", "its weights are not finite")
     return {name: vectors[name] for name in names.ema_vectors(learner.sizes)}
 
 
-def _published_by_seat(bus: Bus, settings: Experiment, board: str) -> dict[str, final_model.PublishedState]:
-    marks = final_model.experiment_marks(bus, settings)
+def _published_by_seat(bus: Bus, settings: Experiment, board: str) -> dict[str, published_models.PublishedState]:
+    marks = published_models.experiment_marks(bus, settings)
     known = {slot: one.provenance for slot, one in marks.items() if one.provenance}
     slots = provenance.slots_by_seat(settings, known)
     seats = provenance.select_current(settings, {seat: known[slot] for seat, slot in slots.items()})
     published = {
-        seat: final_model.fetch_published(bus, slots[seat], marks[slots[seat]].incarnation, board) for seat in seats
+        seat: published_models.fetch_published(bus, slots[seat], marks[slots[seat]].incarnation, board)
+        for seat in seats
     }
     return {seat: one for seat, one in published.items() if one is not None}
