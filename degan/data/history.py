@@ -216,11 +216,11 @@ def match(history: History | None, names: Sequence[str], contents: Sequence[str]
     return Matches(entries, sum(entry is None and name in by_name for name, entry in zip(names, entries, strict=True)))
 
 
-def update_history(before: History | None, now: History, matches: Matches) -> tuple[History, str]:
+def update_history(before: History | None, now: History, matches: Matches | None = None) -> tuple[History, str]:
     """Return the new history and a summary of the changes. Earlier digests are kept if the data is compatible.
 
     It is compatible if the classes are the same, at least half of the samples remain, and no sample has changed its
-    content or split.
+    content or split. Without `matches`, the entries of `now` are matched.
     """
     if before is None:
         return now, ""
@@ -228,6 +228,7 @@ def update_history(before: History | None, now: History, matches: Matches) -> tu
     if before.digests[-1] == now.digests[-1] and before.classes == now.classes:
         return msgspec.structs.replace(now, digests=before.digests, removed=before.removed), ""
 
+    matches = matches or match(before, [one.name for one in now.entries], [one.content for one in now.entries])
     pairs = list(zip(matches.entries, now.entries, strict=True))
     present = set(before.entries)
     kept = [(old, new) for old, new in pairs if old is not None and old in present]

@@ -9,12 +9,46 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 # The cause and the fix, if `hold_out_independently` holds out nothing.
 EMPTY_HOLDOUT_HINT = (
     "with privacy.epsilon each patient is held out with probability 0.1, and none was; add more patients"
 )
+
+# An image shared by more patients than this is a blank slice or a logo, and would merge all patients into one group.
+_MAX_PATIENTS = 3
+# Above this many samples per distinct value (as in categorical data), equal samples do not count as duplicates.
+_MAX_COPIES = 10
+
+
+def can_have_copies(contents: Sequence[str]) -> bool:
+    """Whether equal samples are rare enough to be treated as duplicates."""
+    return len(contents) <= _MAX_COPIES * len(set(contents))
+
+
+def merge_groups(groups: Sequence[bytes], contents: Sequence[str], patients: Collection[bytes] = ()) -> list[bytes]:
+    """Merge the groups that share a duplicate image, under the smallest of their names, and return each sample's group.
+
+    Args:
+        patients: the groups that are patients.
+    """
+    holders: dict[str, set[bytes]] = defaultdict(set)
+    for group, content in zip(groups, contents, strict=True):
+        holders[content].add(group)
+
+    parent: dict[bytes, bytes] = {}
+
+    def name_of(group: bytes) -> bytes:
+        while group in parent:
+            group = parent[group]
+        return group
+
+    for sharing in holders.values():
+        if len(sharing) > 1 and sum(group in patients for group in sharing) <= _MAX_PATIENTS:
+            root, *rest = sorted(set(map(name_of, sharing)))
+            parent |= dict.fromkeys(rest, root)
+    return list(map(name_of, groups))
 
 
 def hold_out_independently(groups: Sequence[bytes], fixed: Sequence[bool | None], share: float = 0.1) -> list[bool]:

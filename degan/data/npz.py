@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from degan.data import history, npz_arrays, overlap
+from degan.data import history, npz_arrays, splitter
 from degan.data.base import ImageSource, Source, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, DataSet
 from degan.data.dataset_summary import LeftOut
@@ -23,12 +23,13 @@ from degan.data.extras import BY_CODE
 from degan.data.folder.reading import LATEST
 from degan.data.formats import Format, Formats
 from degan.data.guesses import Guesses, warn_of_id_columns
-from degan.data.history import History, Rules, SampleRecord
-from degan.data.holdout import EMPTY_HOLDOUT_HINT, hold_out, hold_out_independently
-from degan.data.names import few, normal, shown
+from degan.data.history import History, Rules
+from degan.data.holdout import EMPTY_HOLDOUT_HINT
+from degan.data.names import few, shown
 from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, to_pixels
 from degan.data.preprocessing import Preprocessing
 from degan.data.scaling import Scaling
+from degan.data.splitter import COPY, MIN_TEST_IMAGES, Past, SampleTable, SplitRules
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data, Own
 
@@ -84,30 +85,13 @@ def _map_classes(labels: list[str], data: Data, where: str, left_out: LeftOut, r
     return classes
 
 
-def _groups(contents: list[str], patients: list[str], joins_copies: bool = True) -> list[bytes]:
-    """Return each image's group name, which a patient's images and duplicates share."""
-    groups = [
-        b"\0" + normal(patient) if patient else one.encode() for patient, one in zip(patients, contents, strict=True)
-    ]
-    if not joins_copies:
-        return groups
-    return overlap.merge_groups(groups, contents, {group for group in groups if group.startswith(b"\0")})
-
-
-def _choose_test_set(
-    labels: list[int], contents: list[str], patients: list[str], fixed: list[bool | None], data: Data
-) -> tuple[list[bool], str]:
-    """Return whether each image is held out, and a description. Raises DataError if `data.group_by` allows none."""
-    if data.is_private:
-        names = _groups(contents, patients, joins_copies=False)
-        return hold_out_independently(names, fixed), "about a tenth of the patients, or images, is held out for testing"
-    origin = "a tenth of each class is held out for testing"
-    if any(patients):
-        if any(is_test := hold_out(labels, _groups(contents, patients), fixed, least=2)):
-            return is_test, f"{origin}, by patient"
-        if data.group_by is not None:
-            raise DataError("data.group_by: no class has a second patient to hold out; add some, or set it to none")
-    return hold_out(labels, [content.encode() for content in contents], fixed, least=2), origin
+def _describe_holdout(unit: str, has_patients: bool, data: Data) -> str:
+    """Describe a hold-out by `Assignment.unit`. Raises DataError if it ignores `data.group_by`."""
+    if not unit:
+        return "about a tenth of the patients, or images, is held out for testing"
+    if unit != "patient" and has_patients and data.group_by is not None:
+        raise DataError("data.group_by: no class has a second patient to hold out; add some, or set it to none")
+    return "a tenth of each class is held out for testing" + ", by patient" * (unit == "patient")
 
 
 def dataset(data: Data, file: Path) -> DataSet:
@@ -124,10 +108,8 @@ def dataset(data: Data, file: Path) -> DataSet:
     labels = labels if any(labels) else ["all"] * len(labels)
 
     before = history.load_for_run(data)
-    ancestor = None if before else history.load_for_ancestor(data)
-    inherited = set(history.inherited_digests(data, before))
-    rules = Rules.CURRENT if before is None else before.rules
-    classes = _map_classes(labels, data, where, left_out, rules)
+    past = Past.load(data, before)
+    classes = _map_classes(labels, data, where, left_out, past.version)
     kept_indices = [number for number, label in enumerate(labels) if label in classes.numbers]
     class_ids = [classes.numbers[labels[one]] for one in kept_indices]
     patients = [patients[one] for one in kept_indices]
@@ -136,34 +118,20 @@ def dataset(data: Data, file: Path) -> DataSet:
             {name: [values[one] for one in kept_indices] for name, values in columns.items()}, class_ids, guesses
         )
 
-    # Images in an archive have no names, so their digests identify them.
     contents = [history.short_hash(images[number].tobytes()) for number in kept_indices]
-    matches = history.match(before or ancestor, contents, contents)
-    is_test = [is_test[number] for number in kept_indices]
-    origin = "those of the file"
-    warnings = list(classes.warnings)
-    is_test_given = any(is_test)
-    if data.is_external:
-        is_test = [False] * len(is_test)
-    elif not any(is_test):
-        fixed = overlap.fixed_parts(matches.entries, contents, inherited, before is not None)
-        is_test, origin = _choose_test_set(class_ids, contents, patients, fixed, data)
-    else:
-        is_test, move_warnings = overlap.adjust_for_warm_start(
-            is_test, contents, inherited, matches.entries, before is not None
-        )
-        are_copies = overlap.mark_copies(
-            contents, is_test, overlap.training_digests(contents, is_test) if rules == Rules.CURRENT else ()
-        )
-        warnings += [*move_warnings, *overlap.leave_out([file.name] * sum(are_copies), left_out)]
-        kept_indices = overlap.drop_marked(kept_indices, are_copies)
-        class_ids = overlap.drop_marked(class_ids, are_copies)
-        is_test = overlap.drop_marked(is_test, are_copies)
-        contents, patients = overlap.drop_marked(contents, are_copies), overlap.drop_marked(patients, are_copies)
-        matches = history.match(before, contents, contents)
-    images, trained = images[kept_indices], overlap.training_digests(contents, is_test)
-    tested = [content for content, in_test in zip(contents, is_test, strict=True) if in_test]
-    warnings += [*overlap.warnings(tested, trained, inherited, "test"), *overlap.patient_warnings(patients, is_test)]
+    samples = SampleTable.unnamed(contents, class_ids, patients, file.name)
+    is_test_given = any(is_test[number] for number in kept_indices)
+    if is_test_given or data.is_external:
+        samples = samples._replace(given=[is_test[number] and not data.is_external for number in kept_indices])
+    rules = SplitRules(
+        data.is_private, independent_skips_inherited=True, min_test=MIN_TEST_IMAGES, always_joins_copies=True
+    )
+    parts = splitter.assign(samples, past, rules)
+    origin = "those of the file" if samples.given is not None else _describe_holdout(parts.unit, any(patients), data)
+    left_out.add(COPY, *parts.copies)
+    kept_indices = [kept_indices[position] for position in parts.kept]
+    images, samples, is_test = images[kept_indices], parts.samples, parts.is_test
+    warnings = [*classes.warnings, *parts.warnings, *splitter.patient_warnings(samples.patients, is_test)]
     if all(is_test) or not (any(is_test) or data.is_external or data.folds or isinstance(data.split, Own)):
         fix = EMPTY_HOLDOUT_HINT if data.is_private and not any(is_test) else "add some"
         raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; {fix}")
@@ -186,7 +154,7 @@ def dataset(data: Data, file: Path) -> DataSet:
         images = np.stack([scales[kind].apply(image) for image in images])
     channels = data.channels or min(images.shape[-1], 3)
 
-    entries = list(map(SampleRecord, contents, contents, class_ids, is_test))
+    entries = parts.entries
     content = [repr((classes.classes, entries)).encode()]
     digests = (sha256_of(content)[:DIGEST_DIGITS],)
     current = History(
@@ -195,12 +163,12 @@ def dataset(data: Data, file: Path) -> DataSet:
         channels=channels,
         scales=scales,
         entries=entries,
-        version=rules,
-        inherited=sorted(inherited),
+        version=past.version,
+        inherited=past.inherited,
         reading=before.reading if before else LATEST,
         formats=Formats.of([array_format]),
     )
-    current, changes = history.update_history(before, current, matches)
+    current, changes = history.update_history(before, current)
 
     def source_of(volumes: np.ndarray, volume_labels: list[int], names: list[bytes], chosen: np.ndarray) -> Source:
         slices = volumes[chosen].reshape(-1, *volumes.shape[2:])
@@ -215,7 +183,8 @@ def dataset(data: Data, file: Path) -> DataSet:
 
     def read(part: str) -> Source:
         chosen = np.flatnonzero(np.array(is_test) == (part == "test"))
-        source = source_of(images, class_ids, _groups(contents, patients, not data.is_private), chosen)
+        groups = samples.groups if data.is_private else samples.joined(samples.groups)
+        source = source_of(images, samples.labels, groups, chosen)
         source.origins = np.repeat(np.array(origins, object)[kept_indices][chosen], images.shape[1])
         return source
 
@@ -229,13 +198,12 @@ def dataset(data: Data, file: Path) -> DataSet:
         volume_labels = [classes.numbers.get(label or "all", -1) for label in valid.labels]
         left_out.add("validation image of a class that is not trained on", *[file.name] * volume_labels.count(-1))
         valid_digests = [history.short_hash(volume.tobytes()) for volume in valid.images]
-        are_copies = overlap.mark_copies(valid_digests, [True] * len(valid_digests), inherited.union(contents))
-        warnings += overlap.leave_out([file.name] * sum(are_copies), left_out)
-        warnings += overlap.warnings(overlap.drop_marked(valid_digests, are_copies), trained, inherited, "validation")
-        chosen = np.flatnonzero((np.array(volume_labels) >= 0) & ~np.array(are_copies))
-        valid_source = (
-            source_of(volumes, volume_labels, _groups(valid_digests, valid.patients), chosen) if len(chosen) else None
-        )
+        listed = SampleTable.unnamed(valid_digests, volume_labels, valid.patients, file.name)
+        validated = splitter.assign_validation(listed, parts, past)
+        left_out.add(COPY, *validated.copies)
+        warnings += validated.warnings
+        if chosen := [position for position in validated.kept if volume_labels[position] >= 0]:
+            valid_source = source_of(volumes, volume_labels, listed.joined(listed.groups), np.array(chosen))
 
     warnings = [*guesses.warnings, *dict.fromkeys(warnings)]
     return DataSet(

@@ -8,12 +8,12 @@ from collections.abc import Callable, Collection, Sequence
 import msgspec
 import numpy as np
 
-from degan.data import history, overlap
+from degan.data import history
 from degan.data.base import Content, Source, sha256_of
-from degan.data.custom.division import can_have_copies
 from degan.data.custom.raw_contents import item_digests
 from degan.data.data_set import DIGEST_DIGITS, DataSet
 from degan.data.history import History, SampleRecord
+from degan.data.holdout import can_have_copies, merge_groups
 from degan.settings.schema.data import SITE_DATASETS, Data, RunData
 
 Reader = Callable[[Data], DataSet]
@@ -79,7 +79,7 @@ class SamplePool:
         group_ids = np.asarray(source.groups).tolist() if has_groups else range(len(source))
         names = [b"%d" % group_id for group_id in group_ids]
         if joins_copies and can_have_copies(contents):
-            names = overlap.merge_groups(names, contents, set(names) if has_groups else ())
+            names = merge_groups(names, contents, set(names) if has_groups else ())
         return np.unique(names, return_inverse=True)[1]
 
     def with_parts(
@@ -105,9 +105,7 @@ class SamplePool:
             entries = [entry._replace(is_test=tested) for entry, trained, tested in marked if trained or tested]
             digests = (sha256_of(content())[:DIGEST_DIGITS],)
             record = msgspec.structs.replace(record, digests=digests, entries=entries, inherited=sorted(seen))
-            before = history.load_for_run(data)
-            matches = history.match(before, [one.name for one in entries], [one.content for one in entries])
-            record, changes = history.update_history(before, record, matches)
+            record, changes = history.update_history(history.load_for_run(data), record)
         return dataclasses.replace(
             data_set,
             read=lambda part: train if part == "train" else test,

@@ -11,12 +11,11 @@ import dataclasses
 import msgspec
 import numpy as np
 
-from degan.data import history, overlap
+from degan.data import history
 from degan.data.base import Source
-from degan.data.custom.division import can_have_copies
 from degan.data.data_set import DataSet
 from degan.data.history import History
-from degan.data.holdout import hold_out
+from degan.data.holdout import can_have_copies, hold_out, merge_groups
 from degan.settings.schema.data import Data
 
 
@@ -30,7 +29,7 @@ def add_part(whole: DataSet, data: Data) -> DataSet:
     contents = whole.history.training_contents(len(train)) if whole.history else [""] * len(train)
     groups = _groups(train)
     if whole.history is not None and can_have_copies(contents):
-        groups = overlap.merge_groups(groups, contents, () if train.groups is None else set(groups))
+        groups = merge_groups(groups, contents, () if train.groups is None else set(groups))
     known = whole.history.known_as(contents, earlier.trained) if whole.history and earlier else contents
     is_valid = np.array(hold_out(train.labels.tolist(), groups, _earlier_parts(earlier, known), share=data.validation))
     if not is_valid.any():

@@ -50,8 +50,8 @@ MUTANTS = (
     Mutant(
         "what a folder holds out is trained on as well",
         "degan/data/folder/parts.py",
-        "if in_test == is_test]",
-        "if in_test or not is_test]",
+        "if part == is_test]",
+        "if part or not is_test]",
         "tests/degan/data/test_parts.py::test_of_an_undivided_folder_the_smallest_hashes_of_each_class_are_held_out",
     ),
     Mutant(

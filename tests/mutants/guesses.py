@@ -29,9 +29,9 @@ MUTANTS = (
     ),
     Mutant(
         "copies are held out apart",
-        PARTS,
-        "for one in (parts.joined(groups), groups)]",
-        "for one in (groups,)]",
+        "degan/data/splitter.py",
+        "yield unit, samples.joined(groups)",
+        "yield unit, groups",
         OVERLAP + "test_copies_are_held_out_together",
     ),
     Mutant(
@@ -43,8 +43,8 @@ MUTANTS = (
     ),
     Mutant(
         "a warm start knows trained images by their files alone",
-        "degan/data/folder/parts.py",
-        "if pixels in self.inherited)",
+        "degan/data/splitter.py",
+        "if pixels in known)",
         "if False)",
         OVERLAP + "test_a_second_export_of_trained_images_is_not_held_out",
     ),

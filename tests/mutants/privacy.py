@@ -161,8 +161,8 @@ MUTANTS = (
     Mutant(
         "with an epsilon the hold-out counts the patients of a class",
         "degan/data/folder/parts.py",
-        "if self.data.is_private:",
-        "if False:",
+        "SplitRules(self.data.is_private,",
+        "SplitRules(False,",
         "tests/degan/features/privacy/test_private_runs.py::test_no_patient_moves_another_one_between_training_and_test",
     ),
     Mutant(

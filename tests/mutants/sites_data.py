@@ -5,7 +5,7 @@ from tests.mutants.mutant import Mutant
 DECLARED, FORMATS, GROWTH, HOLDOUT = (
     f"tests/degan/data/test_{name}.py::" for name in ("declared", "formats", "growth", "holdout")
 )
-PARTS = "degan/data/folder/parts.py"
+SPLITTER = "degan/data/splitter.py"
 
 MUTANTS = (
     Mutant(
@@ -24,14 +24,14 @@ MUTANTS = (
     ),
     Mutant(
         "the hold-out ignores patients",
-        PARTS,
-        '[("patient", parts.group_names)]',
-        '[("patient", files)]',
+        SPLITTER,
+        '[("patient", samples.groups)]',
+        '[("patient", samples.files)]',
         HOLDOUT + "test_no_patient_is_in_both_parts",
     ),
     Mutant(
         "earlier test images may be trained on",
-        "degan/data/overlap.py",
+        SPLITTER,
         "None if entry is None else entry.is_test",
         "None",
         GROWTH + "test_earlier_images_keep_their_part",

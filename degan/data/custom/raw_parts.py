@@ -17,6 +17,7 @@ from degan.data.custom.raw_contents import item_digests
 from degan.data.dataset_summary import UNLABELLED, LeftOut
 from degan.data.declared import class_map
 from degan.data.history import History, SampleRecord
+from degan.data.holdout import can_have_copies
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data
 
@@ -33,7 +34,7 @@ class RawPart(NamedTuple):
     numbers: np.ndarray
     labels: np.ndarray
 
-    def at(self, chosen: np.ndarray) -> RawPart:
+    def at(self, chosen: np.ndarray | list[int]) -> RawPart:
         return RawPart(self.dataset, self.numbers[chosen], self.labels[chosen])
 
 
@@ -137,19 +138,15 @@ def assign_parts(
     else:
         if (contents := items.all) is None:
             return parts, None, [DUPLICATES_UNCHECKED] * (is_single and patients is None)
-        if not division.can_have_copies(contents):
+        if not can_have_copies(contents):
             return parts, None, []
-        groups = numbers if patients is None else patients[numbers]
-        is_test, rules, inherited, warnings = (
-            division.assign_holdout(was_test, contents, labels.tolist(), groups.tolist(), data)
-            if is_single
-            else division.assign_provided_parts(was_test, contents, data)
-        )
+        past = division.past_of(data)
+        groups = None if not is_single else numbers if patients is None else patients[numbers]
+        is_test, warnings = division.divide(was_test, contents, labels, groups, past)
         entries = [
-            SampleRecord(names[position], contents[position], 0, part)
-            for part in (False, True)
-            for position in np.argsort(numbers, kind="stable").tolist()
-            if is_test[position] is part
+            SampleRecord(names[position], contents[position], 0, bool(is_test[position]))
+            for positions in division.by_part(is_test, numbers)
+            for position in positions
         ]
         record = History(
             digests=(digest,),
@@ -157,17 +154,12 @@ def assign_parts(
             channels=0,
             scales={},
             entries=entries,
-            version=rules,
-            inherited=inherited,
+            version=past.version,
+            inherited=past.inherited,
         )
 
-    order = np.argsort(numbers, kind="stable")
-    chosen = (order[[is_test[position] is part for position in order.tolist()]] for part in (False, True))
-    return (
-        [RawPart(part.dataset, numbers, labels).at(index) for part, index in zip(parts, chosen, strict=True)],
-        record,
-        warnings,
-    )
+    chosen = zip(parts, division.by_part(is_test, numbers), strict=True)
+    return [RawPart(part.dataset, numbers, labels).at(positions) for part, positions in chosen], record, warnings
 
 
 def read_labels(part: RawPart, key: Any, why: str, alternative: str) -> list[Label]:

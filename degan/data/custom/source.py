@@ -29,9 +29,10 @@ from degan.data.custom.sample import BYTES, EIGHT_BITS, UNSCALED, ParsedSample, 
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
-from degan.data.history import History, SampleRecord
+from degan.data.history import History, Rules, SampleRecord
 from degan.data.names import shown
 from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, to_pixels
+from degan.data.splitter import Past
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand
@@ -183,9 +184,10 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
     shape = (data.channels, *shape[1:]) if data.channels else shape
 
     names = max((class_names_of(one, data.label_column) for one in datasets), key=len)
-    before = history.load_for_run(data)
+    past = division.past_of(data)
+    before = past.own
     # A run without a history must keep its original labels to resume.
-    is_unrecorded = before is None and history.first_release_info(data) is not None
+    is_unrecorded = before is None and past.version != Rules.CURRENT
     classes, labels = agree(names, [part.labels if is_unrecorded else _renumber(names, part) for part in (train, test)])
     local_classes = classes
     mapped = None
@@ -201,9 +203,7 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
         classes, warnings = mapped.classes, warnings + mapped.warnings
 
     item_patients = None if patients is None else patients[0]
-    (train, labels[0]), (test, labels[1]), assignment = _assign_parts(
-        train, test, labels, len(datasets) == 1, item_patients, data
-    )
+    (train, test), labels, split_warnings = _assign_parts(train, test, labels, len(datasets) == 1, item_patients, past)
     if not len(labels[0]) or len(test_items.numbers) and not len(labels[1]) and not isinstance(data.split, Own):
         raise DataError(
             "data.classes: one part of your dataset has no samples of these classes; map more labels, or add samples"
@@ -247,10 +247,10 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
         channels=shape[0],
         scales=scales,
         entries=entries,
-        version=assignment.rules,
-        inherited=assignment.inherited,
+        version=past.version,
+        inherited=past.inherited,
     )
-    record, changes = history.update_history(before, record, history.match(before, contents, contents))
+    record, changes = history.update_history(before, record)
     return DataSet(
         read=lambda part: sources[part],
         parts="your own" if len(datasets) == 2 else "a seeded tenth is held out for testing",
@@ -259,7 +259,7 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
         left_out=left_out,
         warnings=[
             *warnings,
-            *(assignment.warnings if train.digest != test.digest else []),
+            *(split_warnings if train.digest != test.digest else []),
             *([UNUSED_WINDOW] if data.window and not scales else []),
             *_part_warnings(train, test, np.concatenate(labels), () if data.classes else classes),
         ],
@@ -308,33 +308,25 @@ def _assign_parts(
     labels: list[np.ndarray],
     is_single: bool,
     patients: np.ndarray | None,
-    data: Data,
-) -> tuple[tuple[_ScannedPart, np.ndarray], tuple[_ScannedPart, np.ndarray], division.PartAssignment]:
-    """Apply `degan.data.custom.division`, and return the training and test sets with their labels."""
+    past: Past,
+) -> tuple[list[_ScannedPart], list[np.ndarray], list[str]]:
+    """Apply `degan.data.custom.division`, and return the training and test sets, their labels, and warnings."""
     contents = [*train.contents, *test.contents]
     was_test = [False] * len(train.contents) + [True] * len(test.contents)
-    if not is_single:
-        assignment = division.assign_provided_parts(was_test, contents, data)
-        kept = [position for position, part in enumerate(assignment.is_test[len(train.contents) :]) if part]
-        return (train, labels[0]), (test.at(kept), labels[1][kept]), assignment
+    numbers, all_labels = np.concatenate([train.items.numbers, test.items.numbers]), np.concatenate(labels)
+    groups = None if not is_single else numbers if patients is None else patients[numbers]
+    is_test, warnings = division.divide(was_test, contents, all_labels, groups, past)
+    if is_test == was_test:
+        return [train, test], labels, warnings
 
-    numbers = np.concatenate([train.items.numbers, test.items.numbers])
-    all_labels = np.concatenate(labels)
-    groups = numbers if patients is None else patients[numbers]
-    assignment = division.assign_holdout(was_test, contents, all_labels.tolist(), groups.tolist(), data)
-    if assignment.is_test == was_test:
-        return (train, labels[0]), (test, labels[1]), assignment
-    items = dataclasses.replace(train.items, numbers=numbers)
-    both = _ScannedPart(items, train.shape, train.labels + test.labels, contents, train.digest + test.digest)
-    order = np.argsort(numbers)
-    is_test = np.array(assignment.is_test)
-    train_order = order[~is_test[order]]
-    test_order = order[is_test[order]]
-    return (
-        (both.at(train_order.tolist()), all_labels[train_order]),
-        (both.at(test_order.tolist()), all_labels[test_order]),
-        assignment,
-    )
+    positions = division.by_part(is_test, numbers)
+    if is_single:
+        items = dataclasses.replace(train.items, numbers=numbers)
+        both = _ScannedPart(items, train.shape, train.labels + test.labels, contents, train.digest + test.digest)
+        parts = list(map(both.at, positions))
+    else:
+        parts = [train, test.at([position - len(train.contents) for position in positions[1]])]
+    return parts, [all_labels[part] for part in positions], warnings
 
 
 @dataclass(frozen=True)

@@ -35,7 +35,7 @@ _LABEL_HINT = re.compile("label|diagnos|finding|befund|ground.?truth", re.IGNORE
 
 def class_warnings(layout: FolderLayout, parts: AssignedSamples, left_out: LeftOut) -> Iterator[str]:
     """Yield warnings about the classes, and about what is left out."""
-    yield from parts.warnings
+    yield from parts.assignment.warnings
     classes = parts.names
     inside = _subfolder_names(layout.classes[0])
     if len(inside) > 1 and len(layout.classes) == 1:
@@ -82,7 +82,11 @@ def class_warnings(layout: FolderLayout, parts: AssignedSamples, left_out: LeftO
 
 def patient_warnings(layout: FolderLayout, parts: AssignedSamples, data: Data) -> Iterator[str]:
     """Warn of sub-folders that may be patients, and that span the training and test sets."""
-    if data.group_by is None and not any(parts.patients) and (layout.lists.labels or layout.tested is None):
+    if (
+        data.group_by is None
+        and not any(parts.assignment.samples.patients)
+        and (layout.lists.labels or layout.tested is None)
+    ):
         trained, tested = ({layout.folder_of(one.file) for one in parts.of(is_test)} for is_test in (False, True))
         # A small number of sub-folders more often means image types than patients.
         min_folders = len(parts.names) if layout.lists.labels else max(len(parts.names), _FEW_FOLDERS)

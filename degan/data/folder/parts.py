@@ -1,28 +1,26 @@
-"""Assigns each image of a folder to a split.
+"""Maps the files of a folder to classes, lists them for `degan.data.splitter`, and describes its result.
 
-In order of precedence, it uses a split column, the split folders, the run's history, or the hold-out. The
-hold-out keeps together the images of a patient, the slices of a volume, and duplicates. Images that the initial weights
-were trained on are never tested (`degan.data.overlap`).
+A split column has precedence over the split folders.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
 
-from degan.data import overlap
+from degan.data import splitter
 from degan.data.dataset_summary import NO_PART, LeftOut
 from degan.data.declared import class_map, find_class_index
 from degan.data.folder.check import ImageMetadata
 from degan.data.folder.layout import FolderLayout
 from degan.data.folder.patients import PatientResolver
 from degan.data.folder.tree import ImageFile
-from degan.data.history import History, Matches, Rules, match, short_hash
-from degan.data.holdout import hold_out, hold_out_independently
+from degan.data.history import Rules, short_hash
 from degan.data.names import normal, shown
+from degan.data.splitter import COPY, MIN_TEST_IMAGES, Assignment, Past, SampleTable, SplitRules
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own
 
@@ -30,8 +28,7 @@ NO_IMAGE = "DICOM file that is not an image"
 BLANK = "blank slice"
 OTHER_CLASS = "validation image of a class that is not trained on"
 
-# The metrics of a GAN need at least two test images.
-_MIN_SITE_TEST_IMAGES = 2
+T = TypeVar("T")
 
 
 class ImageRecord(NamedTuple):
@@ -48,63 +45,34 @@ class ImageRecord(NamedTuple):
         return self.file.key + (b"\0%d" % self.frame if self.frame else b"")
 
 
-@dataclass
-class AssignedSamples:
+class AssignedSamples(NamedTuple):
     """The samples of a folder, with their splits.
 
     Attributes:
         names: the class names.
         records: sorted by label and name.
-        is_test: whether each sample is a test sample.
-        matches: each sample's entry in the run's history.
         origin: a description of how the splits were determined.
-        patients: each sample's patient; "" if it is unknown.
-        contents: each sample's digest as in a history, or a unique placeholder until it is known.
-        pixels: likewise, but equal for all duplicates of an image.
-        warnings: one sentence each.
     """
 
     names: tuple[str, ...]
     records: list[ImageRecord]
-    is_test: list[bool]
-    matches: Matches
-    origin: str
-    patients: list[str]
-    contents: list[str]
-    pixels: list[str]
-    warnings: list[str] = field(default_factory=list)
+    assignment: Assignment
+    origin: str = ""
 
     def of(self, is_test: bool) -> list[ImageRecord]:
         """Return the samples of the test set or of the training set."""
-        return [record for record, in_test in zip(self.records, self.is_test, strict=True) if in_test == is_test]
+        return self.select(self.records, is_test)
+
+    def select(self, column: Sequence[T], is_test: bool) -> list[T]:
+        """Return the values of one split."""
+        return [value for value, part in zip(column, self.assignment.is_test, strict=True) if part == is_test]
 
     def groups(self, is_test: bool, joins_copies: bool = True) -> list[int]:
         """Return a group number for each image of one split, shared within a patient or file, and by duplicates."""
+        samples = self.assignment.samples
         numbers: dict[bytes, int] = {}
-        samples = zip(self.joined(self.group_names) if joins_copies else self.group_names, self.is_test, strict=True)
-        return [numbers.setdefault(group, len(numbers)) for group, part in samples if part == is_test]
-
-    @property
-    def group_names(self) -> list[bytes]:
-        """Each image's group name: its patient, or else its file."""
-        samples = zip(self.patients, self.records, strict=True)
-        return [b"\0" + normal(patient) if patient else record.file.key for patient, record in samples]
-
-    def joined(self, groups: Sequence[bytes]) -> list[bytes]:
-        """Merge the groups that contain duplicates of the same image."""
-        return overlap.merge_groups(groups, self.pixels, {group for group in groups if group.startswith(b"\0")})
-
-    def without(self, is_left_out: Sequence[bool]) -> AssignedSamples:
-        """Return a copy without the marked samples."""
-        return replace(
-            self,
-            records=overlap.drop_marked(self.records, is_left_out),
-            is_test=overlap.drop_marked(self.is_test, is_left_out),
-            matches=self.matches._replace(entries=overlap.drop_marked(self.matches.entries, is_left_out)),
-            patients=overlap.drop_marked(self.patients, is_left_out),
-            contents=overlap.drop_marked(self.contents, is_left_out),
-            pixels=overlap.drop_marked(self.pixels, is_left_out),
-        )
+        groups = samples.joined(samples.groups) if joins_copies else samples.groups
+        return [numbers.setdefault(group, len(numbers)) for group in self.select(groups, is_test)]
 
 
 class LabelledFiles(NamedTuple):
@@ -184,61 +152,53 @@ def _validation_records(
 
 @dataclass(frozen=True)
 class PartAssigner:
-    """Assigns each sample to a split.
-
-    Attributes:
-        earlier: a history whose samples keep their splits.
-        is_resumed: whether `earlier` is the run's own history.
-        inherited: the digests of the samples that the initial weights were trained on.
-    """
+    """Splits the files of a folder."""
 
     labelled: LabelledFiles
     layout: FolderLayout
     patients: PatientResolver
     data: Data
-    earlier: History | None
-    is_resumed: bool
-    inherited: frozenset[str]
+    past: Past
 
     def divide(self, facts: Mapping[ImageFile, ImageMetadata], left_out: LeftOut) -> AssignedSamples:
         """Split the samples into the training and test sets.
 
         Args:
-            facts: the metadata of all DICOM and NIfTI files or, with a history, of all files. Duplicates are found only
+            facts: the metadata of all files with a header or, with a history, of all files. Duplicates are found only
                 among these.
 
         Raises:
             DataError: `data.group_by` leaves no test images.
         """
-        parts = self._unassigned(self.labelled.records, facts, left_out)
-        parts.warnings += self.labelled.warnings
-        if self.earlier is not None:
-            parts.matches = match(self.earlier, [short_hash(one.key) for one in parts.records], parts.contents)
-
-        if (is_test := self.labelled.is_test) is None:
-            self._hold_out(parts)
-        else:
-            provided = [is_test[record.file.path] for record in parts.records]
-            parts.is_test, warnings = overlap.adjust_for_warm_start(
-                provided, parts.contents, self._inherited(parts), parts.matches.entries, self.is_resumed
+        records, samples = self._list(self.labelled.records, facts, left_out)
+        if (given := self.labelled.is_test) is not None:
+            samples = samples._replace(given=[given[path] for path in samples.paths])
+        is_site = isinstance(self.data.split, Own) and not self.layout.is_first_release
+        rules = SplitRules(self.data.is_private, min_test=MIN_TEST_IMAGES if is_site else 0, tops_up=is_site)
+        parts = splitter.assign(samples, self.past, rules)
+        left_out.add(COPY, *parts.copies)
+        records, patients = [records[position] for position in parts.kept], parts.samples.patients
+        if parts.unit in ("file", "slice") and any(patients) and self.data.group_by is not None:
+            raise DataError(
+                "data.group_by: no patient can be held out for testing, because no class has a second patient; "
+                "add patients, or set data.group_by: none"
             )
-            parts.warnings += warnings
-            if self.layout.rules == Rules.CURRENT:
-                parts = _drop_duplicates(
-                    parts, parts.is_test, overlap.training_digests(parts.pixels, parts.is_test), left_out
-                )
-        used = self.layout.lists.used
-        parts.origin += "".join(f"; {' and '.join(uses)}: {shown(path)}" for path, uses in used.items() if uses)
 
-        parts.warnings += self._leakage_warnings(parts, parts.is_test, parts, "test")
-        named = self.patients.named([record.file for record in parts.records], facts)
-        parts.warnings += overlap.patient_warnings(parts.patients, parts.is_test) or overlap.patient_warnings(
-            named, parts.is_test
-        )
-        if any(parts.patients) and not all(parts.patients):
-            count = parts.patients.count("")
+        origin = self.layout.origin + ("" if given is not None else _describe_holdout(parts))
+        used = self.layout.lists.used
+        origin += "".join(f"; {' and '.join(uses)}: {shown(path)}" for path, uses in used.items() if uses)
+
+        is_sliced = parts.unit == "slice" and any(parts.is_test) and len(set(samples.files)) < len(records)
+        named = self.patients.named([record.file for record in records], facts)
+        parts.warnings = [
+            *self.labelled.warnings,
+            *["no class has a second volume, so test slices come from volumes that are trained on"] * is_sliced,
+            *parts.warnings,
+            *(splitter.patient_warnings(patients, parts.is_test) or splitter.patient_warnings(named, parts.is_test)),
+        ]
+        if any(patients) and (count := patients.count("")):
             parts.warnings.append(f"{count:,} images have no patient, so each counts as a separate patient")
-        return parts
+        return AssignedSamples(self.labelled.names, records, parts, origin)
 
     def validation_part(
         self,
@@ -247,96 +207,53 @@ class PartAssigner:
         parts: AssignedSamples,
         left_out: LeftOut,
     ) -> AssignedSamples:
-        """Return the frames of the provided validation set, none of which is marked as a test sample."""
-        valid = self._unassigned(files, facts, left_out)
-        valid = _drop_duplicates(
-            valid, [True] * len(valid.records), {*parts.pixels, *self._inherited_pixels(valid)}, left_out
-        )
-        valid.warnings += self._leakage_warnings(valid, [True] * len(valid.records), parts, "validation")
+        """Return the frames of the provided validation set, all of which are marked as test samples."""
+        records, samples = self._list(files, facts, left_out)
+        valid = splitter.assign_validation(samples, parts.assignment, self.past)
+        left_out.add(COPY, *valid.copies)
         for name, is_test in (("training", False), ("test", True)):
-            others = {who for who, part in zip(parts.patients, parts.is_test, strict=True) if who and part == is_test}
-            if shared := sum(patient in others for patient in valid.patients):
+            others = set(parts.select(parts.assignment.samples.patients, is_test)) - {""}
+            if shared := sum(patient in others for patient in valid.samples.patients):
                 valid.warnings.append(
-                    f"{shared:,} of {len(valid.records):,} validation images are from patients who also have {name} "
+                    f"{shared:,} of {len(valid.kept):,} validation images are from patients who also have {name} "
                     "images; keep each patient in one part"
                 )
-        return valid
+        return AssignedSamples(parts.names, [records[position] for position in valid.kept], valid)
 
-    def _inherited_pixels(self, parts: AssignedSamples) -> set[str]:
-        inherited = self._inherited(parts)
-        return {one for one, content in zip(parts.pixels, parts.contents, strict=True) if content in inherited}
-
-    def _inherited(self, parts: AssignedSamples) -> frozenset[str]:
-        """Return `inherited`, plus the digests of the samples whose pixels match an inherited one."""
-        samples = zip(parts.contents, parts.pixels, strict=True)
-        return self.inherited.union(content for content, pixels in samples if pixels in self.inherited)
-
-    def _leakage_warnings(
-        self, samples: AssignedSamples, is_evaluated: Sequence[bool], parts: AssignedSamples, name: str
-    ) -> list[str]:
-        """Warn of evaluated samples that this run, or its initial weights, train on."""
-        evaluated = list(itertools.compress(samples.pixels, is_evaluated))
-        trained = overlap.training_digests(parts.pixels, parts.is_test)
-        return overlap.warnings(evaluated, trained, self._inherited_pixels(samples), name)
-
-    def _unassigned(
+    def _list(
         self, files: Sequence[ImageRecord], metadata: Mapping[ImageFile, ImageMetadata], left_out: LeftOut
-    ) -> AssignedSamples:
+    ) -> tuple[list[ImageRecord], SampleTable]:
+        """List the frames of these files. A file that is not yet scanned has a unique placeholder as its digest."""
         records = _expand_frames(files, metadata, left_out)
         contents = [content_digest(one, metadata) if one.file in metadata else f"/{one.file.path}" for one in records]
         file_digests = [metadata[one.file].pixels if one.file in metadata else "" for one in records]
-        return AssignedSamples(
-            names=self.labelled.names,
-            records=records,
-            is_test=[False] * len(records),
-            matches=Matches([None] * len(records)),
-            origin=self.layout.origin,
-            patients=self.patients.of([record.file for record in records], metadata),
+        return records, SampleTable(
+            names=[short_hash(one.key) for one in records],
             contents=contents,
+            labels=[one.label for one in records],
             pixels=[
                 f"{digest}.{one.frame}" if digest else content
                 for one, digest, content in zip(records, file_digests, contents, strict=True)
             ],
+            patients=self.patients.of([one.file for one in records], metadata),
+            files=[one.file.key for one in records],
+            keys=[one.key for one in records],
+            paths=[one.file.path for one in records],
         )
 
-    def _hold_out(self, parts: AssignedSamples) -> None:
-        """Hold out whole patients. If that gives no test image, fall back to whole files, and then to single slices."""
-        if self.data.is_private:
-            earlier = [None if entry is None else entry.is_test for entry in parts.matches.entries]
-            parts.is_test = hold_out_independently(parts.group_names, earlier)
-            parts.origin += "; about a tenth of the patients, or files, is held out for testing"
-            return
 
-        is_site = isinstance(self.data.split, Own) and not self.layout.is_first_release
-        labels = [record.label for record in parts.records]
-        fixed = overlap.fixed_parts(parts.matches.entries, parts.contents, self._inherited(parts), self.is_resumed)
-        files = [record.file.key for record in parts.records]
-        units = [("patient", parts.group_names)] if any(parts.patients) else []
-        units += [("file", files), ("slice", [record.key for record in parts.records])]
-        if self.layout.rules == Rules.CURRENT and len(set(parts.pixels)) < len(parts.pixels):
-            units = [(unit, one) for unit, groups in units for one in (parts.joined(groups), groups)]
-
-        for unit, groups in units:
-            if unit != "patient" and any(parts.patients) and self.data.group_by is not None:
-                raise DataError(
-                    "data.group_by: no patient can be held out for testing, because no class has a second patient; "
-                    "add patients, or set data.group_by: none"
-                )
-            parts.is_test = hold_out(labels, groups, fixed, _MIN_SITE_TEST_IMAGES if is_site else 0)
-            if any(parts.is_test):
-                break
-        if is_site and unit != "patient":
-            _top_up_test_set(parts, fixed, files)
-
-        parts.origin += "; a tenth of each class is held out for testing"
-        if unit == "patient":
-            tested = {group for group, is_test in zip(groups, parts.is_test, strict=True) if is_test}
-            parts.origin += f", by patient ({len(tested):,} of {len(set(groups)):,})"
-        elif unit == "slice" and any(parts.is_test) and len(set(files)) < len(files):
-            parts.warnings.append("no class has a second volume, so test slices come from volumes that are trained on")
-        copies = len(parts.pixels) - len(set(parts.pixels))
-        if copies and len(set(parts.pixels)) == len(set(zip(parts.pixels, parts.is_test, strict=True))):
-            parts.origin += f"; copies of an image ({copies:,}) are in its part"
+def _describe_holdout(parts: Assignment) -> str:
+    if not parts.unit:
+        return "; about a tenth of the patients, or files, is held out for testing"
+    origin = "; a tenth of each class is held out for testing"
+    if parts.unit == "patient":
+        tested = set(itertools.compress(parts.groups, parts.is_test))
+        origin += f", by patient ({len(tested):,} of {len(set(parts.groups)):,})"
+    pixels = parts.samples.pixels
+    copies = len(pixels) - len(set(pixels))
+    if copies and len(set(pixels)) == len(set(zip(pixels, parts.is_test, strict=True))):
+        origin += f"; copies of an image ({copies:,}) are in its part"
+    return origin
 
 
 def content_digest(record: ImageRecord, facts: Mapping[ImageFile, ImageMetadata]) -> str:
@@ -359,23 +276,3 @@ def _expand_frames(
         )
         frames += [record._replace(frame=number) for number in range(header.frames) if number not in header.blank]
     return frames
-
-
-def _drop_duplicates(
-    parts: AssignedSamples, is_evaluated: Sequence[bool], used: Collection[str], left_out: LeftOut
-) -> AssignedSamples:
-    are_copies = overlap.mark_copies(parts.pixels, is_evaluated, used)
-    paths = [record.file.path for record, is_copy in zip(parts.records, are_copies, strict=True) if is_copy]
-    parts.warnings += overlap.leave_out(paths, left_out)
-    return parts.without(are_copies)
-
-
-def _top_up_test_set(parts: AssignedSamples, fixed: Sequence[bool | None], files: Sequence[bytes]) -> None:
-    """If a site has too few test images, also hold out a class's only image; other sites train on that class."""
-    frames = Counter(files)
-    copies = Counter(parts.pixels)
-    target = min(_MIN_SITE_TEST_IMAGES, len(files) // 2)
-    for number, file in enumerate(files):
-        if sum(parts.is_test) >= target:
-            return
-        parts.is_test[number] |= fixed[number] is None and frames[file] == copies[parts.pixels[number]] == 1

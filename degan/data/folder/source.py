@@ -27,12 +27,13 @@ from degan.data.folder.reading import FIRST, LATEST, Reading
 from degan.data.folder.tree import PILLOW, ImageFile, read_tree
 from degan.data.formats import Formats
 from degan.data.guesses import Guesses
-from degan.data.history import History, Rules, SampleRecord
+from degan.data.history import History, Rules
 from degan.data.holdout import EMPTY_HOLDOUT_HINT
 from degan.data.names import few, shown
 from degan.data.pixels import COLOUR, CT, FILE_RANGE, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, decode
 from degan.data.preprocessing import Preprocessing
 from degan.data.scaling import Scaling
+from degan.data.splitter import Past
 from degan.errors import DataError, UsageError
 from degan.features.medical import dataset_rules as medical
 from degan.settings.schema.data import Data, Own
@@ -137,16 +138,14 @@ def _build(
         layout.find(tree, left_out, data, rules, guesses), data, scanner.check, guesses
     )
 
-    earlier = before or ancestor or history.load_for_ancestor(data)
-    inherited = sorted(ancestor.trained) if ancestor else history.inherited_digests(data, before)
+    past = Past(None, ancestor, sorted(ancestor.trained), rules) if ancestor else Past.load(data, before)
+    earlier, inherited = past.earlier, past.inherited
     labelled = _drop_unreadable(label(folder_layout, data, left_out), scanner, left_out, guesses)
     headers = scanner.check([one.file for one in labelled.records if earlier or inherited or one.file.reader != PILLOW])
     labelled = medical.select(labelled, headers, data, reading, left_out)
     labels = {record.file: record.label for record in labelled.records}
     patient_ids = patients.PatientResolver(labels, folder_layout, headers, data, guesses)
-    assigner = PartAssigner(
-        labelled, folder_layout, patient_ids, data, earlier, before is not None, frozenset(inherited)
-    )
+    assigner = PartAssigner(labelled, folder_layout, patient_ids, data, past._replace(version=rules))
 
     # Split once before duplicates are known, so that test files can be decoded the first time that they are opened.
     if labels.keys() - headers.keys():
@@ -190,19 +189,12 @@ def _build(
         files=dict(files),
     )
     current, changes = history.update_history(
-        before, _build_history(parts, properties, rules, inherited), parts.matches
+        before, _build_history(parts, properties, rules, inherited), parts.assignment.matches
     )
     sizes = sorted({metadata.size for metadata in files.values()}, key=lambda size: (math.prod(size), size))
 
     def read(part: Part) -> FolderSource:
-        source = FolderSource(records[part], contents[part], properties, image_size=min(sizes[0]))
-        source.groups = np.array(parts.groups(part == "test", joins_copies=not data.is_private), dtype=np.int64)
-        source.patient_keys = [
-            key for key, is_test in zip(parts.group_names, parts.is_test, strict=True) if is_test == (part == "test")
-        ]
-        source.file_sizes = [files[one.file].size for one in records[part]]
-        source.file_digests = [content_digest(one, files) for one in records[part]]
-        return source
+        return _source(parts, part == "test", contents[part], properties, min(sizes[0]), not data.is_private)
 
     valid = None
     valid_warnings = []
@@ -214,7 +206,7 @@ def _build(
             metadata = {one.file: metadata[one.file] for one in labelled.valid}
             valid_samples = assigner.validation_part(labelled.valid, metadata, parts, left_out)
             valid = _valid_source(valid_samples, metadata, properties, min(sizes[0]))
-            valid_warnings = valid_samples.warnings
+            valid_warnings = valid_samples.assignment.warnings
     except DataError as error:
         # The weights do not depend on the validation set, so a problem with it is only a warning.
         valid_warnings = [f"the validation part is not used: {error}"]
@@ -250,6 +242,22 @@ def _build(
     )
 
 
+def _source(
+    parts: AssignedSamples,
+    is_test: bool,
+    content: bytes,
+    common: _FolderProperties,
+    image_size: int,
+    joins_copies: bool,
+) -> FolderSource:
+    source = FolderSource(parts.of(is_test), content, common, image_size)
+    source.groups = np.array(parts.groups(is_test, joins_copies), dtype=np.int64)
+    source.patient_keys = parts.select(parts.assignment.samples.groups, is_test)
+    source.file_sizes = [common.files[one.file].size for one in source.records]
+    source.file_digests = [content_digest(one, common.files) for one in source.records]
+    return source
+
+
 def _valid_source(
     valid: AssignedSamples, files: dict[ImageFile, ImageMetadata], properties: _FolderProperties, image_size: int
 ) -> FolderSource | None:
@@ -259,13 +267,8 @@ def _valid_source(
         - properties.scales.keys()
     ):
         raise DataError(f"it has {min(kinds)}, but the other parts have none; save all images in the same format")
-    properties = replace(properties, files=files)
-    source = FolderSource(valid.records, _digest_input(valid.records, valid.names, files), properties, image_size)
-    source.groups = np.array(valid.groups(is_test=False))
-    source.patient_keys = valid.group_names
-    source.file_sizes = [files[one.file].size for one in valid.records]
-    source.file_digests = [content_digest(one, files) for one in valid.records]
-    return source if len(source) else None
+    content = _digest_input(valid.records, valid.names, files)
+    return _source(valid, True, content, replace(properties, files=files), image_size, joins_copies=True) or None
 
 
 def _drop_unreadable(
@@ -289,19 +292,17 @@ def _drop_unreadable(
 def _build_history(
     parts: AssignedSamples, properties: _FolderProperties, rules: Rules, inherited: list[str]
 ) -> History:
+    samples = parts.assignment.samples
     return History(
         digests=(properties.digest,),
         classes=parts.names,
         channels=properties.channels,
         scales=properties.scales,
-        entries=[
-            SampleRecord(history.short_hash(record.key), content, record.label, is_test)
-            for record, content, is_test in zip(parts.records, parts.contents, parts.is_test, strict=True)
-        ],
+        entries=parts.assignment.entries,
         is_first_release=rules <= Rules.FIRST_LISTS,
         version=rules,
         inherited=inherited,
-        pixels={one: pixels for one, pixels in zip(parts.contents, parts.pixels, strict=True) if one != pixels},
+        pixels={one: pixels for one, pixels in zip(samples.contents, samples.pixels, strict=True) if one != pixels},
         reading=properties.reading.version,
         formats=Formats.of([metadata.format for metadata in properties.files.values()]),
     )

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from degan.data import dataset_summary, declared, overlap
+from degan.data import dataset_summary, declared, splitter
 from degan.data.base import Source, batch_size_for
 from degan.data.data_set import PARTS, DataSet
 from degan.data.folder import parts, tree
@@ -44,7 +44,7 @@ OMISSIONS = {
     **dict.fromkeys((parts.BLANK, dataset_rules.OTHER_PLANE, *dataset_rules.REASONS.values()), Omission.NO_SAMPLE),
     dataset_summary.UNREADABLE: Omission.UNREADABLE,
     dataset_summary.MASK: Omission.MASK,
-    overlap.COPY: Omission.COPY,
+    splitter.COPY: Omission.COPY,
     tree.EXCLUDED: Omission.EXCLUDED,
 }
 
