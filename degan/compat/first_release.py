@@ -1,4 +1,4 @@
-"""Reads label lists as the first release did, so that the splits and digests of its runs do not change.
+"""Reads folders and label lists as the first release did, so that the splits and digests of its runs do not change.
 
 In that release, several folders with images were always the classes, whatever a list said, and the first column with a
 recognised header held the labels.
@@ -6,12 +6,15 @@ recognised header held the labels.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from degan.data.data_set import DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import released_rules, tables
 from degan.data.folder.label_lists import (
@@ -23,20 +26,43 @@ from degan.data.folder.label_lists import (
     group_by_label,
     parse_stylegan,
 )
-from degan.data.folder.tree import PILLOW, Folder, has_file_suffix
+from degan.data.folder.reading import FIRST, LATEST
+from degan.data.folder.tree import Folder, ImageFile, has_file_suffix
+from degan.data.history import History, Rules
 from degan.data.names import normal, shown
-from degan.errors import DataError
+from degan.errors import DataError, UsageError
 from degan.utils import text_files
 
 _UNUSED = "list of labels beside class folders"
 _LIST_NAMES = (STYLEGAN_FILE, "metadata.csv", "metadata.jsonl", "labels.csv")
 
 
+def recover_history(build: Callable[..., DataSet], digest: str, started_ns: int) -> History | None:
+    """Reconstruct the history of a first-release run, which kept none, from the files that reproduce its digest.
+
+    Args:
+        build: builds the folder's dataset from a history, the rules, a filter of the files and the decoding version.
+    """
+    existed: list[Callable[[ImageFile], bool]] = [
+        lambda file: True,
+        lambda file: file.ctime_ns <= started_ns,
+        lambda file: file.mtime_ns <= started_ns,
+    ]
+    attempts = [(rules, one, LATEST) for one in existed for rules in (Rules.FIRST_LISTS, Rules.WITHOUT_LISTS)]
+    # The last attempt is for a later run whose history was removed.
+    for attempt in (*attempts, (Rules.GUESSED, None, FIRST)):
+        with contextlib.suppress(UsageError):
+            candidate = build(None, *attempt).history
+            if candidate is not None and candidate.digests[-1] == digest:
+                return candidate
+    return None
+
+
 def keep_pillow_images(tree: Folder, left_out: LeftOut) -> None:
     """Remove the DICOM and NIfTI files, which the first release did not read."""
     for folder in tree.walk():
-        left_out.add("DICOM or NIfTI file", *(file.path for file in folder.files if file.reader != PILLOW))
-        folder.files = [file for file in folder.files if file.reader == PILLOW]
+        left_out.add("DICOM or NIfTI file", *(file.path for file in folder.files if file.reader is not None))
+        folder.files = [file for file in folder.files if file.reader is None]
 
 
 class FirstReleaseLists(Lists):

@@ -29,7 +29,7 @@ NO_TEST_WARNING = "there are no test samples, so this worker trains without test
 
 @dataclass(frozen=True)
 class DataSet:
-    """A dataset, as returned by a function in `degan.data.sources.DATA_SETS`.
+    """A dataset, as returned by a reader.
 
     Attributes:
         read: returns the source of one split, so that a worker need not hold the other split's samples.
@@ -39,7 +39,7 @@ class DataSet:
             digest, so the content of a released dataset must never change.
         history: what a run records about its samples; None for data that cannot grow.
         changes: how the data has changed since the run's last start; "" if it has not.
-        ct_window: the most common window of the CT images, (lowest, highest); None without CT in DICOM.
+        ct_window: the most common window of the CT images, (lowest, highest); None if no header states one.
         valid: the validation set, or None. It is not in `content`, because the weights do not depend on it.
         proposed, in_folds: as in the summary.
         files: the number of files or volumes that hold the samples; None for one per sample.

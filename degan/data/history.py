@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import enum
 import hashlib
-import json
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -25,16 +24,14 @@ from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand
 
 FILE = "samples.json"
-_SUMMARY = "data.json"
-_SHARDS = "shards.json"
-_SITES = "sites.json"
+SUMMARY = "data.json"
 
 
 class Rules(enum.IntEnum):
     """The version of the rules by which a run finds its folder's samples and labels, fixed at its first start.
 
     Attributes:
-        WITHOUT_LISTS: folders are the classes; no masks, no patients, no DICOM and no NIfTI.
+        WITHOUT_LISTS: folders are the classes; no masks, no patients, and only the formats of Pillow.
         FIRST_LISTS: the same, but a label list gives the classes of a flat folder (`degan.compat.first_release`).
         GUESSED: every guess of `degan.data.folder.released_rules` applies.
         CURRENT: a guess that the data contradicts is dropped, and duplicates stay in one split.
@@ -65,7 +62,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         version: the version of the folder rules; see `rules`.
         inherited: the content digests of the samples that the run's initial weights were trained on.
         removed: samples that were deleted; if they return, they keep their split.
-        reading: the version of the rules for DICOM and NIfTI (`degan.data.folder.reading`).
+        reading: the version of the decoding rules (`degan.data.folder.reading`).
         validation: the content digests of the training entries that `data.validation` holds out.
         pixels: maps a content digest to the digest of the pixels alone, which duplicates in other files share.
         formats: the formats of the images; None for a custom dataset, and in the history of an earlier release.
@@ -127,7 +124,7 @@ def short_hash(name: bytes) -> str:
 
 def load_for_run(data: Data) -> History | None:
     """Return the history of the run on this data; None for a new run. Raises DataError if the file is damaged."""
-    worker_dir = _worker_folder(data.history, data) if isinstance(data, RunData) else None
+    worker_dir = worker_folder(data.history, data) if isinstance(data, RunData) else None
     return None if worker_dir is None else _read(worker_dir / FILE)
 
 
@@ -138,7 +135,7 @@ def load_for_worker(home: Path) -> History | None:
 
 def load_for_ancestor(data: Data) -> History | None:
     """Return the history of the `init_from` run, if any. Raises like `load_for_run`."""
-    worker_dir = _worker_folder(_ancestor_folder(data), data)
+    worker_dir = worker_folder(ancestor_folder(data), data)
     return None if worker_dir is None else _read(worker_dir / FILE)
 
 
@@ -148,50 +145,11 @@ def inherited_digests(data: Data, before: History | None) -> list[str]:
     Args:
         before: the run's own history, which already records these digests.
     """
-    if before is not None or data.is_external or not (folder := _ancestor_folder(data)):
+    if before is not None or data.is_external or not (folder := ancestor_folder(data)):
         return [] if before is None or data.is_external else before.inherited
     worker_dirs = (Path(folder), *run_of(Path(folder)).glob("w[0-9]*"))
     return sorted(
         {content for worker_dir in worker_dirs if (one := _read(worker_dir / FILE)) for content in one.trained}
-    )
-
-
-def ancestor_without_history(data: Data, root: Path) -> tuple[str, int] | None:
-    """Like `first_release_info`, for the `init_from` run, if it read this folder and kept no history."""
-    worker_dir = None if data.is_external else _worker_folder(_ancestor_folder(data), data)
-    summary = None if worker_dir is None or (worker_dir / FILE).exists() else _read_summary(worker_dir)
-    if (
-        worker_dir is None
-        or summary is None
-        or summary.data != data.name
-        or Path(summary.root).resolve() != root.resolve()
-    ):
-        return None
-    return summary.digest, (worker_dir / _SUMMARY).stat().st_mtime_ns
-
-
-def unrecorded_classes(data: Data) -> tuple[str, ...] | None:
-    """Return the classes of a run that has checkpoints but predates data records; None for any other run."""
-    if not isinstance(data, RunData) or not data.history:
-        return None
-    run = run_of(Path(data.history))
-    workers = "w[0-9]*" if run == Path(data.history) else Path(data.history).name
-    if (run / _SITES).exists():  # The organiser of a study has a model, and has read no data.
-        return None
-    if any(run.glob(f"{workers}/{_SUMMARY}")) or not any(run.glob(f"{workers}/checkpoints/[0-9]*")):
-        return None
-    try:
-        return tuple(json.loads((run / _SHARDS).read_bytes())["classes"])
-    except (OSError, ValueError, LookupError, TypeError):
-        return None
-
-
-def first_release_info(data: Data) -> tuple[str, int] | None:
-    """For a run without a history, return its data's digest and its last start time in ns; None for a new run."""
-    worker_dir = _worker_folder(data.history, data) if isinstance(data, RunData) else None
-    summary = None if worker_dir is None else _read_summary(worker_dir)
-    return (
-        None if worker_dir is None or summary is None else (summary.digest, (worker_dir / _SUMMARY).stat().st_mtime_ns)
     )
 
 
@@ -254,7 +212,7 @@ def update_history(before: History | None, now: History, matches: Matches | None
     return msgspec.structs.replace(now, digests=digests, removed=gone), ", ".join(changes) or "images renamed"
 
 
-def _ancestor_folder(data: Data) -> str:
+def ancestor_folder(data: Data) -> str:
     """Return the run or worker folder that `init_from` refers to; "" if it is not set."""
     if not isinstance(data, RunData) or not data.ancestor:
         return ""
@@ -269,7 +227,7 @@ def run_of(folder: Path) -> Path:
     return folder.parent if re.fullmatch("w[0-9]+", folder.name) else folder
 
 
-def _worker_folder(folder: str, data: Data) -> Path | None:
+def worker_folder(folder: str, data: Data) -> Path | None:
     """Return the folder of the worker that read this data: `folder` itself, or the best match inside it."""
     if not folder:
         return None
@@ -281,17 +239,17 @@ def _worker_folder(folder: str, data: Data) -> Path | None:
     worker_dirs = list(filter(_has_trained, [path, *sorted(path.glob("w[0-9]*"))]))
     if has_site_data and data.folder and len(worker_dirs) > 1:
         root = str(expand(data.folder, "data.root"))
-        worker_dirs.sort(key=lambda worker_dir: (summary := _read_summary(worker_dir)) is None or summary.root != root)
+        worker_dirs.sort(key=lambda worker_dir: (summary := read_summary(worker_dir)) is None or summary.root != root)
     return worker_dirs[0] if worker_dirs else None
 
 
 def _has_trained(worker_dir: Path) -> bool:
-    return (worker_dir / _SUMMARY).is_file() and any(worker_dir.glob("checkpoints/[0-9]*"))
+    return (worker_dir / SUMMARY).is_file() and any(worker_dir.glob("checkpoints/[0-9]*"))
 
 
-def _read_summary(worker_dir: Path) -> DatasetSummary | None:
+def read_summary(worker_dir: Path) -> DatasetSummary | None:
     try:
-        return msgspec.json.decode((worker_dir / _SUMMARY).read_bytes(), type=DatasetSummary)
+        return msgspec.json.decode((worker_dir / SUMMARY).read_bytes(), type=DatasetSummary)
     except (OSError, msgspec.MsgspecError):
         return None
 

@@ -1,38 +1,53 @@
 """The dataset registry: `prepare` checks that a dataset is available, and `load` reads one of its splits.
 
 A dataset is a function from the settings to a `DataSet`; `degan.data.digits` is a short example. To add one, write its
-function, and add its name here and in `degan.settings.schema.data.Data`.
+function, and add its name to `reader` and to `degan.settings.schema.data.Data`.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 
-from degan.data import folds, unseen, validation
+from degan.data import validation
 from degan.data.base import Source
-from degan.data.custom.source import own_data
 from degan.data.data_set import PARTS, DataSet, Part
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.digits import digits
-from degan.data.femnist import femnist
-from degan.data.folder.source import folder
-from degan.data.movielens import movielens
-from degan.data.points import gaussian_grid, gaussian_ring
-from degan.data.torchvision_sets import torchvision_set
 from degan.settings.schema.data import Data
 
-DATA_SETS: dict[str, Callable[[Data], DataSet]] = {
-    "digits": digits,
-    "mnist": torchvision_set,
-    "fashion-mnist": torchvision_set,
-    "cifar10": torchvision_set,
-    "femnist": femnist,
-    "folder": folder,
-    "gaussian-ring": gaussian_ring,
-    "gaussian-grid": gaussian_grid,
-    "movielens": movielens,
-    "own": own_data,
-}
+
+def reader(data: Data) -> Callable[[Data], DataSet]:
+    """Import the function that reads the dataset, as it is stored: without folds or a held-out validation set."""
+    match data.name:
+        case "digits":
+            from degan.data.digits import digits
+
+            return digits
+        case "mnist" | "fashion-mnist" | "cifar10":
+            from degan.data.torchvision_sets import torchvision_set
+
+            return torchvision_set
+        case "femnist":
+            from degan.data.femnist import femnist
+
+            return femnist
+        case "folder":
+            from degan.data.folder.source import folder
+            from degan.features.medical.formats import FORMATS
+
+            return functools.partial(folder, formats=FORMATS)
+        case "gaussian-ring" | "gaussian-grid":
+            from degan.data.points import gaussian_grid, gaussian_ring
+
+            return gaussian_ring if data.name == "gaussian-ring" else gaussian_grid
+        case "movielens":
+            from degan.data.movielens import movielens
+
+            return movielens
+        case "own":
+            from degan.data.custom.source import own_data
+
+            return own_data
 
 
 def prepare(data: Data) -> DatasetSummary:
@@ -49,12 +64,18 @@ def prepare(data: Data) -> DatasetSummary:
 
 def dataset(data: Data) -> DataSet:
     """Read a dataset once, for its summary and all splits. Raises the same errors as `prepare`."""
-    read = DATA_SETS[data.name]
+    read = reader(data)
     if data.is_external:
         return read(data)
     if data.is_test_only:
-        return unseen.as_test_part(read, data)
-    return validation.add_part(folds.with_fold(read, data) if data.folds else read(data), data)
+        from degan.data.unseen import as_test_part
+
+        return as_test_part(read, data)
+    if data.folds:
+        from degan.data.folds import with_fold
+
+        return validation.add_part(with_fold(read, data), data)
+    return validation.add_part(read(data), data)
 
 
 def load(data: Data, image_size: int, part: Part) -> Source:

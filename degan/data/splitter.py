@@ -19,7 +19,7 @@ import itertools
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from degan.data import history
 from degan.data.history import History, Matches, Rules, SampleRecord
@@ -65,7 +65,8 @@ class SampleTable(NamedTuple):
         return cls(contents, contents, labels, contents, patients, keys, keys, [path] * len(keys))
 
     def at(self, positions: Sequence[int]) -> SampleTable:
-        return self._make(None if column is None else [column[one] for one in positions] for column in self)
+        columns: list[Any] = [None if column is None else [column[one] for one in positions] for column in self]
+        return SampleTable(*columns)
 
     @property
     def groups(self) -> list[bytes]:

@@ -30,6 +30,7 @@ from degan.data.folder.tree import ImageFile
 from degan.data.names import few, shown
 from degan.data.npz_arrays import kind_of_key
 from degan.errors import DataError, UsageError
+from degan.features.medical.formats import FORMATS
 from degan.prediction.samples import DATASET_HINT, Preprocessor
 from degan.settings.schema.data import NONE
 from degan.storage.artifacts.description import Description
@@ -133,7 +134,7 @@ class Inputs:
             if _has_arrays(name):
                 return [_InputFile(name, path, None)]
             with self._catch_failure(name):
-                if not path.is_file() or (image := tree.file_at(path)) is None:
+                if not path.is_file() or (image := tree.file_at(path, FORMATS)) is None:
                     is_custom = self._description.preprocessing.origin == "dataset"
                     raise DataError(
                         "it is not an image, DICOM, NIfTI or .npz file" + f"; for a table, {DATASET_HINT}" * is_custom
@@ -147,7 +148,7 @@ class Inputs:
         def fail(inner: str, error: DataError) -> None:
             self.failed[named(inner)] = str(error).partition("; ")[0]
 
-        root = tree.read_tree(path, LeftOut(), failed=fail)
+        root = tree.read_tree(path, FORMATS, LeftOut(), failed=fail)
         files = []
         for folder in root.walk():
             files += [_InputFile(named(one.path), path / one.path, one) for one in folder.files]

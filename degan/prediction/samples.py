@@ -21,17 +21,18 @@ from degan.data.base import resize, to_floats
 from degan.data.custom import sample
 from degan.data.custom.sample import UNSCALED, format_shape
 from degan.data.dataset_summary import LeftOut
-from degan.data.folder.check import ImageMetadata, read_extremes, read_metadata
+from degan.data.folder import header_rules
+from degan.data.folder.check import read_extremes, read_metadata
+from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.parts import BLANK, NO_IMAGE
 from degan.data.folder.reading import LATEST, Reading
 from degan.data.folder.source import decode_file
-from degan.data.folder.tree import PILLOW, ImageFile
+from degan.data.folder.tree import ImageFile
 from degan.data.formats import EIGHT_BITS, Format
 from degan.data.npz_arrays import as_volumes
 from degan.data.pixels import COLOUR, CT, INTEGERS, WIDE_KINDS
 from degan.data.scaling import UNCHANGED, Extremes, Scaling
 from degan.errors import DataError
-from degan.features.medical import dataset_rules
 from degan.storage.artifacts.description import Description
 
 DATASET_HINT = "give your function dataset a parameter root, and name its file with --code"
@@ -63,7 +64,7 @@ class Preprocessor:
         if len(self._shape) != 3:
             raise DataError(f"the model takes no images; give its inputs as arrays in an .npz file, or {DATASET_HINT}")
         if self._steps.origin == "dataset":
-            if file.reader != PILLOW:
+            if file.reader is not None:
                 raise DataError(f"the model's data was read by your code; {DATASET_HINT}")
             with Image.open(path) as image:
                 yield "", self.read_item(image, name)
@@ -75,7 +76,7 @@ class Preprocessor:
         if not frames:
             return
         self._check(metadata, name)
-        scaling = self._scaling(metadata.format, functools.partial(read_extremes, path, metadata), name)
+        scaling = self._scaling(metadata.format, functools.partial(read_extremes, path, file, metadata), name)
         side = self._crop_side(min(metadata.size))
         pixels = decode_file(path, file.reader, frames, (self._shape[0], side, side), scaling.scales, reading)
         for frame, one in zip(frames, pixels, strict=True):
@@ -166,8 +167,8 @@ class Preprocessor:
         self._note_channels(metadata.kind == COLOUR, name)
         if metadata.is_animation:
             self._remarks.add("with several pages or volumes, of which only the first is used", name)
-        if metadata.image_type in dataset_rules.REASONS:
-            self._remarks.add(f"of the type {dataset_rules.REASONS[metadata.image_type]}", name)
+        if metadata.image_type in header_rules.REASONS:
+            self._remarks.add(f"of the type {header_rules.REASONS[metadata.image_type]}", name)
 
     def _scaling(self, new: Format, extremes: Extremes, name: str) -> Scaling:
         """Choose the scaling of one input, and record its remarks. Raises DataError if it has no known range."""

@@ -5,9 +5,8 @@ from tests.mutants.mutant import Mutant
 FORMATS = "tests/degan/data/test_formats.py::"
 TESTS = "tests/degan/features/medical/test_medical.py::"
 CHECK = "degan/data/folder/check.py"
-DICOM, GEOMETRY, MEDICAL, NIFTI = (
-    f"degan/features/medical/{name}.py" for name in ("dicom", "geometry", "dataset_rules", "nifti")
-)
+MEDICAL = "degan/data/folder/header_rules.py"
+DICOM, GEOMETRY, NIFTI = (f"degan/features/medical/{name}.py" for name in ("dicom", "geometry", "nifti"))
 
 MUTANTS = (
     Mutant(

@@ -39,8 +39,8 @@ MUTANTS = (
     Mutant(
         "a run of the first release is read by today's rules",
         "degan/data/folder/source.py",
-        "data, before, before.rules",
-        "data, before, Rules.CURRENT",
+        "build(before, before.rules",
+        "build(before, Rules.CURRENT",
         GROWTH + "test_a_run_of_the_first_release_keeps_its_reading",
     ),
     Mutant(

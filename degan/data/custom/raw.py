@@ -24,7 +24,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
 from degan import user_code
-from degan.data import history
+from degan.compat import unrecorded_runs
 from degan.data.base import Content, Indices, Source, as_digests, sha256_of
 from degan.data.custom import raw_labels
 from degan.data.custom.classes import agree, renumbering
@@ -192,7 +192,7 @@ def build_data_set(datasets: Sequence[Any], data: Data, valid: Any = None) -> Da
     data_set = _build_with_label_key(key, datasets, data, valid)
     if splits_by_label and data.label_column is None and raw_labels.conventional_keys(item)[:1] not in ([], [key]):
         # Earlier releases used the first conventional name, even if `label` came later.
-        stored = history.first_release_info(data)
+        stored = unrecorded_runs.first_release_info(data)
         first = raw_labels.conventional_keys(item)[0]
         is_label = raw_labels.label_at(item, first) is not None
         if stored is not None and is_label and stored[0] != data_set.record(data.name).digest:

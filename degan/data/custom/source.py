@@ -18,6 +18,7 @@ from PIL import Image
 from torch.utils.data import ConcatDataset, default_collate
 
 from degan import user_code
+from degan.compat import unrecorded_runs
 from degan.data import history
 from degan.data.base import Content, Indices, Source, as_digests, scale_pixels, sha256_of
 from degan.data.custom import division, float_labels, raw, valid_part
@@ -137,7 +138,7 @@ def _try_class_labels(
     """
     if user_code.optional_part("model") is not None or user_code.optional_part("collate_fn") is not None:
         return None
-    stored = history.first_release_info(data)
+    stored = unrecorded_runs.first_release_info(data)
     with contextlib.suppress(UsageError, ValueError):
         items = raw.first_items(parts, 2)
         parse_label(split_item(items[0], data.label_column)[1])

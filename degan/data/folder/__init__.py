@@ -8,11 +8,10 @@
 | `label_lists`, `tables` | read the labels, patients and split from files next to the images |
 | `patients` | determines each image's patient |
 | `released_rules` | guesses what the settings do not say; frozen |
-| `parts` | maps the labels to the classes, and assigns each sample to a split |
+| `parts` | maps the labels to the classes, and lists the samples for `degan.data.splitter` |
 | `check` | scans every image before the first step, and caches its metadata |
-| `dicom`, `nifti` | read these formats; Pillow reads the others |
+| `image_format`, `header_rules` | the interface of formats that Pillow does not read; what their headers decide |
 | `layout_warnings` | warns of probable mistakes in the data |
-| `first_release` | reads label lists as the first release did, for the runs that it started |
 | `source` | builds the dataset, and decodes the images of a batch |
 
 Names are sorted and hashed in normalised form (`degan.data.names`), so two copies of the data have the same digest.

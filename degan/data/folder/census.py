@@ -23,17 +23,17 @@ from degan.data.census import Census
 from degan.data.dataset_summary import LeftOut
 from degan.data.fingerprints import Fingerprint
 from degan.data.folder import layout
-from degan.data.folder.check import MIN_CACHE_AGE_NS, ImageMetadata, ImageScanner, cache_lock, sampled_digest
+from degan.data.folder.check import MIN_CACHE_AGE_NS, ImageScanner, cache_lock, sampled_digest
+from degan.data.folder.image_format import ImageFormat, ImageMetadata
 from degan.data.folder.label_lists import LabelLists
 from degan.data.folder.patients import PatientResolver, merge_patient_folders
 from degan.data.folder.reading import DEFAULT
-from degan.data.folder.tree import DICOM, NIFTI, Folder, ImageFile, read_tree
+from degan.data.folder.tree import Folder, ImageFile, read_tree
 from degan.data.guesses import Guesses
 from degan.data.history import Rules
 from degan.data.names import shown
 from degan.data.pixels import WIDE_KINDS, kind_of
 from degan.errors import CacheError, DataError, UsageError
-from degan.features.medical import dicom, nifti
 from degan.settings.schema.data import FOLDER, NONE, Data
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder
@@ -49,7 +49,7 @@ _REPEAT = "give its layout yourself, with --set data.exclude, data.part_folders,
 _Cached = dict[bytes, tuple[tuple[int, ...], Fingerprint]]
 
 
-def census(root: Path, data: Data, own: Data) -> Census:
+def census(root: Path, formats: Sequence[ImageFormat], data: Data, own: Data) -> Census:
     """List all images below `root`, also those of `data.exclude`, with their patients under both settings.
 
     Args:
@@ -59,7 +59,7 @@ def census(root: Path, data: Data, own: Data) -> Census:
         DataError: the site groups by folder, and its own settings do not say which folders those are.
     """
     trees = {
-        exclude: read_tree(root, LeftOut(), exclude, failed=lambda path, error: None)
+        exclude: read_tree(root, formats, LeftOut(), exclude, failed=lambda path, error: None)
         for exclude in dict.fromkeys([(), own.exclude, data.exclude])
     }
     tree = trees[()]
@@ -102,7 +102,7 @@ def _patient_folders(
 ) -> list[str]:
     """Return each file's patient under `data.group_by: folder`; "" if it has none. Raises UsageError."""
     readable = copy.deepcopy(tree)
-    readable.remove({file for file in files if file.reader == DICOM and file not in headers})
+    readable.remove({file for file in files if file.names_patient and file not in headers})
     found = merge_patient_folders(
         layout.find(readable, LeftOut(), data, Rules.CURRENT, Guesses()),
         # An invitation's class does not stop a folder from being one patient.
@@ -124,9 +124,9 @@ def _patient_folders(
 
 
 def _headers(root: Path, files: Sequence[ImageFile]) -> Mapping[ImageFile, ImageMetadata]:
-    """Return the metadata of the readable DICOM files."""
+    """Return the metadata of the readable files whose headers identify a patient."""
     scanner = ImageScanner(root, files, DEFAULT)
-    with_header = [file for file in files if file.reader == DICOM]
+    with_header = [file for file in files if file.names_patient]
     with contextlib.suppress(DataError):
         return scanner.check(with_header)
     return scanner.check(list(filter(scanner.is_scanned, with_header)))
@@ -152,13 +152,13 @@ def _fingerprints(
     return [known[file] for file in chosen]
 
 
-def _fingerprint(path: Path, reader: str, with_released: bool) -> Fingerprint:
+def _fingerprint(path: Path, reader: ImageFormat | None, with_released: bool) -> Fingerprint:
     found = Fingerprint()
     frames = 1
     try:
         for volume in _decode(path, reader):
             found.add(volume, with_released)
-            frames = max(volume.shape[:3]) if reader == NIFTI else len(volume)
+            frames = max(volume.shape[:3]) if reader and reader.is_volume else len(volume)
         with open(path, "rb") as stream:
             content = sampled_digest(stream)[0]
     except MemoryError:
@@ -169,12 +169,10 @@ def _fingerprint(path: Path, reader: str, with_released: bool) -> Fingerprint:
     return found
 
 
-def _decode(path: Path, reader: str) -> Iterator[np.ndarray]:
+def _decode(path: Path, reader: ImageFormat | None) -> Iterator[np.ndarray]:
     """Yield each version of a file's values that a converter may write, as (slices, height, width[, channels])."""
-    if reader == DICOM:
-        yield from dicom.value_versions(path)
-    elif reader == NIFTI:
-        yield nifti.read(path).slices
+    if reader is not None:
+        yield from reader.value_versions(path)
     else:
         with Image.open(path) as image:
             is_plain = (

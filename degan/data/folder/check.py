@@ -18,7 +18,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO
 
 import msgspec
 import numpy as np
@@ -27,13 +27,12 @@ from PIL import Image
 
 from degan.data.base import sha256_of
 from degan.data.extras import BY_CODE
-from degan.data.folder.reading import ACQUIRED, Reading
-from degan.data.folder.tree import DICOM, NIFTI, PILLOW, ImageFile
-from degan.data.formats import EIGHT_BITS, Format
+from degan.data.folder.image_format import ImageMetadata, ScanRequest, ValueRange
+from degan.data.folder.reading import Reading
+from degan.data.folder.tree import ImageFile
 from degan.data.names import error_line, shown
 from degan.data.pixels import WIDE_KINDS, kind_of
 from degan.errors import CacheError, DataError
-from degan.features.medical import dicom, nifti
 from degan.utils.atomic import write_atomically
 from degan.utils.cache import cache_folder, locked
 
@@ -46,67 +45,12 @@ _BLOCK_BYTES = 4 * 1024
 _BLOCKS = 16
 _FULLY_HASHED_BYTES = 2 * _EDGE_BYTES + _BLOCKS * _BLOCK_BYTES
 _THREADS = 16
-_MEDICAL_THREADS = 2
+_VOLUME_THREADS = 2
 _LOCK_TIMEOUT_S = 1800.0
 _END_MARKERS = {"PNG": b"IEND\xaeB`\x82", "JPEG": b"\xff\xd9", "MPO": b"\xff\xd9", "GIF": b";"}
 _ANIMATED_FORMATS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
 # As in git, a recently modified file is not cached: it could change again without changing its timestamp.
 MIN_CACHE_AGE_NS = 2_000_000_000
-
-
-class ValueRange(msgspec.Struct, frozen=True, array_like=True):
-    """The lowest and highest value of a decoded image, and whether each of its bands is constant."""
-
-    low: float
-    high: float
-    is_constant: bool
-
-
-class ImageMetadata(msgspec.Struct, frozen=True, array_like=True):
-    """The metadata of one image file.
-
-    Attributes:
-        marks: the file's `ImageFile.marks` when it was scanned.
-        digest: 16 hex digits over samples of its bytes (`sampled_digest`).
-        kind: the kind of its values (`degan.data.pixels.kind_of`).
-        size: (width, height) as stored; for DICOM and NIfTI, as displayed.
-        is_animation: whether it holds more than one image.
-        values: the range of its values; None if the image was not decoded.
-        frames: its number of frames or slices; 0 for a DICOM file that is not an image.
-        blank: the indices of the constant slices.
-        identifiers, window, has_text, other_unit: as in `degan.features.medical.dicom.DicomHeader`.
-        dicom_format: its `format`; None for other files.
-        image_type, planes, is_revised: likewise, and also for a NIfTI file.
-        pixels: a pixel digest that duplicates share even if their headers differ; "" for a blank or a large ordinary
-            image.
-    """
-
-    marks: tuple[int, ...]
-    digest: str
-    kind: str
-    size: tuple[int, int]
-    is_animation: bool
-    values: ValueRange | None
-    frames: int = 1
-    blank: tuple[int, ...] = ()
-    identifiers: tuple[str, ...] = ()
-    window: tuple[float, float] | None = None
-    has_text: bool = False
-    image_type: str = ACQUIRED
-    planes: tuple[str, ...] = ()
-    is_revised: bool = False
-    pixels: str = ""
-    other_unit: str = ""
-    dicom_format: Format | None = None
-
-    @property
-    def format(self) -> Format:
-        return self.dicom_format or Format(self.kind if self.kind in WIDE_KINDS else EIGHT_BITS, planes=self.planes)
-
-
-class _Request(NamedTuple):
-    reading: Reading
-    must_decode: bool
 
 
 # By normalised path.
@@ -178,14 +122,15 @@ def sampled_digest(stream: BinaryIO) -> tuple[str, bytes]:
 
 def read_metadata(path: Path, file: ImageFile, reading: Reading) -> ImageMetadata:
     """Return the metadata of one file, bypassing the cache. The decoders may raise any exception."""
-    return _scan_file(path, file, _Request(reading, must_decode=False))
+    return _scan_file(path, file, reading, must_decode=False)
 
 
-def read_extremes(path: Path, metadata: ImageMetadata) -> tuple[float, float]:
-    """Return the lowest and the highest value of a DICOM file, or of another file of more than 8 bits."""
+def read_extremes(path: Path, file: ImageFile, metadata: ImageMetadata) -> tuple[float, float]:
+    """Return the lowest and the highest value of a file that has more than 8 bits, or a window in its header."""
     if metadata.kind in WIDE_KINDS and metadata.values is not None:
         return metadata.values.low, metadata.values.high
-    return dicom.extremes(path)
+    assert file.reader is not None and file.reader.extremes is not None
+    return file.reader.extremes(path)
 
 
 def unreadable_error(path: Path, error: Exception) -> DataError:
@@ -228,29 +173,26 @@ def _scan_files(
     def scan(batch: list[ImageFile]) -> None:
         for file in batch:
             try:
-                known[file.key] = _scan_file(root / file.path, file, _Request(reading, file.key in test_keys))
+                known[file.key] = _scan_file(root / file.path, file, reading, file.key in test_keys)
             except Exception as error:  # The decoders raise many exception types.
                 # A traceback would keep the pixels in memory.
                 errors.append((file, error.with_traceback(None)))
 
-    # A volume takes much memory, and pydicom holds the GIL, so more threads would not help.
-    threads = _THREADS if all(file.reader == PILLOW for file in files) else _MEDICAL_THREADS
+    # A volume takes much memory, and its decoder holds the GIL, so more threads would not help.
+    threads = _THREADS if all(file.reader is None for file in files) else _VOLUME_THREADS
     with ThreadPoolExecutor(threads, thread_name_prefix="images") as pool:
         list(pool.map(scan, [files[first::threads] for first in range(threads)]))
     return sorted(errors, key=lambda each: each[0].key)
 
 
-def _scan_file(path: Path, file: ImageFile, request: _Request) -> ImageMetadata:
-    reading, must_decode = request
+def _scan_file(path: Path, file: ImageFile, reading: Reading, must_decode: bool) -> ImageMetadata:
     with open(path, "rb") as stream:
         digest, content = sampled_digest(stream)
         if not content:
             raise ValueError("the file is empty")
         stream.seek(0)
-        if file.reader == DICOM:
-            return _scan_dicom(stream, file, digest, must_decode, reading)
-        if file.reader == NIFTI:
-            return _scan_nifti(path, file, digest, reading)
+        if file.reader is not None:
+            return file.reader.scan(ScanRequest(path, stream, file.marks, digest, reading, must_decode))
         with Image.open(stream) as image:
             kind = kind_of(image.mode)
             size = image.size
@@ -262,44 +204,6 @@ def _scan_file(path: Path, file: ImageFile, request: _Request) -> ImageMetadata:
     return ImageMetadata(file.marks, digest, kind, size, is_animation, values, pixels=pixels)
 
 
-def _scan_dicom(stream: BinaryIO, file: ImageFile, digest: str, must_decode: bool, reading: Reading) -> ImageMetadata:
-    header = dicom.read_header(stream, reading)
-    values = None
-    if header.frames and (must_decode or not header.is_complete or header.kind in WIDE_KINDS):
-        stream.seek(0)
-        frames = dicom.read_values(stream, reading)
-        extrema = np.array([(frame.min(), frame.max()) for frame in frames], dtype=np.float64)
-        if not np.isfinite(extrema).all():
-            raise ValueError("it has values that are not finite (NaN or infinity)")
-        if len(extrema) < header.frames:
-            raise ValueError(f"it has only {len(extrema)} of its {header.frames} frames")
-        values = ValueRange(float(extrema.min()), float(extrema.max()), bool(extrema.min() == extrema.max()))
-    metadata = ImageMetadata(file.marks, digest, header.kind, header.size, False, values, header.frames)
-    return msgspec.structs.replace(
-        metadata,
-        identifiers=header.identifiers,
-        window=header.window,
-        has_text=header.has_text,
-        other_unit=header.other_unit,
-        dicom_format=header.format,
-        image_type=header.image_type,
-        planes=header.planes,
-        is_revised=header.is_revised,
-        pixels=_dicom_pixel_digest(stream, header.pixels_at) if header.pixels_at else "",
-    )
-
-
-def _scan_nifti(path: Path, file: ImageFile, digest: str, reading: Reading) -> ImageMetadata:
-    slices, kind, is_series, view, image_type, is_revised = nifti.read(path, reading)
-    blank = tuple(number for number, one in enumerate(slices) if one.min() == one.max())
-    values = ValueRange(float(slices.min()), float(slices.max()), len(blank) == len(slices))
-    size = view.size(slices.shape[2], slices.shape[1])
-    planes = (view.plane,) if view.plane else ()
-    metadata = ImageMetadata(file.marks, digest, kind, size, is_series, values, len(slices), blank)
-    pixels = "" if values.is_constant else sha256_of([slices])[:16]
-    return msgspec.structs.replace(metadata, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels)
-
-
 def _pixel_digest(stream: BinaryIO) -> str:
     """Return the digest of an image's pixels; "" for a blank or undecodable image."""
     stream.seek(0)
@@ -308,17 +212,6 @@ def _pixel_digest(stream: BinaryIO) -> str:
         if (values != values[0, 0]).any():
             return sha256_of([repr(values.shape).encode(), values])[:16]
     return ""
-
-
-def _dicom_pixel_digest(stream: BinaryIO, start: int) -> str:
-    """Return the digest of the stored pixels at the end of a DICOM file; "" for a blank image."""
-    stream.seek(start)
-    digest = hashlib.sha256()
-    is_blank = True
-    while chunk := stream.read(2**22):
-        digest.update(chunk)
-        is_blank = is_blank and chunk[2:] == chunk[:-2]
-    return "" if is_blank else digest.hexdigest()[:16]
 
 
 def _decode_range(image: Image.Image) -> ValueRange:

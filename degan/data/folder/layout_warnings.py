@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 
 from degan.data.dataset_summary import NO_PART, UNLISTED, LeftOut
-from degan.data.folder.check import ImageMetadata
+from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.label_lists import MISSING, SINGLE_CLASS, STYLEGAN_FOLDER
 from degan.data.folder.layout import ONLY_OTHER_FILES, FolderLayout
 from degan.data.folder.parts import AssignedSamples

@@ -15,12 +15,10 @@ from PIL import Image
 
 from degan.data.dataset_summary import MASK, LeftOut
 from degan.data.folder import patterns, released_rules
-from degan.data.folder.reading import Reading
-from degan.data.folder.tree import DICOM, PILLOW, Folder, ImageFile
+from degan.data.folder.tree import Folder, ImageFile
 from degan.data.guesses import Guesses, line
 from degan.data.history import Rules
 from degan.data.names import few, shown
-from degan.features.medical import dicom, nifti
 from degan.settings.schema.data import Data
 
 # A mask has at most this many distinct values.
@@ -82,12 +80,12 @@ def _has_few_values(root: Path, seen: dict[str, list[bool | None]] | None, file:
     """Whether an image has only a few distinct values; None if it is unreadable, which `check` reports.
 
     Args:
-        seen: earlier results for DICOM and NIfTI files, by name pattern; None to treat such files as never flat.
+        seen: earlier results for files with a `reader`, by name pattern; None to treat such files as never flat.
     """
-    if file.reader != PILLOW and seen is None:
+    if file.reader is not None and seen is None:
         return False
     name_pattern = repr((released_rules.MASK_HINT.findall(file.path.casefold()), re.sub(r"^.*/|\d", "", file.path)))
-    results = [] if seen is None or file.reader == PILLOW else seen[name_pattern]
+    results = [] if seen is None or file.reader is None else seen[name_pattern]
     if len(results) < _ENOUGH_VOLUMES or len(set(results)) > 1:
         counts = _value_counts(root, file)
         results.append(None if counts is None else len(counts) <= min(_MAX_VALUES, max(2, int(counts.sum()) // 4)))
@@ -104,13 +102,11 @@ def _value_counts(root: Path, file: ImageFile) -> np.ndarray | None:
     """Count the pixels of each value or colour in an image or volume; None if it is unreadable."""
     path = root / file.path
     try:
-        if file.reader == PILLOW:
+        if file.reader is None:
             with Image.open(path) as image:
                 values = np.asarray(image)[None]
-        elif file.reader == DICOM:
-            values = np.stack(list(dicom.read_values(path, Reading())))
         else:
-            values = nifti.read(path, Reading()).slices
+            values = file.reader.values(path)
     except Exception:  # The decoders raise many exception types.
         return None
     if values.ndim == 4:

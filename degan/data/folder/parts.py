@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 from degan.data import splitter
 from degan.data.dataset_summary import NO_PART, LeftOut
 from degan.data.declared import class_map, find_class_index
-from degan.data.folder.check import ImageMetadata
+from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.layout import FolderLayout
 from degan.data.folder.patients import PatientResolver
 from degan.data.folder.tree import ImageFile

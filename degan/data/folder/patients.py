@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from degan.data.folder import released_rules, tables
-from degan.data.folder.check import ImageMetadata
+from degan.data.folder.image_format import IDENTIFIERS, ImageMetadata, hash_identifier
 from degan.data.folder.label_lists import ListColumn, format_use
 from degan.data.folder.layout import FolderLayout, as_one_class
 from degan.data.folder.tree import ImageFile
@@ -16,13 +16,12 @@ from degan.data.guesses import MIN_PATIENTS, Guesses, line, warn_of_id_columns
 from degan.data.history import Rules
 from degan.data.names import few, shown
 from degan.errors import DataError
-from degan.features.medical import dicom, nifti
 from degan.settings.schema.data import FOLDER, NONE, Data
 
 # Placeholders that anonymisers write instead of an ID, which count as empty.
 _PLACEHOLDER_IDS = ("anonymous", "anonymized", "anonymised", "anon", "unknown")
 _PLACEHOLDER_HASHES = {
-    dicom.hash_identifier(spell(word)) for word in _PLACEHOLDER_IDS for spell in (str.lower, str.title, str.upper)
+    hash_identifier(spell(word)) for word in _PLACEHOLDER_IDS for spell in (str.lower, str.title, str.upper)
 }
 
 
@@ -87,7 +86,7 @@ class PatientResolver:
         self._files = list(labels)
         self._metadata = facts
         name = tables.normalise_header(data.group_by or "patient")
-        keywords = list(map(tables.normalise_header, dicom.IDENTIFIERS))
+        keywords = list(map(tables.normalise_header, IDENTIFIERS))
         self._field = (
             keywords.index(name) if name in keywords else 0 if name in released_rules.PATIENT_HEADERS else None
         )
@@ -136,7 +135,7 @@ class PatientResolver:
         if self._field is not None and file in metadata and (identifiers := metadata[file].identifiers):
             # An anonymiser may blank the patient ID but keep the study and series IDs.
             return next((one for one in identifiers[self._field :] if one not in self._empty_ids), "")
-        return nifti.subject(file.path) if self._field == 0 else ""
+        return released_rules.subject(file.path) if self._field == 0 else ""
 
     def _drop_placeholders(self) -> None:
         listed = set(self._listed_ids.values())
@@ -153,7 +152,7 @@ class PatientResolver:
         self._empty_ids |= _PLACEHOLDER_HASHES
         if len(headers) > 1 and len(fields[0]) == 1 and all(header[0] for header in headers) and not self._listed_ids:
             self._empty_ids.update(*(values for values in fields if len(values) == 1))
-            key = next((key for key, values in zip(dicom.IDENTIFIERS, fields, strict=True) if len(values) > 1), NONE)
+            key = next((key for key, values in zip(IDENTIFIERS, fields, strict=True) if len(values) > 1), NONE)
             guess = f"all DICOM files have one PatientID, so each {'file' if key == NONE else key} counts as a patient"
             self._guesses.note(guess, "group_by", key, "if a patient has several, name the patients in a label list")
         elif count := sum(header[0] in _PLACEHOLDER_HASHES for header in headers):
@@ -191,7 +190,7 @@ class PatientResolver:
     def _group_by_for_files(self) -> str:
         """Return the `data.group_by` value that selects the patient IDs in the files' headers or names."""
         headers = [self._metadata[file].identifiers for file in self._files if file in self._metadata]
-        for number, key in enumerate(dicom.IDENTIFIERS):
+        for number, key in enumerate(IDENTIFIERS):
             if any(header and header[number] not in self._empty_ids for header in headers):
                 return key
         return "subject"

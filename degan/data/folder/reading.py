@@ -1,9 +1,9 @@
-"""The versioned rules for decoding DICOM and NIfTI files. A run's history pins the version of its first start.
+"""The versioned rules for decoding medical files. A run's history pins the version of its first start.
 
 | version | rules |
 | --- | --- |
 | 1 | DICOM as it is stored, NIfTI in axial slices, no spacing; CT by each file's window; every type of image |
-| 2 | one orientation and square pixels (`geometry`); one range for all CT, and acquired images only (`medical`) |
+| 2 | one orientation and square pixels (`geometry`); one range for all CT, and acquired images only (`header_rules`) |
 
 Any change to the pixels or to the selection of samples needs a new version.
 """
@@ -17,6 +17,8 @@ FIRST, LATEST = 1, 2
 # The image types that a header can state: a cross-section, another acquired image, or a value of `data.extra_images`.
 SECTION, ACQUIRED = "sections", "acquired"
 CAPTURE, LOCALISER, MASK, SCREEN = "secondary_captures", "localisers", "masks", "screens"
+# Values of RescaleType with which spectral CT stores other quantities than Hounsfield units.
+NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
 
 
 class Reading(NamedTuple):

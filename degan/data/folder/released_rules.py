@@ -17,11 +17,10 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from degan.data.folder.check import ImageMetadata
+from degan.data.folder.image_format import ImageMetadata, hash_identifier
 from degan.data.folder.tables import LabelTable, normalise_header
-from degan.data.folder.tree import DICOM, Folder, ImageFile, has_file_suffix, stem_of
+from degan.data.folder.tree import Folder, ImageFile, has_file_suffix, stem_of
 from degan.data.names import shown
-from degan.features.medical import dicom, nifti
 
 # --- splits ---------------------------------------------------------------------------------------
 
@@ -276,6 +275,15 @@ def part_column(table: LabelTable, labels: int | None) -> int | None:
 
 # --- folders --------------------------------------------------------------------------------------
 
+# The Brain Imaging Data Structure names the subject in every file name.
+_BIDS = re.compile(r"(?:^|/)(sub-[A-Za-z0-9]+)(?:_[^/]*)?\.nii(?:\.gz)?$")
+
+
+def subject(path: str) -> str:
+    """Return the BIDS subject in a file name, such as sub-01; "" if there is none."""
+    match = _BIDS.search(path)
+    return match[1] if match else ""
+
 
 def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
     """Whether a list's classes merely repeat the sub-folders, by name or number. The folder names are then kept."""
@@ -290,18 +298,19 @@ def repeats_folders(classes: Sequence[Folder], folder: Folder) -> bool:
 def are_patients(
     folders: Sequence[Folder], scan: Callable[[list[ImageFile]], Mapping[ImageFile, ImageMetadata]]
 ) -> bool:
-    """Whether each folder is named after its patient: by BIDS, or with the ID or the name in its DICOM files."""
-    if all(nifti.subject(file.path) == folder.name for folder in folders for file in folder.all_images()):
+    """Whether each folder is named after its patient: by BIDS, or with the ID or the name in its headers."""
+    if all(subject(file.path) == folder.name for folder in folders for file in folder.all_images()):
         return True
-    if not all(file.reader == DICOM for folder in folders for file in folder.all_images()):
+    if not all(file.names_patient for folder in folders for file in folder.all_images()):
         return False
     metadata = scan([file for folder in folders for file in folder.all_images()])
     for folder in filter(lambda folder: folder.has_images, folders):
-        words = {dicom.hash_identifier(word) for word in (folder.name, *re.split(r"[\s_^]+", folder.name))} - {""}
+        words = {hash_identifier(word) for word in (folder.name, *re.split(r"[\s_^]+", folder.name))} - {""}
         images = [file for file in folder.all_images() if metadata[file].identifiers]
         if any(metadata[file].identifiers[0] in words for file in images):
             continue
-        name = _words(dicom.family_name(folder.root / images[0].path)) if images else set()
+        family_name = images[0].reader.family_name if images and images[0].reader else None
+        name = _words(family_name(folder.root / images[0].path)) if family_name else set()
         if not name or not name <= _words(folder.name):
             return False
     return True

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -13,29 +12,31 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from PIL import Image
 
+from degan.compat import first_release, unrecorded_runs
 from degan.data import history, npz
 from degan.data.base import Content, Indices, Source, as_digests, scale_pixels, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet, Part, root_of
 from degan.data.dataset_summary import UNREADABLE, LeftOut
 from degan.data.declared import UNUSED_WINDOW
 from degan.data.extras import BY_CODE
-from degan.data.folder import layout, layout_warnings, patients
-from degan.data.folder.check import ImageMetadata, ImageScanner, read_extremes, unreadable_error
+from degan.data.folder import header_rules, layout, layout_warnings, patients
+from degan.data.folder.check import ImageScanner, read_extremes, unreadable_error
+from degan.data.folder.image_format import ImageFormat, ImageMetadata
 from degan.data.folder.parts import AssignedSamples, ImageRecord, LabelledFiles, PartAssigner, content_digest, label
-from degan.data.folder.reading import FIRST, LATEST, Reading
-from degan.data.folder.tree import PILLOW, ImageFile, read_tree
+from degan.data.folder.reading import LATEST, Reading
+from degan.data.folder.tree import ImageFile, read_tree
 from degan.data.formats import Formats
 from degan.data.guesses import Guesses
 from degan.data.history import History, Rules
 from degan.data.holdout import EMPTY_HOLDOUT_HINT
 from degan.data.names import few, shown
-from degan.data.pixels import COLOUR, CT, FILE_RANGE, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, decode
+from degan.data.pixels import COLOUR, CT, FILE_RANGE, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, decode, to_pixels
 from degan.data.preprocessing import Preprocessing
 from degan.data.scaling import Scaling
 from degan.data.splitter import Past
 from degan.errors import DataError, UsageError
-from degan.features.medical import dataset_rules as medical
 from degan.settings.schema.data import Data, Own
 from degan.utils import memory
 
@@ -45,7 +46,7 @@ _UNKNOWN_ANCESTOR = (
 )
 
 
-def folder(data: Data) -> DataSet:
+def folder(data: Data, formats: Sequence[ImageFormat]) -> DataSet:
     """List and scan the images below `data.root`, using the cache where possible.
 
     Raises:
@@ -65,47 +66,29 @@ def folder(data: Data) -> DataSet:
             "downloaded: put your images there, or set data.root to their folder"
         )
 
+    build = functools.partial(_build, root, formats, data)
     before = history.load_for_run(data)
     if data.is_external:
         # The history's rules for folders and lists apply only to the run's own data.
-        return _build(root, data, before, Rules.CURRENT)
-    if before is None and (stored := history.first_release_info(data)):
-        before = _recover_history(root, data, *stored)
-    elif before is None and (classes := history.unrecorded_classes(data)):
+        return build(before, Rules.CURRENT)
+    if before is None and (stored := unrecorded_runs.first_release_info(data)):
+        before = first_release.recover_history(build, *stored)
+    elif before is None and (classes := unrecorded_runs.unrecorded_classes(data)):
         with contextlib.suppress(UsageError):
-            recovered = _build(root, data, None, Rules.WITHOUT_LISTS).history
+            recovered = build(None, Rules.WITHOUT_LISTS).history
             before = recovered if recovered is not None and recovered.classes == classes else None
     if before is not None:
-        return _build(root, data, before, before.rules)
+        return build(before, before.rules)
 
-    stored = history.ancestor_without_history(data, root)
-    ancestor = _recover_history(root, data, *stored) if stored else None
-    data_set = _build(root, data, None, Rules.CURRENT, ancestor=ancestor, is_new=not history.first_release_info(data))
+    stored = unrecorded_runs.ancestor_without_history(data, root)
+    ancestor = first_release.recover_history(build, *stored) if stored else None
+    data_set = build(None, Rules.CURRENT, ancestor=ancestor, is_new=not unrecorded_runs.first_release_info(data))
     return replace(data_set, warnings=[*data_set.warnings, _UNKNOWN_ANCESTOR]) if stored and not ancestor else data_set
-
-
-def _recover_history(root: Path, data: Data, digest: str, started_ns: int) -> History | None:
-    """Reconstruct the history of a first-release run, which kept none, from the files that reproduce its digest."""
-    candidates: list[Callable[[ImageFile], bool]] = [
-        lambda file: True,
-        lambda file: file.ctime_ns <= started_ns,
-        lambda file: file.mtime_ns <= started_ns,
-    ]
-    for existed, rules in itertools.product(candidates, (Rules.FIRST_LISTS, Rules.WITHOUT_LISTS)):
-        with contextlib.suppress(UsageError):
-            candidate = _build(root, data, None, rules, existed).history
-            if candidate is not None and candidate.digests[-1] == digest:
-                return candidate
-    # A later run whose history was removed.
-    with contextlib.suppress(UsageError):
-        candidate = _build(root, data, None, Rules.GUESSED, version=FIRST).history
-        if candidate is not None and candidate.digests[-1] == digest:
-            return candidate
-    return None
 
 
 def _build(
     root: Path,
+    formats: Sequence[ImageFormat],
     data: Data,
     before: History | None,
     rules: Rules,
@@ -119,14 +102,14 @@ def _build(
     Args:
         before: the run's history.
         existed: selects the files to use; None for all.
-        version: the version of the DICOM and NIfTI rules, unless the history has one.
+        version: the version of the decoding rules, unless the history has one.
         ancestor: the reconstructed history of `init_from`, if that run kept none.
         is_new: whether the run has not trained yet, so that no scaling has to be kept.
     """
     left_out = LeftOut()
     guesses = Guesses()
     is_first_release = rules <= Rules.FIRST_LISTS
-    tree = read_tree(root, left_out, data.exclude)
+    tree = read_tree(root, formats, left_out, data.exclude)
     if unmatched := sorted(set(data.exclude).difference(*(each.excluded for each in tree.walk()))):
         guesses.warn(f"data.exclude: nothing matches {few(unmatched)}; correct it, or remove it")
     model = Preprocessing.of_evaluated_model(data)
@@ -141,8 +124,10 @@ def _build(
     past = Past(None, ancestor, sorted(ancestor.trained), rules) if ancestor else Past.load(data, before)
     earlier, inherited = past.earlier, past.inherited
     labelled = _drop_unreadable(label(folder_layout, data, left_out), scanner, left_out, guesses)
-    headers = scanner.check([one.file for one in labelled.records if earlier or inherited or one.file.reader != PILLOW])
-    labelled = medical.select(labelled, headers, data, reading, left_out)
+    headers = scanner.check(
+        [one.file for one in labelled.records if earlier or inherited or one.file.reader is not None]
+    )
+    labelled = header_rules.select(labelled, headers, data, reading, left_out)
     labels = {record.file: record.label for record in labelled.records}
     patient_ids = patients.PatientResolver(labels, folder_layout, headers, data, guesses)
     assigner = PartAssigner(labelled, folder_layout, patient_ids, data, past._replace(version=rules))
@@ -169,15 +154,15 @@ def _build(
     train, test = (list(dict.fromkeys(record.file for record in records[part])) for part in PARTS)
     files = scanner.check([*train, *test], test or train)
     if is_new:
-        medical.check_units(files, data)
-    revision = medical.digest_suffix(files, data, reading)
+        header_rules.check_units(files, data)
+    revision = header_rules.digest_suffix(files, data, reading)
     contents = {part: revision + _digest_input(records[part], parts.names, files) for part in PARTS}
     digest_input = [b"\0part\0" + content for content in contents.values()]
 
     # A resumed run keeps its number of channels and its scaling.
     has_colour = any(metadata.kind == COLOUR for metadata in files.values())
     scales = _scales(files, data, is_site=isinstance(data.split, Own) and not is_first_release)
-    scales |= medical.ct_scale(files, data, reading)
+    scales |= header_rules.ct_scale(files, data, reading)
     properties = _FolderProperties(
         root=root,
         classes=parts.names,
@@ -202,7 +187,7 @@ def _build(
         if labelled.valid:
             valid_files = list(dict.fromkeys(one.file for one in labelled.valid))
             metadata = scanner.check(valid_files, valid_files)
-            labelled = medical.select_valid(labelled, headers | metadata, data, reading, left_out)
+            labelled = header_rules.select_valid(labelled, headers | metadata, data, reading, left_out)
             metadata = {one.file: metadata[one.file] for one in labelled.valid}
             valid_samples = assigner.validation_part(labelled.valid, metadata, parts, left_out)
             valid = _valid_source(valid_samples, metadata, properties, min(sizes[0]))
@@ -211,7 +196,7 @@ def _build(
         # The weights do not depend on the validation set, so a problem with it is only a warning.
         valid_warnings = [f"the validation part is not used: {error}"]
 
-    scale_warnings = [*medical.of_units(files, data), *medical.range_warnings(files, properties.scales, data)]
+    scale_warnings = [*header_rules.of_units(files, data), *header_rules.range_warnings(files, properties.scales, data)]
     windows = Counter(metadata.window for metadata in files.values() if metadata.window)
     return DataSet(
         read,
@@ -274,10 +259,10 @@ def _valid_source(
 def _drop_unreadable(
     labelled: LabelledFiles, scanner: ImageScanner, left_out: LeftOut, guesses: Guesses
 ) -> LabelledFiles:
-    """Drop unreadable DICOM and NIfTI files if every class has ordinary images, on which earlier releases trained."""
-    medical = [record.file for record in labelled.records if record.file.reader != PILLOW]
+    """Drop unreadable medical files if every class has ordinary images, on which earlier releases trained."""
+    medical = [record.file for record in labelled.records if record.file.reader is not None]
     classes = {record.label for record in labelled.records}
-    if classes != {record.label for record in labelled.records if record.file.reader == PILLOW}:
+    if classes != {record.label for record in labelled.records if record.file.reader is None}:
         return labelled
     try:
         scanner.check(medical)
@@ -336,7 +321,7 @@ class _FolderProperties:
         if self.model is None:
             return remarks
         for file, metadata in self.files.items():
-            extremes = functools.partial(read_extremes, self.root / file.path, metadata)
+            extremes = functools.partial(read_extremes, self.root / file.path, file, metadata)
             scaling = Scaling.of(self.model, metadata.format)
             try:
                 for remark in scaling.evaluation_remarks(extremes, self.scales.get(metadata.format.kind)):
@@ -421,16 +406,18 @@ class FolderSource(Source):
 
 def decode_file(
     path: Path,
-    reader: str,
+    reader: ImageFormat | None,
     frames: list[int],
     sample_shape: tuple[int, ...],
     scales: dict[str, Scale],
     reading: Reading,
 ) -> list[np.ndarray]:
     """Decode frames of a file of any format, each as uint8 `sample_shape`. The decoders may raise any exception."""
-    if reader == PILLOW:
+    if reader is None:
         return [decode(path, sample_shape, scales)]
-    return medical.decode(path, reader, frames, sample_shape, scales, reading)
+    channels, size, _ = sample_shape
+    images = reader.images(path, scales, frames, reading)
+    return [to_pixels(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
 
 
 def _digest_input(

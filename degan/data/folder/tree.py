@@ -1,7 +1,7 @@
 """Lists the images below a folder as a tree, and records what is skipped and why.
 
-Links to files and folders are followed. An image is a file with a DICOM or NIfTI suffix, or that of a format that
-Pillow reads, in any case. A file without a known suffix is identified by its first bytes.
+Links to files and folders are followed. An image is a file with the suffix of a given `ImageFormat`, or of a
+format that Pillow reads, in any case. A file without a known suffix is identified by its first bytes.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from PIL import Image
 
 from degan.data.dataset_summary import LeftOut
 from degan.data.folder import patterns
+from degan.data.folder.image_format import ImageFormat
 from degan.data.names import normal, shown
 from degan.errors import DataError
-from degan.features.medical import dicom, nifti
 
 # Excludes documents, videos and tables, some of which Pillow can open too.
 _FORMATS = {
@@ -32,8 +32,6 @@ _FORMATS = {
 # The names of label lists; see `degan.data.folder.label_lists`.
 LABEL_LIST_NAME = re.compile(r"dataset\.json|(?:labels|metadata)\.(?:csv|tsv|jsonl|xlsx?|ods)")
 EXCLUDED = "file or folder in data.exclude"
-# The image readers.
-PILLOW, DICOM, NIFTI = "pillow", "dicom", "nifti"
 _SYSTEM_NAMES = {
     "thumbs.db",
     "desktop.ini",
@@ -43,15 +41,19 @@ _SYSTEM_NAMES = {
     "system volume information",
     "lost+found",
 }
-# The suffixes of files that commonly accompany images.
+# The suffixes of images that Pillow does not read, and of files that commonly accompany images.
 _COMMON_SUFFIX = re.compile(
-    r"\.(?:7z|avi|bin|bz2|cfg|csv|db|docx?|gz|h5|hdf5|hei[cf]|html|ini|ipynb|jsonl?|lock|log|mat|md|mov|mp4|npy|npz"
+    r"\.(?:dcm|dic|dicom|ima|nii"
+    r"|7z|avi|bin|bz2|cfg|csv|db|docx?|gz|h5|hdf5|hei[cf]|html|ini|ipynb|jsonl?|lock|log|mat|md|mov|mp4|npy|npz"
     r"|parquet|pdf|pkl|pth?|py|raw|rst|sh|sqlite|svg|tar|tgz|toml|tsv|txt|xlsx?|xml|xz|ya?ml|zip|zst)"
 )
 
 
 class ImageFile(NamedTuple):
-    """An image file: its path relative to the root, that path normalised, and its stat fields."""
+    """An image file: its path relative to the root, that path normalised, its stat fields, and its format.
+
+    `reader` is None for an image that Pillow reads.
+    """
 
     path: str
     key: bytes
@@ -60,12 +62,17 @@ class ImageFile(NamedTuple):
     ctime_ns: int
     device: int
     inode: int
-    reader: str = PILLOW
+    reader: ImageFormat | None = None
 
     @property
     def place(self) -> tuple[int, int]:
         """The device and inode, which are equal for two links to one file."""
         return self.device, self.inode
+
+    @property
+    def names_patient(self) -> bool:
+        """Whether its format has a header that identifies the patient."""
+        return self.reader is not None and self.reader.family_name is not None
 
     @property
     def marks(self) -> tuple[int, ...]:
@@ -134,6 +141,7 @@ class Folder:
 
 def read_tree(
     root: Path,
+    formats: Sequence[ImageFormat],
     left_out: LeftOut,
     exclude: Sequence[str] = (),
     path: str = "",
@@ -167,10 +175,10 @@ def read_tree(
         elif (status.st_dev, status.st_ino) in ancestor_ids and stat.S_ISDIR(status.st_mode):
             left_out.add("link to a folder that contains the link", entry_path)
         elif stat.S_ISDIR(status.st_mode):
-            folder.folders.append(read_tree(root, left_out, exclude, entry_path, ancestor_ids, failed))
+            folder.folders.append(read_tree(root, formats, left_out, exclude, entry_path, ancestor_ids, failed))
         elif not stat.S_ISREG(status.st_mode):
             left_out.add("no file (a socket, a pipe or a device)", entry_path)
-        elif reader := _reader(entry):
+        elif (reader := _reader(entry, formats)) or _is_image(entry):
             folder.files.append(_image_file(entry_path, status, reader))
         else:
             folder.others.append(entry_path)
@@ -190,17 +198,16 @@ def read_tree(
     return folder
 
 
-def file_at(path: Path) -> ImageFile | None:
+def file_at(path: Path, formats: Sequence[ImageFormat]) -> ImageFile | None:
     """Describe a single file; None if it is not an image. Raises DataError or OSError if it is unreadable."""
-    reader = _reader(path)
-    return None if reader is None else _image_file(path.name, path.stat(), reader)
+    reader = _reader(path, formats)
+    return _image_file(path.name, path.stat(), reader) if reader or _is_image(path) else None
 
 
 def has_file_suffix(path: str) -> bool:
     """Whether a path has the suffix of an image or another common file type; n02.fox does not."""
     suffix = _suffix(path)
-    is_medical = suffix in (*dicom.SUFFIXES, *nifti.SUFFIXES)
-    return is_medical or suffix in Image.registered_extensions() or _COMMON_SUFFIX.fullmatch(suffix) is not None
+    return suffix in Image.registered_extensions() or _COMMON_SUFFIX.fullmatch(suffix) is not None
 
 
 def stem_of(path: str) -> str:
@@ -237,27 +244,26 @@ def _stat(entry: os.DirEntry[str]) -> os.stat_result | None:
         raise _access_error(entry.path, error, "read") from None
 
 
-def _image_file(path: str, status: os.stat_result, reader: str) -> ImageFile:
+def _image_file(path: str, status: os.stat_result, reader: ImageFormat | None) -> ImageFile:
     times = status.st_mtime_ns, status.st_ctime_ns
     return ImageFile(path, normal(path), status.st_size, *times, status.st_dev, status.st_ino, reader)
 
 
-def _reader(entry: os.DirEntry[str] | Path) -> str | None:
-    """Return the reader for a file; None if it is not an image."""
-    if entry.name.lower().endswith(nifti.SUFFIXES):
-        return NIFTI
-    if _suffix(entry.name) in dicom.SUFFIXES:
-        return DICOM
-    # Archives name DICOM files by numbers, or by UIDs with dots.
+def _reader(entry: os.DirEntry[str] | Path, formats: Sequence[ImageFormat]) -> ImageFormat | None:
+    """Return the format of a file, if it has one of these."""
+    for one in formats:
+        if entry.name.lower().endswith(one.suffixes):
+            return one
+    # Archives name files by numbers, or by UIDs with dots.
     if not has_file_suffix(entry.name):
         try:
             with open(os.fspath(entry), "rb") as stream:
-                if dicom.looks_like_dicom(stream.read(132)):
-                    return DICOM
+                start = stream.read(132)
+            return next((one for one in formats if one.has_signature and one.has_signature(start)), None)
         except OSError as error:
             if not _suffix(entry.name):
                 raise _access_error(os.fspath(entry), error, "read") from None
-    return PILLOW if _is_image(entry) else None
+    return None
 
 
 def _is_image(entry: os.DirEntry[str] | Path) -> bool:

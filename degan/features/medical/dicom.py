@@ -3,7 +3,7 @@
 Grey values are rescaled by the modality LUT. The first of these that applies then defines black and white:
 
 1. `data.window`, unless the file has 8 bits,
-2. for CT, a single intensity range for the whole dataset (`degan.features.medical.dataset_rules.ct_scale`),
+2. for CT, a single intensity range for the whole dataset (`degan.data.folder.header_rules.ct_scale`),
 3. the file's own window, or its VOI LUT,
 4. the range of the stored bits if they are fewer than 16,
 5. the rule of `degan.data.pixels` over the whole dataset.
@@ -15,26 +15,30 @@ patient, only hashes of three identifiers are kept, to split train and test data
 from __future__ import annotations
 
 import functools
+import hashlib
 import logging
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO
 
+import msgspec
 import numpy as np
 
 from degan.data.extras import import_extra
-from degan.data.folder.reading import ACQUIRED, CAPTURE, DEFAULT, LOCALISER, SCREEN, SECTION, Reading
+from degan.data.folder.image_format import (
+    IDENTIFIERS,
+    ImageFormat,
+    ImageMetadata,
+    ScanRequest,
+    ValueRange,
+    hash_identifier,
+)
+from degan.data.folder.reading import ACQUIRED, CAPTURE, DEFAULT, LOCALISER, NOT_HOUNSFIELD, SCREEN, SECTION, Reading
 from degan.data.formats import EIGHT_BITS, STORED_BITS, WINDOWED_8_BITS, Format
-from degan.data.history import short_hash
-from degan.data.names import normal
-from degan.data.pixels import COLOUR, CT, FILE_RANGE, FLOATS, GREY, HOUNSFIELD, INTEGERS, Scale
+from degan.data.pixels import COLOUR, CT, FILE_RANGE, FLOATS, GREY, HOUNSFIELD, INTEGERS, WIDE_KINDS, Scale
 from degan.features.medical import dicom_jpeg
 from degan.features.medical.geometry import SliceView, view_of
-
-SUFFIXES = (".dcm", ".dicom", ".dic", ".ima")
-# What `data.group_by` may name.
-IDENTIFIERS = ("PatientID", "StudyInstanceUID", "SeriesInstanceUID")
 
 _PIXEL_KEYWORDS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
 # These modalities have pixels, but are not images of a patient.
@@ -45,47 +49,10 @@ _CAPTURE_CLASSES = "1.2.840.10008.5.1.4.1.1.7."
 # Values of ImageType. The standard defines LOCALIZER; the others are manufacturers' terms.
 _IMAGE_TYPES = {"LOCALIZER": LOCALISER, "SCOUT": LOCALISER, "SCREEN SAVE": SCREEN, "DOSE_INFO": SCREEN}
 _CROSS_SECTIONAL_MODALITIES = ("CT", "MR", "PT")
-# Values of RescaleType with which spectral CT stores other quantities than Hounsfield units.
-NOT_HOUNSFIELD = ("MGML", "Z_EFF", "ED", "EDW", "PCT")
-# The values that say Hounsfield units, or nothing: many scanners write US, which means unspecified.
+# The values of RescaleType that say Hounsfield units, or nothing: many scanners write US, which means unspecified.
 _MAY_BE_HOUNSFIELD = ("", "HU", "HU_MOD", "US")
 # Each holds a pixel's height, then its width.
 _SPACINGS = ("PixelSpacing", "ImagerPixelSpacing", "NominalScannedPixelSpacing", "PixelAspectRatio")
-
-
-class DicomHeader(NamedTuple):
-    """The header fields that degan uses.
-
-    Attributes:
-        kind: the kind of the values (`degan.data.pixels`).
-        size: (width, height) of the first frame, as displayed.
-        frames: the number of frames; 0 for a file that is not an image, such as a report or a segmentation.
-        identifiers: a hash of each of `IDENTIFIERS`; "" if the file has none.
-        window: the display window (lowest, highest) of a CT image; else None.
-        is_complete: whether the length of the file proves that all pixels are there.
-        has_text: whether the header says that text is burned into the pixels.
-        image_type: as in `degan.data.folder.reading`.
-        planes: the distinct planes of its frames; empty if the file states no orientation.
-        is_revised: whether version 1 of the decoding rules may give different pixels.
-        pixels_at: the offset of the pixels in the file; 0 if it is not known.
-        other_unit: the RescaleType of a CT image that gets the Hounsfield range, for lack of a window, although it
-            states another unit; else "".
-        format: how its values are scaled.
-    """
-
-    kind: str
-    size: tuple[int, int]
-    frames: int
-    identifiers: tuple[str, ...] = ()
-    window: tuple[float, float] | None = None
-    is_complete: bool = True
-    has_text: bool = False
-    image_type: str = ACQUIRED
-    planes: tuple[str, ...] = ()
-    is_revised: bool = False
-    pixels_at: int = 0
-    other_unit: str = ""
-    format: Format = Format(EIGHT_BITS)
 
 
 def looks_like_dicom(start: bytes) -> bool:
@@ -93,8 +60,9 @@ def looks_like_dicom(start: bytes) -> bool:
     return start[128:132] == b"DICM" or (start[:2] == b"\x08\x00" and start[3:4] == b"\0" and start[2] <= 0x16)
 
 
-def read_header(stream: BinaryIO, reading: Reading) -> DicomHeader:
-    """Read the header of a file. pydicom may raise any exception."""
+def scan(request: ScanRequest) -> ImageMetadata:
+    """Read a file's header, and its values if they are requested, have no fixed range, or may be truncated."""
+    _, stream, marks, digest, reading, must_decode = request
     dataset = _read_dataset(stream, defer_size=256)
     name = next((name for name in _PIXEL_KEYWORDS if name in dataset), None)
     sop_class_uid = dataset.file_meta.get("MediaStorageSOPClassUID") or dataset.get("SOPClassUID")
@@ -108,7 +76,7 @@ def read_header(stream: BinaryIO, reading: Reading) -> DicomHeader:
         sop_class.startswith(_DERIVED_CLASSES) and not reading.is_first
     )
     if name is None or is_derived:
-        return DicomHeader(GREY, (0, 0), 0)
+        return ImageMetadata(marks, digest, GREY, (0, 0), False, None, frames=0, header_format=Format(EIGHT_BITS))
 
     if not dataset.get("Rows") or not dataset.get("Columns"):
         raise ValueError("its header has no image size")
@@ -132,26 +100,48 @@ def read_header(stream: BinaryIO, reading: Reading) -> DicomHeader:
     )
     planes = tuple(sorted({view.plane for view in views} - {""}))
     other_unit = next(filter(None, (_other_unit(dataset, frame_index) for frame_index in described)), "")
-    return DicomHeader(
+    header = ImageMetadata(
+        marks,
+        digest,
         kind=_kind(dataset),
         size=views[0].size(*size),
+        is_animation=False,
+        values=None,
         frames=frames,
         identifiers=identifiers,
         window=(scale.low, scale.high) if scale else None,
-        is_complete=is_complete,
         has_text=dataset.get("BurnedInAnnotation") == "YES",
         image_type=_image_type(dataset, sop_class),
         planes=planes,
         is_revised=not reading.is_first and (is_remapped or not all(view.is_as_stored for view in views)),
-        pixels_at=pixels_at,
         other_unit=other_unit,
-        format=_format(dataset, described, reading)._replace(planes=planes, has_other_unit=bool(other_unit)),
+        header_format=_format(dataset, described, reading)._replace(planes=planes, has_other_unit=bool(other_unit)),
     )
+    values = (
+        _value_range(stream, frames, reading) if must_decode or not is_complete or header.kind in WIDE_KINDS else None
+    )
+    return msgspec.structs.replace(header, values=values, pixels=_pixel_digest(stream, pixels_at) if pixels_at else "")
 
 
-def hash_identifier(value: str) -> str:
-    """Hash a patient ID or a UID; "" if it is empty."""
-    return short_hash(normal(value.strip())) if value.strip() else ""
+def _value_range(stream: BinaryIO, frames: int, reading: Reading) -> ValueRange:
+    stream.seek(0)
+    extrema = np.array([(frame.min(), frame.max()) for frame in read_values(stream, reading)], dtype=np.float64)
+    if not np.isfinite(extrema).all():
+        raise ValueError("it has values that are not finite (NaN or infinity)")
+    if len(extrema) < frames:
+        raise ValueError(f"it has only {len(extrema)} of its {frames} frames")
+    return ValueRange(float(extrema.min()), float(extrema.max()), bool(extrema.min() == extrema.max()))
+
+
+def _pixel_digest(stream: BinaryIO, start: int) -> str:
+    """Return the digest of the stored pixels at the end of a DICOM file; "" for a blank image."""
+    stream.seek(start)
+    digest = hashlib.sha256()
+    is_blank = True
+    while chunk := stream.read(2**22):
+        digest.update(chunk)
+        is_blank = is_blank and chunk[2:] == chunk[:-2]
+    return "" if is_blank else digest.hexdigest()[:16]
 
 
 def family_name(path: Path) -> str:
@@ -171,6 +161,10 @@ def read_values(source: Path | BinaryIO, reading: Reading = DEFAULT) -> Iterator
         )
 
 
+def stacked_values(path: Path) -> np.ndarray:
+    return np.stack(list(read_values(path)))
+
+
 def value_versions(path: Path) -> Iterator[np.ndarray]:
     """Yield the frames as stored, rescaled, inverted if they are MONOCHROME1, and as the header displays them."""
     dataset = _read_dataset(path)
@@ -184,7 +178,7 @@ def value_versions(path: Path) -> Iterator[np.ndarray]:
     if interpretation == "MONOCHROME1":
         yield 2 ** int(dataset.BitsStored) - 1 - stored.astype(np.int64)
     # A window may leave only a mask of an image, which is the same for many patients.
-    shown_frames = np.stack(list(read_values(path)))
+    shown_frames = stacked_values(path)
     if shown_frames.dtype == np.uint8 and np.count_nonzero(np.bincount(shown_frames.ravel())) > 2:
         yield shown_frames
 
@@ -210,6 +204,18 @@ def images(
     for frame_index, frame in zip(numbers, _iter_frames(dataset, numbers), strict=True):
         view = _view(dataset, frame_index, reading)
         yield np.ascontiguousarray(view.apply(_render_frame(dataset, frame_index, frame, scales, reading))), view.aspect
+
+
+FORMAT = ImageFormat(
+    (".dcm", ".dicom", ".dic", ".ima"),
+    scan,
+    images,
+    stacked_values,
+    value_versions,
+    has_signature=looks_like_dicom,
+    extremes=extremes,
+    family_name=family_name,
+)
 
 
 @functools.cache

@@ -6,21 +6,20 @@ other volumes are sliced axially. A single slice stays one slice. Only the first
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 
+from degan.data.base import sha256_of
 from degan.data.extras import import_extra
+from degan.data.folder.image_format import ImageFormat, ImageMetadata, ScanRequest, ValueRange
 from degan.data.folder.reading import ACQUIRED, DEFAULT, MASK, SECTION, Reading
 from degan.data.pixels import COLOUR, FLOATS, GREY, INTEGERS, Scale
 from degan.features.medical.geometry import AXIAL, PLANES, SliceView, view_of
 
-SUFFIXES = (".nii", ".nii.gz")
-# The Brain Imaging Data Structure names the subject in every file name.
-_BIDS = re.compile(r"(?:^|/)(sub-[A-Za-z0-9]+)(?:_[^/]*)?\.nii(?:\.gz)?$")
 # NIFTI_INTENT_LABEL and NIFTI_INTENT_NEURONAME: each value is the index of a label.
 _LABEL_INTENTS = (1002, 1003)
 # A slice is thick if its voxels are at least this many times as long as they are wide.
@@ -49,12 +48,6 @@ class Volume(NamedTuple):
     is_revised: bool
 
 
-def subject(path: str) -> str:
-    """Return the BIDS subject in a file name, such as sub-01; "" if there is none."""
-    match = _BIDS.search(path)
-    return match[1] if match else ""
-
-
 def read(path: Path, reading: Reading = DEFAULT) -> Volume:
     """Read a file. nibabel may raise any exception."""
     image = _nibabel().load(path, mmap=False)
@@ -81,6 +74,28 @@ def images(
         image_slice = volume.slices[index]
         scale = scales.get(volume.kind)
         yield np.ascontiguousarray(scale.apply(image_slice) if scale else image_slice), volume.view.aspect
+
+
+def scan(request: ScanRequest) -> ImageMetadata:
+    slices, kind, is_series, view, image_type, is_revised = read(request.path, request.reading)
+    blank = tuple(number for number, one in enumerate(slices) if one.min() == one.max())
+    values = ValueRange(float(slices.min()), float(slices.max()), len(blank) == len(slices))
+    size = view.size(slices.shape[2], slices.shape[1])
+    planes = (view.plane,) if view.plane else ()
+    metadata = ImageMetadata(request.marks, request.digest, kind, size, is_series, values, len(slices), blank)
+    pixels = "" if values.is_constant else sha256_of([slices])[:16]
+    return msgspec.structs.replace(metadata, image_type=image_type, planes=planes, is_revised=is_revised, pixels=pixels)
+
+
+def _values(path: Path) -> np.ndarray:
+    return read(path).slices
+
+
+def _value_versions(path: Path) -> list[np.ndarray]:
+    return [_values(path)]
+
+
+FORMAT = ImageFormat((".nii", ".nii.gz"), scan, images, _values, _value_versions, is_volume=True)
 
 
 def _nibabel() -> Any:

@@ -29,6 +29,7 @@ from degan.data.folder import census as folder_census
 from degan.data.history import History
 from degan.data.sources import dataset
 from degan.errors import DataError
+from degan.features.medical.formats import FORMATS
 from degan.features.privacy.privacy_record import UnitCounts
 from degan.settings.schema.data import NONE, Data
 
@@ -131,7 +132,9 @@ def _census(data: Data, own: Data, source: Source) -> tuple[Census, np.ndarray]:
     root = root_of(data, "images")
     archive = npz.find(root)
     group_bys = list({data.group_by, own.group_by})
-    census = folder_census.census(root, data, own) if archive is None else npz_census.census(archive, group_bys)
+    census = (
+        folder_census.census(root, FORMATS, data, own) if archive is None else npz_census.census(archive, group_bys)
+    )
     index = {origin: number for number, origin in enumerate(census.origins)}
     if missing := next((origin for origin in source.origins if origin not in index), None):
         raise DataError(f"data.root: {missing} has been removed since the start; start again")

@@ -30,9 +30,9 @@ def opened(monkeypatch):
     """The names of the files that were looked at."""
     names, look_at = [], check._scan_file
 
-    def noted(path, file, is_needed):
+    def noted(path, *words):
         names.append(path.name)
-        return look_at(path, file, is_needed)
+        return look_at(path, *words)
 
     monkeypatch.setattr(check, "_scan_file", noted)
     return names

@@ -178,7 +178,8 @@ def test_every_data_set_has_a_record(tmp_path, name):
 
 
 def test_every_name_of_the_settings_has_a_function():
-    assert set(sources.DATA_SETS) == set(typing.get_args(typing.get_type_hints(Data)["name"]))
+    names = typing.get_args(typing.get_type_hints(Data)["name"])
+    assert all(callable(sources.reader(Data(name=name))) for name in names)
 
 
 def test_a_new_data_set_is_one_function(monkeypatch):
@@ -189,7 +190,7 @@ def test_a_new_data_set_is_one_function(monkeypatch):
         asked.append(part)
         return ImageSource(pixels[part], np.arange(len(pixels[part])) % 2, ["even", "odd", "none"])
 
-    monkeypatch.setitem(sources.DATA_SETS, "digits", lambda data: DataSet(read, parts="given", values="bytes"))
+    monkeypatch.setattr("degan.data.digits.digits", lambda data: DataSet(read, parts="given", values="bytes"))
     data = Data(name="digits")
     assert load(data, 4, "test").take([1]).shape == (1, 3, 4, 4) and asked == ["test"]
     found = prepare(data)

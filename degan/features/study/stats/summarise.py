@@ -16,10 +16,9 @@ import torch
 from degan.data import dataset_summary, declared, splitter
 from degan.data.base import Source, batch_size_for
 from degan.data.data_set import PARTS, DataSet
-from degan.data.folder import parts, tree
-from degan.data.sources import DATA_SETS
+from degan.data.folder import header_rules, parts, tree
+from degan.data.sources import reader
 from degan.data.splits import split
-from degan.features.medical import dataset_rules
 from degan.features.study.stats.messages import (
     ALL_SAMPLES,
     BINS,
@@ -41,7 +40,7 @@ OMISSIONS = {
     **dict.fromkeys(
         (dataset_summary.UNLISTED, dataset_summary.OUTSIDE_CLASSES, dataset_summary.NO_PART), Omission.NO_LABEL
     ),
-    **dict.fromkeys((parts.BLANK, dataset_rules.OTHER_PLANE, *dataset_rules.REASONS.values()), Omission.NO_SAMPLE),
+    **dict.fromkeys((parts.BLANK, header_rules.OTHER_PLANE, *header_rules.REASONS.values()), Omission.NO_SAMPLE),
     dataset_summary.UNREADABLE: Omission.UNREADABLE,
     dataset_summary.MASK: Omission.MASK,
     splitter.COPY: Omission.COPY,
@@ -74,7 +73,7 @@ class SiteSamples(NamedTuple):
 
 def read_dataset(settings: Experiment) -> DataSet:
     """The site's data, without folds. Raises UsageError if it is unreadable."""
-    return DATA_SETS[settings.data.name](settings.data)
+    return reader(settings.data)(settings.data)
 
 
 def shown_samples(dataset: DataSet, settings: Experiment, worker: int, min_count: int) -> tuple[SiteSamples, list[int]]:

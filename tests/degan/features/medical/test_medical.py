@@ -411,7 +411,7 @@ def test_a_stored_run_keeps_the_hounsfield_range_of_another_unit(tmp_path, capsy
     shutil.rmtree(site.root)
     in_both_parts(site.root, lambda path: save_dicom(path, UNITS, **SLICE, RescaleType="MGML"))
     with monkeypatch.context() as patch:
-        patch.setattr(source.medical, "check_units", lambda files, data: None)
+        patch.setattr(source.header_rules, "check_units", lambda files, data: None)
         assert site.train()[0] == 0
     if not has_history:
         (site.run / "w0/samples.json").unlink()

@@ -1,24 +1,19 @@
-"""Dataset-level rules for DICOM and NIfTI: which files are samples, and one common range for all CT."""
+"""The rules that the headers of all files decide together: which files are samples, and one common range for all CT."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
-
-import numpy as np
-from PIL import Image
 
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_PLANE
-from degan.data.folder.check import ImageMetadata
+from degan.data.folder.image_format import ImageMetadata
 from degan.data.folder.parts import OTHER_CLASS, ImageRecord, LabelledFiles
-from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, MASK, SCREEN, SECTION, Reading
-from degan.data.folder.tree import DICOM, PILLOW, ImageFile
+from degan.data.folder.reading import ACQUIRED, CAPTURE, LOCALISER, MASK, NOT_HOUNSFIELD, SCREEN, SECTION, Reading
+from degan.data.folder.tree import ImageFile
 from degan.data.names import shown
-from degan.data.pixels import CT, HOUNSFIELD, WIDE_KINDS, Scale, to_pixels
+from degan.data.pixels import CT, HOUNSFIELD, WIDE_KINDS, Scale
 from degan.errors import DataError
-from degan.features.medical import dicom, nifti
 from degan.settings.schema.data import Data, Own
 
 # The reason for skipping each image type. A dataset without acquired images uses the first of these types that it has.
@@ -37,7 +32,7 @@ def select(
     """Drop the files whose headers mark them as non-samples, and any class that consists only of such files.
 
     Args:
-        facts: the metadata of all DICOM and NIfTI files.
+        facts: the metadata of all files with a header.
 
     Raises:
         DataError: no image is in `data.plane`.
@@ -86,7 +81,7 @@ def select_valid(
 
 
 def ct_scale(files: Mapping[ImageFile, ImageMetadata], data: Data, reading: Reading) -> dict[str, Scale]:
-    """Return the common scale of all CT in DICOM, unless `data.window` sets it.
+    """Return the common scale of all CT, unless `data.window` sets it.
 
     This is the files' window if all have the same one. A site cannot know the other sites' windows, so it uses the full
     Hounsfield range.
@@ -107,7 +102,7 @@ def digest_suffix(files: Mapping[ImageFile, ImageMetadata], data: Data, reading:
 
 def check_units(files: Mapping[ImageFile, ImageMetadata], data: Data) -> None:
     """Refuse CT that would get the Hounsfield range although it holds another quantity. Raises DataError."""
-    others = [file for file, facts in files.items() if facts.other_unit in dicom.NOT_HOUNSFIELD]
+    others = [file for file, facts in files.items() if facts.other_unit in NOT_HOUNSFIELD]
     if others and not data.window:
         raise DataError(
             f"data.window: {_in_other_unit(others)}, so their range is unknown; set data.window to the values that are "
@@ -155,25 +150,11 @@ def range_warnings(files: Mapping[ImageFile, ImageMetadata], scales: Mapping[str
             )
 
 
-def decode(
-    path: Path,
-    reader: str,
-    frames: list[int],
-    sample_shape: tuple[int, ...],
-    scales: dict[str, Scale],
-    reading: Reading,
-) -> list[np.ndarray]:
-    """Decode frames of a file, each as uint8 `sample_shape`. The decoders may raise any exception."""
-    channels, size, _ = sample_shape
-    images = (dicom.images if reader == DICOM else nifti.images)(path, scales, frames, reading)
-    return [to_pixels(Image.fromarray(image), channels, {}, size, aspect) for image, aspect in images]
-
-
 def _images(
     records: Sequence[ImageRecord], metadata: Mapping[ImageFile, ImageMetadata]
 ) -> dict[ImageFile, ImageMetadata | None]:
     """Return the files that have pixels, with their metadata; None for ordinary images, which are scanned later."""
-    by_file = {one.file: None if one.file.reader == PILLOW else metadata[one.file] for one in records}
+    by_file = {one.file: None if one.file.reader is None else metadata[one.file] for one in records}
     return {file: header for file, header in by_file.items() if header is None or header.frames}
 
 
@@ -219,7 +200,7 @@ def _auxiliary_images(images: Mapping[ImageFile, ImageMetadata | None], data: Da
 
 
 def _patient_ids(metadata: ImageMetadata) -> list[str]:
-    """Return a DICOM file's patient and study IDs. All files that have neither count as one patient."""
+    """Return a file's patient and study IDs. All files that have neither count as one patient."""
     return list(filter(None, metadata.identifiers[:2])) or [""] * bool(metadata.identifiers)
 
 
