@@ -31,8 +31,8 @@ import config
 import degan
 from benchmarks import plain_loop
 from degan import user_code
+from degan.assemble import build_setup
 from degan.core.runtime.on_rounds.runner import followed_peers
-from degan.core.worker.setup import Setup
 from degan.settings.schema.data import Data
 from peers.exchange.auto import queued_s
 from tests.support.fleets import close, in_threads, meet_at_sync_points, memory_buses
@@ -139,7 +139,7 @@ def _timed(function: Callable, spent: list[float]) -> Callable:
 def _steps(settings: config.Experiment, steps: int) -> Figures:
     """Of a step of the last of some workers that are threads: its training thread's waits and CPU time outside gradient
     and optimiser, and the bytes of all threads for each worker."""
-    setups = [Setup.build(settings, worker) for worker in range(settings.workers)]
+    setups = [build_setup(settings, worker) for worker in range(settings.workers)]
     hub, workers = MemoryHub(), settings.workers
     in_rounds = hasattr(settings.mode, "fraction")
     buses = (
@@ -215,7 +215,7 @@ def _recipe(size: int, *changes: str) -> config.Experiment:
 def recipe_on_cpu(steps: int = 6) -> Figures:
     """Of a step at 128 pixels: the CPU time, and the share of the kernel."""
     settings, usage = _recipe(128, "peers=1", "mode={name: local, updates: alternating}", "device=cpu"), []
-    setup = Setup.build(settings, 0)
+    setup = build_setup(settings, 0)
     runner = new_runner(settings, setup.learner, memory_buses(1)[0])
     for step in range(1, WARM + steps + 1):
         runner.step(step, setup.shard.next_batch, False)

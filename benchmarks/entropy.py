@@ -28,8 +28,8 @@ import zstandard
 import config
 from benchmarks.table import show
 from degan import assemble
+from degan.assemble import build_setup
 from degan.core.runtime.context import Context
-from degan.core.worker.setup import Setup
 from degan.training import names
 from degan.training.codecs import build_codec
 from peers.codecs.feedback import ErrorFeedback
@@ -49,7 +49,7 @@ def payloads(data: str | None, steps: int) -> list[bytes]:
     """What a worker sends in the second half of so many steps."""
     words = ["model.name=dcgan", "model.width=16", "mode.name=local", f"run.steps={steps}"]
     settings = config.load("mnist-degan" if data else "demo", [*words, *([f"data.root={data}"] if data else [])])
-    setup = Setup.build(settings, 0)
+    setup = build_setup(settings, 0)
     learner = setup.learner
     mode = assemble.build(Context(settings, 0, learner, setup.facts, setup.peer_info, lambda line: None))
     mode.begin([], {}, None)

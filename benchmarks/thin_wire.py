@@ -132,11 +132,11 @@ def all_reduce_worker(rank: int, file: str, run: Path, url: str, dtype: str) -> 
     import torch.distributed as dist
 
     import config
-    from degan.core.worker.setup import Setup
+    from degan.assemble import build_setup
     from degan.storage.runs.journal import Journal
 
     settings = config.load(file)
-    setup = Setup.build(settings, rank)
+    setup = build_setup(settings, rank)
     os.environ["GLOO_SOCKET_IFNAME"] = DEVICE
     dist.init_process_group("gloo", init_method=url, rank=rank, world_size=settings.workers)
     (run / f"w{rank}").mkdir(parents=True)

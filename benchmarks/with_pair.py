@@ -24,6 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import config
 from degan import assemble
+from degan.assemble import build_setup
 from degan.core.runtime.context import Context
 from degan.core.worker.setup import Setup
 from degan.training import losses
@@ -76,7 +77,7 @@ def by_degan(setup: Setup, address: str) -> tuple[Callable[[int], None], Callabl
 
 def main(way: str, settings: str, number: int, steps: int, address: str, out: Path) -> None:
     torch.set_num_threads(1)
-    setup = Setup.build(config.load(settings), number)
+    setup = build_setup(config.load(settings), number)
     step, end = {"ddp": by_ddp, "degan": by_degan}[way](setup, address)
     warm = steps // 10
     for at in range(1, steps + 1):

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+import os
+import secrets
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.cellular import Cellular
@@ -14,13 +18,184 @@ from degan.settings.schema.modes.local import Local
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd, OneShot
 from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.utils import service_terms
+from degan.utils.command_names import INVITED
 
 if TYPE_CHECKING:
     from degan.core.runtime.context import Context
     from degan.core.runtime.mode import Runner
     from degan.core.runtime.requirements import Requirements
+    from degan.core.worker.hand_over import HandOver
+    from degan.core.worker.hooks import WorkerHook
+    from degan.core.worker.membership import Quorum
+    from degan.core.worker.monitor import Status
+    from degan.core.worker.plan import Job, Plan
+    from degan.core.worker.setup import BuildLearner, Setup
+    from degan.core.worker.workload import Workload
     from degan.features.privacy.site import PrivateSite
     from degan.training.protocol import Learner
+
+
+def assemble(settings: Experiment) -> Plan:
+    """The parts of one worker; `settings` are its own, as `Experiment.at_site` returns them."""
+    from degan.core.worker.plan import Plan
+    from degan.core.worker.training_job import TrainingJob
+
+    job: Callable[..., Job] = TrainingJob
+    guard = budget = None
+    if settings.data.is_test_only:
+        from degan.features.study.site.evaluating_site import EvaluatingSite
+
+        job = EvaluatingSite
+    else:
+        if settings.security.study is not None or settings.privacy.has_secure_sum:
+            from degan.features.secure_sum.sum_guard import SumGuardHook
+
+            guard = SumGuardHook()
+        if settings.has_epsilon:
+            from degan.features.privacy.hook import BudgetHook
+
+            budget = BudgetHook()
+
+    return Plan(
+        workload=_workload,
+        job=job,
+        hooks=(*_first_steps(settings), *filter(None, (guard, budget)), *_last_steps(settings)),
+        open_runner=lambda context: build(context, guard and guard.before_mask, budget and budget.private_site),
+        needs=needs,
+        hand_over=_hand_over(settings),
+        status=_status(settings),
+        quorum=_quorum(settings),
+        may_stop_others=settings.security.study is None,
+        hides_best=settings.has_epsilon or settings.mode.traits.has_noise or settings.privacy.has_secure_sum,
+    )
+
+
+# --- what trains ------------------------------------------------------------------------------
+
+
+def _workload(settings: Experiment, worker: int, origin: ProcessContext) -> Workload:
+    if settings.is_script:
+        from degan.features.script.workload import ScriptWorkload
+
+        return ScriptWorkload(settings, worker)
+    if not settings.data.is_test_only:
+        return build_setup(settings, worker, origin)
+
+    # The launcher's copy of the data may be a training worker's, and predates the training records.
+    setup = build_setup(settings, worker, origin._replace(data=None))
+    if settings.has_epsilon:
+        from degan.features.privacy.hook import agree_on_recipe
+
+        agree_on_recipe(setup)
+    return setup
+
+
+def build_setup(
+    settings: Experiment, worker: int, origin: ProcessContext = OWN_PROCESS, inception: Path | None = None
+) -> Setup:
+    """Build a worker's data, learner and evaluator. Raises as `Setup.build`."""
+    from degan.core.worker.setup import Setup
+
+    # With a reproducible batch order, a resume would repeat this site's update in a sum with different sites.
+    order_seed = secrets.randbits(128) if settings.privacy.has_secure_sum else settings.seed
+    return Setup.build(settings, worker, origin, order_seed, learner_builder(settings), inception)
+
+
+def learner_builder(settings: Experiment) -> BuildLearner:
+    """Builds the learner with its initial weights, or with the model of `run.evaluate_only`."""
+    if settings.run.evaluate_only:
+        from degan.features.study.site.given_model import build_learner
+
+        return build_learner
+    from degan.training.build import of_source
+
+    return lambda settings, source, found, worker, device, log: of_source(settings, source, worker, device, log)
+
+
+# --- the worker's life ------------------------------------------------------------------------
+
+
+def _first_steps(settings: Experiment) -> Iterator[WorkerHook]:
+    if settings.mode.traits.has_noise:
+        from degan.features.privacy.gossip.hook import GuaranteeHook
+
+        yield GuaranteeHook()
+    if settings.security.study is not None or INVITED in os.environ or service_terms.min_patients():
+        from degan.features.study.site.site_check import SiteCheck
+
+        yield SiteCheck()
+
+
+def _last_steps(settings: Experiment) -> Iterator[WorkerHook]:
+    """A site reports before each step that may take hours, so that the organiser has all that is known."""
+    from degan.core.worker.hooks import EndEvent
+
+    run = settings.run
+    reports = settings.security.study is not None
+    trains = not settings.data.is_test_only
+    if reports:
+        from degan.features.study.site.site_report import FailureReport, LaterReport, Report
+
+        yield FailureReport()
+    if settings.is_script:
+        from degan.features.script.hook import ScriptExit, ScriptVerdict
+
+        yield from [Report(), ScriptExit()] if reports else [ScriptExit()]
+    yield EndEvent()
+    if reports:
+        yield Report()
+    if run.has_verdict and settings.is_script:
+        yield ScriptVerdict()
+    elif run.has_verdict and trains:
+        from degan.features.verdict.hook import VerdictHook
+
+        yield VerdictHook()
+    if reports and trains and (run.share_verdict or run.cross_test):
+        yield LaterReport()
+
+
+def _hand_over(settings: Experiment) -> type[HandOver]:
+    if settings.mode.traits.evolves:
+        from degan.features.cellular.hand_over import CellHandOver
+
+        return CellHandOver
+    if settings.mode.traits.distils:
+        from degan.features.one_shot.hand_over import StudentHandOver
+
+        return StudentHandOver
+    if settings.security.study is not None:
+        from degan.features.study.site.hand_over import SiteHandOver
+
+        return SiteHandOver
+    from degan.core.worker.hand_over import HandOver
+
+    return HandOver
+
+
+def _status(settings: Experiment) -> type[Status]:
+    if settings.security.study is not None:
+        from degan.features.study.site.site_details import SiteDetails
+
+        return SiteDetails
+    from degan.core.worker.monitor import Status
+
+    return Status
+
+
+def _quorum(settings: Experiment) -> Quorum:
+    from degan.core.worker.membership import ANY_PEER, Quorum
+
+    privacy = settings.privacy
+    if settings.has_epsilon:
+        return Quorum("a site is missing", "all (privacy.epsilon)", may_train_alone=not privacy.has_secure_sum)
+    if privacy.has_secure_sum:
+        missing = f"fewer than {privacy.min_sites(settings.workers)} sites are here"
+        return Quorum(missing, "more (privacy.secure_sum)", may_train_alone=False)
+    return ANY_PEER
+
+
+# --- the runner -------------------------------------------------------------------------------
 
 
 def runner_of(mode: ModeSettings) -> type[Runner]:

@@ -20,7 +20,6 @@ import numpy as np
 import degan.settings
 from degan.cli import new_duration
 from degan.cli.new_duration import Machine
-from degan.core.worker.setup import check_fit
 from degan.data.base import Source
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import DatasetSummary
@@ -39,6 +38,7 @@ from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.privacy import Privacy
 from degan.utils import console
 from degan.utils.spelling import short_list
+from degan.worker.prepare import check_fit
 
 SIZES = 32, 64, 128, 256
 # With this many cores per worker, 64 pixels are about as fast as 32 on one core.

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import msgspec
 
+from degan.errors import DataError
+
 # The path of a JSON file that lists the workers not expected to take part. The service keeps it current.
 ABSENT = "DEGAN_ABSENT"
 # The policy's `min_patients`.
@@ -57,3 +59,17 @@ def note_empty_budget() -> bool:
 
 def min_patients() -> int:
     return int(os.environ.get(MIN_PATIENTS) or 0)
+
+
+def check_patients(patients: int, out: Path) -> None:
+    """Enforce `min_patients` of a site's policy before anything is sent. Without patient IDs, each sample counts.
+
+    Raises:
+        DataError: the site has too few patients.
+    """
+    if patients < (minimum := min_patients()):
+        out.mkdir(parents=True, exist_ok=True)
+        (out / TOO_FEW_PATIENTS).touch()
+        raise DataError(
+            f"min_patients: this site's policy needs {minimum:,}, and it has {patients:,}; lower min_patients"
+        )

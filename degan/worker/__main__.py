@@ -15,9 +15,6 @@ from degan.core.worker.console import Console
 from degan.core.worker.isolation import IsolatedError
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.worker.process.signals import Signals, ThreadSignals
-from degan.errors import UsageError
-from degan.features.script import environment
-from degan.features.script.starting import StartupLock
 from degan.settings import code_option
 from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import events, next_command
@@ -94,8 +91,10 @@ def _run(
     file = degan.settings.file_for(arguments.config, os.environ, arguments.code)
     settings = origin.settings or degan.settings.load(file, arguments.set, code=arguments.code)
     is_script = code_option.is_script(arguments.code)
-    if is_script and arguments.number is None and environment.is_under_torchrun():
-        raise UsageError("under torchrun all ranks of a script are one worker; give its number: -m degan.worker 0 ...")
+    if is_script:
+        from degan.features.script import starting
+
+        starting.check_number(arguments.number)
     number, source = worker_number(arguments.number, settings.places, os.environ, platform.node())
     console.set_worker(number, settings.seats)
     out = run_folder(arguments.out, settings.name)
@@ -107,11 +106,11 @@ def _run(
     for line in [] if is_script else size_warnings(settings.places, os.environ):
         console.warn(line)
 
-    # Under torchrun only rank 0 holds the startup lock.
-    startup_lock = StartupLock(out / f"w{number}") if is_script and not environment.is_other_rank() else None
+    startup_lock = starting.lock(out / f"w{number}") if is_script else None
     # Torch takes seconds to load; a mistyped key is reported before that.
     console.write("stage", "starting: importing torch")
     from degan import user_code
+    from degan.assemble import assemble
     from degan.core.worker.incarnation import Incarnation
     from degan.training.device import current_for_code
     from degan.utils import backend_flags
@@ -124,7 +123,9 @@ def _run(
         user_code.check_used(settings)
     backend_flags.apply_inherited()
     settings = settings.of_run(out / f"w{number}").at_site(number)
-    incarnation = Incarnation(settings, number, out, signals, console, origin, arguments.resume, arguments.takeover)
+    incarnation = Incarnation(
+        settings, number, assemble(settings), out, signals, console, origin, arguments.resume, arguments.takeover
+    )
     if is_script:
         from degan.features.script import run
 

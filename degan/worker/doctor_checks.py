@@ -16,7 +16,6 @@ from degan import assemble
 from degan.core.runtime.connect import node_requirements
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.core.worker import capacity
-from degan.core.worker.setup import check_fit
 from degan.data import sources
 from degan.data.base import Source
 from degan.errors import UsageError
@@ -30,6 +29,7 @@ from degan.training.protocol import Learner
 from degan.utils.command_names import rewrite_commands
 from degan.worker import device_check
 from degan.worker.doctor_report import Section
+from degan.worker.prepare import check_fit
 from launch.local import servers
 from peers.bus.redis.diagnosis import printable
 from peers.bus.redis.url import DatabaseAddress, RedisUrl

@@ -82,7 +82,7 @@ def run(jobs: Sequence[ThreadJob]) -> int:
     signals = Signals()
     # The main thread only polls, so a signal need not interrupt it.
     signals.has_begun = True
-    signals.install()
+    signals.install(may_stop_others=True)
     members = [WorkerThread(job, signals) for job in jobs]
     while alive := [member for member in members if member.thread.is_alive()]:
         if signals.is_leaving and not any(member.is_training for member in alive):

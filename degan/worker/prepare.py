@@ -17,24 +17,27 @@ import numpy as np
 import torch
 
 import degan.settings
-from degan import user_code
+from degan import assemble, models, user_code
 from degan.core.runtime.task_check import check_task
 from degan.core.worker import capacity, trackers
 from degan.core.worker.process import inherited
 from degan.core.worker.rehearse import rehearse
-from degan.core.worker.setup import LoadedData, build_learner, check_fit, read
+from degan.core.worker.setup import LoadedData, check_classes, read
 from degan.data import sources
 from degan.data.base import Source
 from degan.data.shard import Shard
+from degan.data.splits import split
 from degan.errors import DamagedError, DataError
 from degan.metrics import classifier, held_out
 from degan.metrics.evaluators import create_evaluator
-from degan.models import pretrained
+from degan.models import classifiers, pretrained
 from degan.settings import code_option
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
-from degan.training import build
+from degan.training import build, keep_local
 from degan.training.device import make_current, pick_device
+from degan.training.flat import count_parameters
+from degan.training.names import DISCRIMINATOR, GENERATOR
 from degan.utils import backend_flags, console
 from degan.utils.logs import Log, PipeFormatter, TerminalHandler
 
@@ -95,7 +98,7 @@ def prepare(
             if settings.classifier is not None and code:
                 run_isolated(functools.partial(_check_task, settings.at_site(worker), data.source))
         if settings.mode.is_own:
-            run_isolated(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source)))
+            run_isolated(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source), assemble.needs))
     return settings, [data._replace(generators=inherited.generators(data.generators) if code else ()) for data in sites]
 
 
@@ -122,7 +125,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
         for worker, site in enumerate(sites if settings.classifier is not None and code else ()):
             _check_task(settings.at_site(worker), site.source)
         if settings.mode.is_own:
-            rehearse(settings, build.on_cpu(settings, data.source))
+            rehearse(settings, build.on_cpu(settings, data.source), assemble.needs)
 
         if run is not None:
             checkpoints = Checkpoints(run / "w0" / "checkpoints", keep=1)
@@ -160,8 +163,28 @@ def _load_and_check(settings: degan.settings.Experiment, code: str | None, log: 
         log.show(f"data: warning: {held_out.SAME_DATA_WARNING}")
     capacity.check(settings, settings.places, check_fit(settings, data.source))
     if settings.init_from:
-        build_learner(settings, data.source, data.found, 0, torch.device("cpu"), log.show)
+        assemble.learner_builder(settings)(settings, data.source, data.found, 0, torch.device("cpu"), log.show)
     return sites
+
+
+def check_fit(settings: degan.settings.Experiment, source: Source) -> int:
+    """Check the mode, each worker's shard, and that the networks fit the data; returns their parameter count.
+
+    Raises:
+        UsageError: one of the workers could not train with this data.
+    """
+    assemble.check(settings)
+    parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
+
+    shape = source.sample_shape
+    classes = len(source.classes)
+    check_classes(settings, source, parts)
+    if settings.classifier is not None:
+        networks = {"classifier": classifiers.build(settings.classifier, shape, classes)}
+    else:
+        networks = dict(zip((GENERATOR, DISCRIMINATOR), models.pair_of(settings, shape, classes), strict=True))
+    keep_local.check(settings, networks)
+    return sum(map(count_parameters, networks.values()))
 
 
 def _check_task(settings: degan.settings.Experiment, source: Source) -> None:

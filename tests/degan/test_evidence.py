@@ -21,8 +21,8 @@ from torch.utils.data import TensorDataset
 import degan
 import degan.settings
 from degan import user_code
+from degan.assemble import build_setup
 from degan.cli import evaluate
-from degan.core.worker.setup import Setup
 from degan.features.arena import command as arena
 from degan.features.arena.cells import AVERAGED
 from degan.features.arena.claims import evaluate_claims
@@ -231,7 +231,7 @@ def test_the_interval_of_an_accuracy_is_the_t_interval_of_the_patients(tmp_path)
     user_code.give({"classifier": lambda: by_sign_of(0), "dataset": {"train": train, "test": test}})
     settings = {"name": "e", "peers": 2, "data": {"name": "own", "batch_size": 2, "group_by": "who"}, "device": "cpu"}
     settings = degan.settings.build(settings | {"classifier": {"name": "own"}, "mode": FEDERATED})
-    setup = Setup.build(settings, 0)
+    setup = build_setup(settings, 0)
 
     found = (
         VerdictEvaluator(settings, 0, tmp_path, 1, setup.shard)
@@ -282,7 +282,7 @@ def test_a_generators_classifier_learns_from_the_sites_images_and_1200_samples(t
     settings = degan.settings.build({"name": "e", "peers": 2, "device": "cpu", "data": data, **networks})
     generator = Conditional(range(4), lambda count, random, label: torch.full((count, 1, 4, 4), 0.123))
 
-    judge = VerdictEvaluator(settings, 0, tmp_path, 1, Setup.build(settings, 0).shard)
+    judge = VerdictEvaluator(settings, 0, tmp_path, 1, build_setup(settings, 0).shard)
     found = judge.of_generator(generator, UtilityEvaluator(settings)).overall
     assert (found.alone, found.together) == pytest.approx((0.2, 0.6))
     own = sorted((noise(number).flatten().tolist(), number % 4) for number in range(40) if number % 4 < 2)

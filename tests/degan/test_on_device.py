@@ -16,9 +16,9 @@ from safetensors.torch import load_file
 import config
 import degan
 from degan import user_code
+from degan.assemble import build_setup
 from degan.cli import evaluate, export, generate, predict
 from degan.core.runtime.training import Training
-from degan.core.worker.setup import Setup
 from degan.features.arena import command as arena
 from degan.features.one_shot import distill_command
 from degan.metrics import utility
@@ -141,7 +141,7 @@ def set_up(name, device):
             {"device": str(device)}, optimiser=lambda parameters: torch.optim.SGD(parameters, 0.01, 0.9)
         )
     experiment, *changes = TASKS[name]
-    return Setup.build(config.load(experiment, [*changes, f"device={device}"]), 0)
+    return build_setup(config.load(experiment, [*changes, f"device={device}"]), 0)
 
 
 def step(setup, training):

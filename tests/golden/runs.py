@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import config
-from degan.core.worker.loop import Loop
-from degan.core.worker.process.signals import Signals
+from degan.assemble import build_setup
 from degan.core.worker.setup import Setup
 from degan.storage.artifacts.checkpoints import Checkpoints
 from tests.golden.weights import as_vectors
 from tests.support.fleets import in_threads, memory_buses
 from tests.support.learner_views import tensors_of
 from tests.support.runners import new_runner
+from tests.support.worker_loop import new_loop
 
 
 def silent(line: str) -> None:
@@ -30,7 +30,7 @@ def live(settings: config.Experiment, out: Path, resumes: bool = False) -> None:
         resumes: go on from the newest checkpoint of each worker in the folder.
     """
     # One after the other: making networks sets torch's global generator.
-    all_setups = [Setup.build(settings, worker) for worker in range(settings.workers)]
+    all_setups = [build_setup(settings, worker) for worker in range(settings.workers)]
     buses = memory_buses(settings.workers)
     modes = [build_mode(settings, setup, bus) for setup, bus in zip(all_setups, buses, strict=True)]
 
@@ -39,7 +39,7 @@ def live(settings: config.Experiment, out: Path, resumes: bool = False) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         checkpoints = Checkpoints(folder / "checkpoints", settings.run.keep_checkpoints)
         steps = checkpoints.intact_steps() if resumes else []
-        Loop(all_setups[worker], modes[worker], out, checkpoints, steps, Signals(), silent).run()
+        new_loop(all_setups[worker], modes[worker], out, checkpoints, steps, silent).run()
 
     try:
         in_threads([lambda w=w: one(w) for w in range(settings.workers)], timeout_s=100)
@@ -50,4 +50,4 @@ def live(settings: config.Experiment, out: Path, resumes: bool = False) -> None:
 
 def initial(settings: config.Experiment) -> dict:
     """The weights that every worker begins with, as `weights.read` gives them."""
-    return as_vectors({name: tensor.numpy() for name, tensor in tensors_of(Setup.build(settings, 0).learner).items()})
+    return as_vectors({name: tensor.numpy() for name, tensor in tensors_of(build_setup(settings, 0).learner).items()})

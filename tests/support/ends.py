@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from degan import assemble
+from degan.assemble import build_setup
 from degan.core.runtime.context import Context
 from degan.core.runtime.on_end.bundle import FOLDER
 from degan.core.runtime.on_end.bundles import RECORD_FILE
-from degan.core.worker.loop import Loop
-from degan.core.worker.process.signals import Signals
-from degan.core.worker.setup import Setup
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.lines import read_object
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import still_hub
+from tests.support.worker_loop import new_loop
 
 
 class Killed(KeyboardInterrupt):
@@ -22,7 +21,7 @@ class Killed(KeyboardInterrupt):
 def live(settings, out, workers=None, change=lambda worker, mode: None, tell=lambda worker, text: None, hub=None):
     """One incarnation of some workers, by default of all; returns the mode of each."""
     workers, hub = range(settings.workers) if workers is None else workers, hub or still_hub()
-    setups = {worker: Setup.build(settings, worker) for worker in workers}
+    setups = {worker: build_setup(settings, worker) for worker in workers}
     modes, incarnation = {}, f"{len(hub.streams)}-{len(hub.states)}"
     for worker, setup in setups.items():
         home = out / f"w{worker}"
@@ -43,7 +42,7 @@ def live(settings, out, workers=None, change=lambda worker, mode: None, tell=lam
     def one(worker):
         checkpoints = Checkpoints(out / f"w{worker}" / "checkpoints", 2)
         try:
-            Loop(setups[worker], modes[worker], out, checkpoints, checkpoints.intact_steps(), Signals(), print).run()
+            new_loop(setups[worker], modes[worker], out, checkpoints, checkpoints.intact_steps(), print).run()
         except Killed:
             # Its lease ends.
             modes[worker].close()

@@ -18,8 +18,7 @@ import torch
 from PIL import Image
 
 import config
-from degan.core.worker import describe, loop
-from degan.core.worker.process.origin import OWN_PROCESS
+from degan.core.worker import loop, sample_grids
 from degan.core.worker.process.signals import Signals
 from degan.core.worker.progress import StepReport
 from degan.core.worker.setup import Setup
@@ -29,6 +28,7 @@ from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from peers.types import MembershipView
 from tests.support.learner_views import unlabelled
+from tests.support.worker_loop import new_loop
 
 PERIODS = {"steps": 10, "log_every": 3, "evaluate_every": 4, "snapshot_every": 5, "checkpoint_every": 6}
 
@@ -49,7 +49,7 @@ class Clock:
 
 class StandInShard:
     def __init__(self):
-        self.drawn, self.wait_s = 0, 0.0
+        self.drawn, self.wait_s, self.source = 0, 0.0, None
 
     def next_batch(self) -> Batch:
         self.drawn += 8
@@ -162,8 +162,10 @@ class StandInMode:
         return {"sent_bytes": self.sent_bytes, "staleness_max": 3, **seconds}
 
 
-class StandInSetup:
-    """A stand-in for `degan.core.worker.setup.Setup`."""
+class StandInSetup(Setup):
+    """A setup whose data, networks, evaluator and checkpoints are stand-ins."""
+
+    nearest = None
 
     def __init__(self, settings: config.Experiment, worker: int, clock: Clock):
         self.settings, self.worker, self._clock = settings, worker, clock
@@ -171,11 +173,6 @@ class StandInSetup:
         self.classes, self.counts = ("cat", "dog"), [[3, 4], [5, 6]]
         self.found = DatasetSummary(data="digits", classes=self.classes, train=(8, 10), test=(1, 2), digest="0123")
         self.fids: dict[int, float] = {}
-        self.privacy, self.origin = None, OWN_PROCESS
-        self.history, self.changes = None, ""
-
-    begin_step = Setup.begin_step
-    shares_cores = Setup.shares_cores
 
     def sample_reals(self, count: int) -> torch.Tensor:
         return torch.ones(count, 1, 2, 2)
@@ -210,7 +207,7 @@ class Live:
         self.clock = Clock()
         monkeypatch.setattr(loop, "time", self.clock)
         # Pictures are small, and nothing waits for the disk.
-        monkeypatch.setattr(describe, "GRID_COLUMNS", 2)
+        monkeypatch.setattr(sample_grids, "GRID_COLUMNS", 2)
         monkeypatch.setattr(os, "fsync", lambda handle: None)
         self.setup = StandInSetup(self.settings, worker, self.clock)
         self.mode = StandInMode(self.clock, self.setup.learner)
@@ -231,8 +228,8 @@ class Live:
             self.clock.now_s += 10
             self.at.get(step, lambda: None)()
 
-        words = (self.setup, self.mode, self.folder, self.checkpoints, self.resume_from, self.signals)
-        return loop.Loop(*words, self.logged.append, before_step, self.moments.append).run()
+        words = (self.setup, self.mode, self.folder, self.checkpoints, self.resume_from, self.logged.append)
+        return new_loop(*words, before_step, self.moments.append, signals=self.signals).run()
 
     @property
     def stats(self) -> list[dict]:

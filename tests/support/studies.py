@@ -22,6 +22,7 @@ import numpy as np
 from safetensors.numpy import load_file
 
 import config
+from degan.assemble import build_setup
 from degan.core.runtime import connect, final_model
 from degan.core.runtime.gate import Gate
 from degan.core.worker.setup import Setup
@@ -68,7 +69,7 @@ def named_by(accuracy: str) -> tuple[str, int]:
 
 @functools.cache
 def _setup() -> Setup:
-    return Setup.build(config.build(PLAIN | {"peers": 2}), 0)
+    return build_setup(config.build(PLAIN | {"peers": 2}), 0)
 
 
 class _Bus(MemoryBus):

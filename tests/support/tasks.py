@@ -8,6 +8,7 @@ from torch.utils.data import TensorDataset
 
 import degan.settings
 from degan import user_code
+from degan.assemble import build_setup
 from degan.core.worker.setup import Setup
 
 _RANDOM = torch.Generator().manual_seed(5)
@@ -40,7 +41,7 @@ def set_up(settings=None, **parts) -> Setup:
     """The first worker of these parts, which take the place of those above; None leaves one out."""
     parts = {"model": model, "loss": loss, "dataset": DATA} | parts
     user_code.give({name: part for name, part in parts.items() if part is not None})
-    return Setup.build(settings_of(**settings or {}), 0)
+    return build_setup(settings_of(**settings or {}), 0)
 
 
 def train(setup: Setup, steps: int) -> Setup:

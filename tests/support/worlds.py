@@ -22,6 +22,7 @@ from torch import nn
 
 import config
 import degan.settings.security
+from degan.assemble import assemble
 from degan.core.runtime import connect as wire
 from degan.core.runtime.on_graph.averages import Averages
 from degan.core.runtime.on_rounds import selection
@@ -262,7 +263,10 @@ class World:
     def _run(self) -> None:
         if self.settings.workers == 1 or self.settings.mode.__struct_config__.tag == "local":
             return self._run_command()
-        jobs = [Incarnation(self.settings, n, self.out, Signals(), Console()).live for n in self.workers]
+        jobs = [
+            Incarnation(self.settings, n, assemble(self.settings), self.out, Signals(), Console()).live
+            for n in self.workers
+        ]
         codes = in_threads(jobs, timeout_s=100)
         assert codes == [0] * len(codes)
         return None

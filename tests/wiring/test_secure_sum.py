@@ -12,8 +12,8 @@ import torch
 import degan
 import degan.settings
 from degan import user_code
+from degan.assemble import build_setup
 from degan.core.runtime.gate import Gate
-from degan.core.worker.setup import Setup
 from degan.features.secure_sum import identities, masks
 from degan.features.secure_sum import sites as live_sites
 from degan.features.secure_sum.fixed_point import FixedPoint
@@ -141,7 +141,7 @@ def test_a_card_counts_only_in_its_study_and_for_its_seat():
 
 def test_the_order_of_the_batches_does_not_follow_from_the_settings():
     settings = Sites().settings
-    first, second = (Setup.build(settings, 1).shard for _ in range(2))
+    first, second = (build_setup(settings, 1).shard for _ in range(2))
     assert (first.indices == second.indices).all()
     assert not torch.equal(first.next_batch().samples, second.next_batch().samples)
 

@@ -22,6 +22,10 @@ Arrays = dict[str, np.ndarray]
 Load = Callable[[int], tuple[Arrays, dict[str, Any]]]
 
 
+class DesertedError(Exception):
+    """No peer is left for a round, which this worker must not train alone; it repeats the round when a peer returns."""
+
+
 class Mode(Protocol):
     """How one worker trains, step by step. The worker's loop calls the methods, from the main thread only.
 

@@ -18,7 +18,7 @@ from degan import user_code
 from degan.core.runtime import final_model
 from degan.core.runtime.mode import Mode
 from degan.core.runtime.validation_board import ValidationBoard
-from degan.core.worker.setup import Setup
+from degan.core.worker.workload import Workload
 from degan.metrics.metric import Metric
 from degan.storage.runs import choice as choices
 from degan.storage.runs import outgoing
@@ -42,14 +42,14 @@ class BestRound:
 
     def __init__(
         self,
-        setup: Setup,
+        workload: Workload,
         mode: Mode,
         home: Path,
         log: Callable[[str], None],
         is_stopped: Callable[[], bool],
     ):
-        self._setup = setup
-        self._settings = setup.settings
+        self._workload = workload
+        self._settings = workload.settings
         self._home = home
         self._log = log
         is_shared = mode.bus is not None and outgoing.is_sent(self._settings, "validation")
@@ -64,7 +64,7 @@ class BestRound:
         if record is not None:
             self._write()
         if self._board is not None:
-            self._board.begin(step, self.choice, has_figures=bool(self._setup.found.valid))
+            self._board.begin(step, self.choice, has_figures=bool(self._workload.found.valid))
 
     def judge(self, step: int, metric: Metric | None) -> None:
         """Update the choice after a step's evaluation; `metric` is this worker's, if it has one. Raises BusError."""
@@ -74,7 +74,7 @@ class BestRound:
             kind = kind_of(metric.name)
             previous = msgspec.structs.replace(previous, metric=kind.word, better=kind.better)
             if abs(metric.value) < math.sqrt(MAX_MAGNITUDE):
-                score = ValidationScore(self._setup.worker, metric.value, sum(self._setup.found.valid))
+                score = ValidationScore(self._workload.worker, metric.value, sum(self._workload.found.valid))
                 self._curve[step] = metric.value
             else:
                 user_code.warn(

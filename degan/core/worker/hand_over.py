@@ -1,10 +1,7 @@
-"""Passes a run's result to the organiser of a study, and to workers that were absent at the end.
+"""Passes a run's result to an organiser, and to workers that were absent at the end.
 
-| mode | a worker publishes | a late worker |
-| --- | --- | --- |
-| partial exchange, a graph, rounds | the joint model, and that of the best round | fetches both |
-| one_shot | its student model | trains a student from the bundles |
-| cellular | its networks, whose generators the organiser combines into a mixture | continues training |
+If the workers end alike (partial exchange, a graph, rounds), each publishes the joint model and that of the best round,
+and a late worker fetches both. Where each ends with its own model, a subclass says what it publishes.
 
 A worker that has finished writes a finish mark to its node, with the digests of its models.
 `degan.core.runtime.final_model` is the protocol at the nodes, and `degan.features.study.organiser.fetch_result` the
@@ -14,28 +11,22 @@ organiser's side.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
+import copy
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import msgspec
 import torch
 
-from degan.compat import unmarked_result
 from degan.core.runtime import final_model
 from degan.core.runtime.mode import Arrays, HasRounds, Mode
 from degan.core.worker.best_round import BestRound
-from degan.core.worker.setup import Setup
+from degan.core.worker.hooks import Site
 from degan.errors import UsageError
-from degan.features.one_shot import student
-from degan.features.privacy import privacy_record
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.storage.artifacts.rebuilding import load_student
 from degan.storage.runs import attendance, outgoing
-from degan.storage.runs.provenance import BEST, RESULT, Model
+from degan.storage.runs.provenance import BEST, RESULT, Model, Unit
 from degan.training import build
-from degan.training.names import CLASSIFIER
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
 from peers.errors import BusError
@@ -45,27 +36,24 @@ class HandOver:
     """One worker's side of the hand-over. Not thread-safe.
 
     Args:
-        home: the worker's folder.
         alone_steps: returns how many steps this worker has trained without a peer.
     """
 
     def __init__(
         self,
-        setup: Setup,
+        site: Site,
         mode: Mode,
         checkpoints: Checkpoints,
         best: BestRound,
-        home: Path,
-        log: Callable[[str], None],
         alone_steps: Callable[[], int],
     ):
-        self._setup = setup
-        self._settings = setup.settings
+        self._workload = site.workload
+        self._settings = site.workload.settings
         self._mode = mode
         self._checkpoints = checkpoints
         self._best = best
-        self._home = home
-        self._log = log
+        self._home = site.home
+        self._log = site.console.log
         self._alone_steps = alone_steps
 
     # --- publishing ---------------------------------------------------------------------------
@@ -75,13 +63,9 @@ class HandOver:
         mode = self._mode
         settings = self._settings
         if mode.ends_alike:
-            saved = mode.state()[0] if outgoing.has_noise(settings) and not settings.has_epsilon else {}
+            saved = mode.state()[0] if settings.mode.traits.has_noise else {}
             self._publish_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
-        elif (
-            mode.bus is not None
-            and (settings.mode.traits.evolves or settings.mode.traits.distils)
-            and outgoing.is_sent(settings, "final")
-        ):
+        elif mode.bus is not None and outgoing.is_sent(settings, "final"):
             with self._logging_bus_errors(
                 "the organiser did not receive this site's model; repeat the command to send it"
             ):
@@ -106,7 +90,7 @@ class HandOver:
                 self._publish(bus, learner, {}, BEST)
             if best_models := final_model.models_of(self._settings, learner, {}, best, BEST):
                 final_model.mark(
-                    bus, self._settings, self._setup.facts, self._model_digests(step, {}) | best_models, is_taken
+                    bus, self._settings, self._workload.facts, self._model_digests(step, {}) | best_models, is_taken
                 )
 
     def _publish_final(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
@@ -117,28 +101,17 @@ class HandOver:
             return
         with self._logging_bus_errors("a worker that was away will not get the final model from this one"):
             if settings.bus.keep_result_h and (is_needed or len(bus.servers) > 1):
-                self._publish(bus, self._setup.learner, saved, RESULT, self._alone_steps())
-            final_model.mark(bus, settings, self._setup.facts, self._model_digests(step, saved), is_taken, self._unit())
+                self._publish(bus, self._workload.learner, saved, RESULT, self._alone_steps())
+            final_model.mark(
+                bus, settings, self._workload.facts, self._model_digests(step, saved), is_taken, self._unit()
+            )
 
     def _publish_site_model(self, bus: Bus) -> None:
-        """Publish this site's model, in a mode in which each site ends with a different model."""
-        if self._settings.mode.traits.evolves:
-            self._publish(bus, self._setup.learner, {}, RESULT)
-            final_model.mark(bus, self._settings, self._setup.facts)
-            return
-
-        # The finish mark was written with the bundle.
-        shape = self._setup.learner.sample_shape
-        classes = len(self._setup.classes)
-        network = load_student(self._settings, self._home, shape, classes)
-        if network is not None and student.is_finished(self._settings, self._home):
-            learner = self._new_learner()
-            learner.modules[CLASSIFIER].load_state_dict(network.state_dict())
-            self._publish(bus, learner, {}, RESULT)
+        """Publish this site's model, if the sites end with different models and the organiser can use them."""
 
     def _publish(self, bus: Bus, learner: Learner, saved: Arrays, board: str, alone_steps: int = 0) -> None:
-        setup = self._setup
-        final_model.give(bus, self._settings, learner, setup.facts, saved, alone_steps, len(setup.classes), board)
+        workload = self._workload
+        final_model.give(bus, self._settings, learner, workload.facts, saved, alone_steps, len(workload.classes), board)
 
     @contextlib.contextmanager
     def _logging_bus_errors(self, consequence: str) -> Iterator[None]:
@@ -162,7 +135,7 @@ class HandOver:
         models = self._model_digests(step, saved)
         if (learner := self._best_learner(step)) is not None and (best := self._best.choice.best) is not None:
             models |= final_model.models_of(self._settings, learner, {}, best, BEST)
-        plan = final_model.reoffer(bus, self._settings, self._setup.learner, self._setup.facts, models)
+        plan = final_model.reoffer(bus, self._settings, self._workload.learner, self._workload.facts, models)
         if plan.warning and is_taken and fetch():
             return False
 
@@ -185,42 +158,23 @@ class HandOver:
             restore: loads this worker's newest checkpoint, so that its local tensors are kept; None if it has no
                 checkpoint.
         """
-        settings = self._settings
-        setup = self._setup
-        origin = final_model.take(bus, settings, setup.learner, setup.facts, restore)
-        steps = final_model.vote(bus, settings).step or settings.run.steps
-        if (
-            origin is None
-            and (origin := unmarked_result.take(bus, setup, restore))
-            and not outgoing.has_noise(settings)
-        ):
-            # The organiser can read only the current format.
-            self._publish_final(steps, {}, is_needed=True, is_taken=True)
-
-        is_new_site = settings.security.study is not None and restore is None
+        origin, steps = self._take_final(bus, restore)
         if origin is None:
-            if is_new_site and (seats := final_model.finished_with_other_settings(bus, settings)):
-                self._log(
-                    f"{', '.join(seats)} completed the study before its seats or timeouts changed; this site gets the "
-                    "model when one of them repeats its command with a new invitation"
-                )
             return None
 
-        provenance = final_model.own_provenance(bus, settings) if is_new_site else None
-        if provenance is not None and not provenance.is_taken:
-            self._log(
-                "warning: this site has completed the study before, in another folder. Nothing is trained now: the "
-                "model and the organiser's table remain those of that training, which may have used today's test "
-                "samples. To train again, the organiser changes a setting, such as seed, and invites all sites"
-            )
-        else:
-            self._log(
-                f"the others have finished without this worker; it has the final model from worker {origin.giver}"
-            )
+        self._log(self._describe_taken(bus, origin, is_new=restore is None))
         if origin.alone_steps:
             unit = "rounds" if isinstance(self._mode, HasRounds) else "steps"
             self._log(f"worker {origin.giver} has trained {origin.alone_steps} of the {steps} {unit} alone")
         return origin, steps
+
+    def _take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin | None, int]:
+        origin = final_model.take(bus, self._settings, self._workload.learner, self._workload.facts, restore)
+        return origin, final_model.vote(bus, self._settings).step or self._settings.run.steps
+
+    def _describe_taken(self, bus: Bus, origin: final_model.ModelOrigin, is_new: bool) -> str:
+        """The log line for a fetched model; `is_new` if this worker has no checkpoint."""
+        return f"the others have finished without this worker; it has the final model from worker {origin.giver}"
 
     def fetch_best(self, bus: Bus, last_step: int) -> None:
         """Fetch and save the best round's model if this worker lacks it. Its final checkpoint must exist."""
@@ -229,39 +183,41 @@ class HandOver:
             return
         # Local tensors stay as this worker has trained them.
         learner = self._learner_at(last_step)
-        if learner is not None and final_model.take(bus, self._settings, learner, self._setup.facts, board=BEST):
-            setup = dataclasses.replace(self._setup, learner=learner)
-            self._checkpoints.save(setup.checkpoint(best, ({}, {}), is_taken=True))
+        if learner is not None and final_model.take(bus, self._settings, learner, self._workload.facts, board=BEST):
+            workload = copy.copy(self._workload)
+            workload.learner = learner
+            self._checkpoints.save(workload.checkpoint(best, ({}, {}), is_taken=True))
 
     def mark_fetched(self, bus: Bus, step: int) -> None:
         """Write the finish mark, after the fetched models have been saved."""
         with contextlib.suppress(BusError):
             final_model.mark_fetched(
-                bus, self._settings, self._setup.facts, self._model_digests(step, {}), self._unit()
+                bus, self._settings, self._workload.facts, self._model_digests(step, {}), self._unit()
             )
 
-    def _unit(self) -> privacy_record.Unit | None:
-        """The unit of epsilon, which only a study's organiser cannot read in the run folder."""
-        record = privacy_record.read(self._home) if self._settings.security.study else None
-        return record.kind if record else None
+    def _unit(self) -> Unit | None:
+        """`Provenance.unit`, for a reader of the finish mark who has no access to the run folder."""
+        return None
 
     # --- the models ---------------------------------------------------------------------------
 
     def _model_digests(self, step: int, saved: Arrays) -> dict[str, Model]:
         """The digests for the finish mark; needed only if workers may be absent, or may stop early."""
         needs_digests = attendance.has_dynamic_membership(self._settings) or self._settings.run.patience
-        return final_model.models_of(self._settings, self._setup.learner, saved, step) if needs_digests else {}
+        return final_model.models_of(self._settings, self._workload.learner, saved, step) if needs_digests else {}
 
     def _best_learner(self, last_step: int) -> Learner | None:
         best = self._best.choice.best
         if best is None or not outgoing.is_sent(self._settings, BEST):
             return None
-        return self._setup.learner if best == last_step else self._learner_at(best)
+        return self._workload.learner if best == last_step else self._learner_at(best)
 
     def _new_learner(self) -> Learner:
         settings = msgspec.structs.replace(self._settings, init_from=None)
-        setup = self._setup
-        return build.build(settings, setup.learner.sample_shape, len(setup.classes), setup.worker, torch.device("cpu"))
+        workload = self._workload
+        return build.build(
+            settings, workload.learner.sample_shape, len(workload.classes), workload.worker, torch.device("cpu")
+        )
 
     def _learner_at(self, step: int) -> Learner | None:
         """A new learner with the weights of a step's checkpoint; None if this worker lacks it."""

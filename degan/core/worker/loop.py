@@ -12,25 +12,22 @@ import contextlib
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import degan.settings
-from degan.core.runtime.mode import Arrays, HasRounds, Mode
-from degan.core.runtime.on_rounds.link import DesertedError
+from degan.core.runtime.mode import DesertedError, HasRounds, Mode
 from degan.core.worker import describe
 from degan.core.worker.best_round import BestRound
-from degan.core.worker.hand_over import HandOver
+from degan.core.worker.hooks import Site
 from degan.core.worker.isolation import IsolatedError, RecoverableIsolationError
 from degan.core.worker.membership import Membership
 from degan.core.worker.monitor import Monitor
+from degan.core.worker.plan import Plan
 from degan.core.worker.process.cores import Cores
-from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.core.worker.progress import StepReport
-from degan.core.worker.setup import Setup
 from degan.core.worker.stop import Stop, StopDecision
+from degan.core.worker.workload import ModeState
 from degan.errors import UsageError
-from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
 from degan.storage.runs import attendance, choice
 from degan.training.protocol import LeftError
@@ -43,12 +40,9 @@ class Loop:
     """Runs one worker from its start, or a checkpoint, to the last step.
 
     Args:
-        setup: the worker's data, learner and evaluator.
         mode: the training mode.
-        run: the run folder.
         checkpoints: the worker's checkpoints.
         resume_from: steps of usable checkpoints; empty for a fresh start.
-        signals: the signals that the process received.
         before_step: called with the number of each step before it begins.
         report: called with the worker's progress after each step.
         evaluating: returns the context in which each evaluation runs.
@@ -56,34 +50,34 @@ class Loop:
 
     def __init__(
         self,
-        setup: Setup,
+        site: Site,
+        plan: Plan,
         mode: Mode,
-        run: Path,
         checkpoints: Checkpoints,
         resume_from: list[int],
-        signals: Signals | ThreadSignals,
-        log: Callable[[str], None],
         before_step: Callable[[int], None] = lambda step: None,
         report: Callable[[StepReport], None] = lambda moment: None,
         evaluating: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ):
-        self._setup = setup
-        self._settings = setup.settings
+        workload = self._workload = site.workload
+        signals = site.signals
+        log = self._log = site.console.log
+        self._site = site
+        self._hooks = plan.hooks
+        self._settings = workload.settings
         self._mode = mode
-        self._run_folder = run
+        self._run_folder = site.run
         self._checkpoints = checkpoints
         self._resume_from = resume_from
-        self._log = log
         self._before_step = before_step
-        self._stop = Stop(setup.settings, mode, signals, log)
-        home = run / f"w{setup.worker}"
-        self._best = BestRound(setup, mode, home, log, lambda: signals.is_leaving)
-        self._monitor = Monitor(setup, mode, self._best, run, log, report, evaluating)
-        self._membership = Membership(setup.settings, mode, home, log)
-        self._hand_over = HandOver(
-            setup, mode, checkpoints, self._best, home, log, lambda: self._membership.alone_steps
-        )
-        self._cores = Cores(log, pool_threads=setup.settings.bus.threads)
+        self._stop = Stop(workload.settings, mode, signals, log, plan.may_stop_others)
+        self._best = BestRound(workload, mode, site.home, log, lambda: signals.is_leaving)
+        status = plan.status(workload.settings, workload.worker, site.run)
+        self._monitor = Monitor(site, mode, self._best, status, report, evaluating)
+        workload.watch(self._monitor.record)
+        self._membership = Membership(workload.settings, mode, plan.quorum, site.home, log)
+        self._hand_over = plan.hand_over(site, mode, checkpoints, self._best, lambda: self._membership.alone_steps)
+        self._cores = Cores(log, pool_threads=workload.settings.bus.threads)
         # Time in steps and synchronisations, over all incarnations; without evaluations and saves.
         self._trained_s = 0.0
         # Whether the worker has left the run before its end.
@@ -91,11 +85,8 @@ class Loop:
         # Whether the data changed after the run had finished, so that nothing is trained on the new data.
         self.is_outdated = False
 
-    def run(self, may_be_late: bool = False) -> int:
+    def run(self) -> int:
         """Train; returns the last step.
-
-        Args:
-            may_be_late: whether the others may have finished the run before this worker's first checkpoint.
 
         Raises:
             UsageError, peers.errors.PeersError: raised by the mode or the data.
@@ -105,9 +96,12 @@ class Loop:
         newest = max(self._resume_from, default=0)
         has_finished = newest >= steps or choice.from_checkpoint(self._newest_values()).ended is not None
         trained_on = self._newest_values().get("data_digest")
-        self.is_outdated = has_finished and trained_on not in (None, self._setup.found.digest)
+        self.is_outdated = has_finished and trained_on not in (None, self._workload.found.digest)
+        is_dynamic = attendance.has_dynamic_membership(self._settings)
+        # The others may have finished the run before this worker's first checkpoint.
+        may_be_late = is_dynamic and self._site.resume is not None
         if self._mode.bus is not None and self._mode.ends_alike:
-            if has_finished and attendance.has_dynamic_membership(self._settings):
+            if has_finished and is_dynamic:
                 return self._offer_result(self._mode.bus, newest)
             if not has_finished and (may_be_late or self._resume_from) and (last := self._fetch_result(self._mode.bus)):
                 return last
@@ -115,7 +109,7 @@ class Loop:
         step = self._begin()
         self.is_outdated &= step == newest
         if not has_finished or step != newest:
-            describe.write_contents(self._setup, self._run_folder, bool(step and self._resume_from), self._log)
+            describe.write_contents(self._workload, self._run_folder, bool(step and self._resume_from), self._log)
         try:
             with self._monitor.tracking(step):
                 step = self._train(step)
@@ -161,20 +155,20 @@ class Loop:
             step += 1
             self._share_cores()
             self._before_step(step)
-            self._setup.begin_step(step)
+            self._workload.begin_step(step)
 
             # Train, and exchange with the peers.
             began_s = time.monotonic()
             is_sync_point = step == steps or any(every and step % every == 0 for every in periods)
-            drawn = self._setup.shard.drawn
+            drawn = self._workload.drawn
             try:
-                losses = mode.step(step, self._setup.shard.next_batch, is_sync_point)
+                losses = mode.step(step, self._workload.next_batch, is_sync_point)
             except DesertedError as error:
                 self._log(str(error))
                 step -= 1
                 continue
             membership = mode.company()
-            self._membership.note(step, membership, has_trained=bool(losses) or self._setup.shard.drawn != drawn)
+            self._membership.note(step, membership, has_trained=bool(losses) or self._workload.drawn != drawn)
             stop.note_step(step, membership, time.monotonic())
             monitor.note_step(step, losses, membership)
             has_model = (is_sync_point or stop.is_agreed) and mode.synchronise(step)
@@ -240,10 +234,9 @@ class Loop:
         self._best.begin(step)
 
         # Only after the rendezvous: a refused start must not write settings that the next start would inherit.
-        describe.write_files(self._setup, self._run_folder, self._mode.is_first(), is_start=step == 0)
-        if self._setup.privacy is not None:
-            has_joined = step not in (self._resume_from or [0])
-            describe.write_privacy(self._setup.privacy, self._run_folder, step, has_joined, self._log)
+        for hook in self._hooks:
+            hook.joined(self._site, step, is_own_step=step in (self._resume_from or [0]))
+        describe.write_files(self._workload, self._run_folder, self._mode.is_first(), is_start=step == 0)
         return step
 
     def _leave(self, step: int, decision: StopDecision) -> int:
@@ -266,13 +259,9 @@ class Loop:
         )
         return step
 
-    def record(self, step: int, metrics: list[Metric]) -> None:
-        """Write metrics that a script has measured, during `run` or after it."""
-        self._monitor.record(step, metrics)
-
     def _share_cores(self) -> None:
         """Divide the cores again, because more workers may have started on this host."""
-        if self._setup.shares_cores:
+        if self._workload.shares_cores:
             self._cores.share(1 + (len(self._mode.bus.here) if self._mode.bus is not None else 0))
 
     # --- checkpoints --------------------------------------------------------------------------
@@ -283,7 +272,7 @@ class Loop:
         values = {"trained_s": self._trained_s, **self._best.values}
         if (score := self._monitor.score_at(step)) is not None:
             values["score"] = score
-        checkpoint = self._setup.checkpoint(step, self._mode.state(), **values)
+        checkpoint = self._workload.checkpoint(step, self._mode.state(), **values)
         self._checkpoints.save(checkpoint, self._stop.isolation.may_prune)
 
     def _try_to_save(self, step: int) -> None:
@@ -305,13 +294,13 @@ class Loop:
         elif step > max(self._checkpoints.steps(), default=0):
             self._try_to_save(step)
 
-    def _load(self, step: int) -> tuple[Arrays, dict[str, Any]]:
+    def _load(self, step: int) -> ModeState:
         checkpoint = self._checkpoints.load(step)
         where = str(self._checkpoints.folder / f"{step:06d}")
         check_same_experiment(checkpoint, degan.settings.agreed(self._settings), where)
         self._trained_s = float(checkpoint.values.get("trained_s", 0.0))
         self._best.choice = choice.from_checkpoint(checkpoint.values)
-        return self._setup.restore(checkpoint)
+        return self._workload.restore(checkpoint)
 
     def _newest_values(self) -> dict[str, Any]:
         """The values of the newest usable checkpoint; empty at a fresh start."""
@@ -334,15 +323,17 @@ class Loop:
             return None
         origin, steps = result
 
-        describe.write_files(self._setup, self._run_folder, is_first=False)
-        describe.write_contents(self._setup, self._run_folder, bool(self._resume_from), self._log)
+        for hook in self._hooks:
+            hook.joined(self._site, None, is_own_step=False)
+        describe.write_files(self._workload, self._run_folder, is_first=False)
+        describe.write_contents(self._workload, self._run_folder, bool(self._resume_from), self._log)
         self._best.learn(bus, steps)
         with self._monitor.tracking(steps):
             self._monitor.evaluate(steps)
             self._monitor.draw(steps, is_for_run=False)
 
         self._checkpoints.save(
-            self._setup.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **self._best.values)
+            self._workload.checkpoint(steps, ({}, {}), trained_s=self._trained_s, is_taken=True, **self._best.values)
         )
         self._hand_over.fetch_best(bus, steps)
         self._membership.note_fetched(origin)

@@ -6,7 +6,7 @@ import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from degan.core.runtime import final_model
 from degan.core.runtime.mode import HasRounds, Mode
@@ -26,6 +26,22 @@ class AdmitsJoiners(Protocol):
         """After a step, send the state to joining workers; returns whether any peer is training."""
 
 
+class Quorum(NamedTuple):
+    """What a worker without enough peers waits for.
+
+    Attributes:
+        missing, awaited: the two halves of its log line.
+        may_train_alone: whether it may take the steps up to an agreed stop without them.
+    """
+
+    missing: str
+    awaited: str
+    may_train_alone: bool
+
+
+ANY_PEER = Quorum("no other worker is here", "one (bus.on_isolation: wait)", may_train_alone=True)
+
+
 class Membership:
     """Waits for peers, and records in which steps the worker took part (`attendance`). Not thread-safe.
 
@@ -33,9 +49,10 @@ class Membership:
         home: the worker's folder.
     """
 
-    def __init__(self, settings: Experiment, mode: Mode, home: Path, log: Callable[[str], None]):
+    def __init__(self, settings: Experiment, mode: Mode, quorum: Quorum, home: Path, log: Callable[[str], None]):
         self._settings = settings
         self._mode = mode
+        self._quorum = quorum
         self._home = home
         self._log = log
         self._is_tracked = attendance.has_dynamic_membership(settings)
@@ -73,13 +90,12 @@ class Membership:
         """
         mode = self._mode
         steps = self._settings.run.steps
-        unit = self._settings.unit
         if not self._settings.bus.waits_when_alone(self._settings.workers) or self._watch is None:
             return True
         if not isinstance(mode, AdmitsJoiners) or mode.serve(step):
             return True
 
-        may_train_alone = not self._settings.privacy.has_secure_sum
+        missing, awaited, may_train_alone = self._quorum
 
         # Peers that are ahead may have reached the end, or an agreed stop.
         def is_ending() -> bool:
@@ -87,15 +103,7 @@ class Membership:
 
         if not is_ending():
             save(step)
-            if self._settings.has_epsilon:
-                self._log(f"a site is missing after {unit} {step}; waiting for all (privacy.epsilon)")
-            elif (privacy := self._settings.privacy).has_secure_sum:
-                min_sites = privacy.min_sites(self._settings.workers)
-                self._log(
-                    f"fewer than {min_sites} sites are here after {unit} {step}; waiting for more (privacy.secure_sum)"
-                )
-            else:
-                self._log(f"no other worker is here after {unit} {step}; waiting for one (bus.on_isolation: wait)")
+            self._log(f"{missing} after {self._settings.unit} {step}; waiting for {awaited}")
         while not is_ending() and not mode.serve(step):
             if is_stopped() or mode.is_stopping(steps) and not may_train_alone:
                 return False

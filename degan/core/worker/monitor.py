@@ -15,25 +15,18 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 
 from degan import user_code
 from degan.core.runtime.mode import Mode
-from degan.core.worker import describe
 from degan.core.worker.best_round import BestRound
 from degan.core.worker.bottleneck import advised_workers
+from degan.core.worker.hooks import Site
 from degan.core.worker.progress import StepReport
-from degan.core.worker.setup import Setup
 from degan.core.worker.trackers import Trackers
-from degan.features.study.site.site_details import SiteDetails
-from degan.metrics import held_out
-from degan.metrics.evaluate import Evaluator
-from degan.metrics.evaluators import conditional_generator, measure_utility
-from degan.metrics.metric import Metric, score, validation_metric
-from degan.metrics.task_evaluator import TaskEvaluator
+from degan.metrics.metric import Metric, score
+from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
-from degan.storage.artifacts.class_grid import class_grid
-from degan.storage.artifacts.image_grids import grid, is_drawable, save_png
+from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.folder import CONFUSION, NEAREST
 from degan.storage.runs.folds import POOLED_CASES_KEY
 from degan.storage.runs.journal import Journal
@@ -53,35 +46,44 @@ MAX_REPLICAS = 16
 MODE_TIMERS = ("wait_s", "exchange_s")
 
 
+class Status:
+    """What a worker publishes at its node while it trains; by default its newest records."""
+
+    def __init__(self, settings: Experiment, worker: int, run: Path):
+        pass
+
+    def extend(self, news: bytes, step: int) -> bytes:
+        """The status after `step`; `news` is `degan.storage.runs.journal.Journal.newest`."""
+        return news
+
+
 class Monitor:
     """Records the statistics, metrics and images of one incarnation. Not thread-safe.
 
     Args:
         best: the tracker of the best round, updated after each evaluation.
-        run: the run folder.
         report: called with the worker's progress after each step.
     """
 
     def __init__(
         self,
-        setup: Setup,
+        site: Site,
         mode: Mode,
         best: BestRound,
-        run: Path,
-        log: Callable[[str], None],
+        status: Status,
         report: Callable[[StepReport], None],
         evaluating: Callable[[], contextlib.AbstractContextManager[None]],
     ):
-        self._setup = setup
-        self._settings = setup.settings
+        self._workload = site.workload
+        self._settings = site.workload.settings
         self._mode = mode
-        self._run_folder = run
-        self._log = log
+        self._run_folder = site.run
+        self._log = site.console.log
         self._report = report
         self._evaluating = evaluating
         self._best = best
-        self._journal = Journal(run, setup.worker, log)
-        self._details = SiteDetails(setup.settings, setup.worker, run)
+        self._journal = Journal(site.run, site.workload.worker, self._log)
+        self._status = status
         self._trackers: Trackers
         self._is_tracking = False
         self._next_grid_s = FIRST_GRID_S
@@ -105,7 +107,7 @@ class Monitor:
     @contextlib.contextmanager
     def tracking(self, step: int) -> Iterator[None]:
         """Open the trackers, continuing after `step`. All methods below need this context."""
-        self._trackers = Trackers(self._settings, self._setup.worker, self._run_folder, step, self._log)
+        self._trackers = Trackers(self._settings, self._workload.worker, self._run_folder, step, self._log)
         self._is_tracking = True
         try:
             yield
@@ -119,7 +121,7 @@ class Monitor:
         """Start the first interval of statistics after `step`."""
         self._since = step
         self._interval_timers = self._timers(trained_s, self._mode.stats())
-        self._initial_totals = trained_s, self._setup.shard.wait_s, self._setup.shard.drawn
+        self._initial_totals = trained_s, self._workload.wait_s, self._workload.drawn
 
     def note_step(self, step: int, losses: dict[str, float], company: MembershipView) -> None:
         """Record a step's losses. An algorithm may report a value in some steps only."""
@@ -131,7 +133,7 @@ class Monitor:
         """Write a statistics record. Its losses and times are means over the steps since the previous record."""
         stats = self._mode.stats()
         seconds = self._timers(trained_s, stats)
-        record = {"step": step, "time_s": round(trained_s, 3), "images": self._setup.shard.drawn}
+        record = {"step": step, "time_s": round(trained_s, 3), "images": self._workload.drawn}
         record |= {name: sum(values) / len(values) for name, values in self._losses.items()}
         record |= stats
         record |= {
@@ -151,15 +153,14 @@ class Monitor:
 
     def _timers(self, trained_s: float, stats: dict[str, Any]) -> dict[str, float]:
         """The cumulative timers in seconds, by their keys in a statistics record."""
-        return {"step_s": trained_s, "data_s": self._setup.shard.wait_s} | {name: stats[name] for name in MODE_TIMERS}
+        return {"step_s": trained_s, "data_s": self._workload.wait_s} | {name: stats[name] for name in MODE_TIMERS}
 
     def _advice(self, trained_s: float) -> dict[str, int]:
         """The advised `data.num_workers` for a statistics record, if data loading is the bottleneck. Logs it once."""
-        shard = self._setup.shard
         data = self._settings.data
         elapsed_s = trained_s - self._initial_totals[0]
-        wait_s = shard.wait_s - self._initial_totals[1]
-        drawn = shard.drawn - self._initial_totals[2]
+        wait_s = self._workload.wait_s - self._initial_totals[1]
+        drawn = self._workload.drawn - self._initial_totals[2]
         workers = advised_workers(wait_s, elapsed_s, drawn / data.batch_size, data.num_workers or 0)
         if workers is None:
             return {}
@@ -172,7 +173,7 @@ class Monitor:
     def _publish_newest(self, step: int) -> None:
         """Publish the newest records at this worker's node."""
         if self._mode.bus is not None:
-            self._mode.bus.tell(self._details.add_to_status(self._journal.newest, step))
+            self._mode.bus.tell(self._status.extend(self._journal.newest, step))
 
     # --- sync points --------------------------------------------------------------------------
 
@@ -188,15 +189,15 @@ class Monitor:
             self.skip(step)
         else:
             # A custom network or dataset may draw random numbers in evaluation mode too.
-            with self._setup.learner.preserving_rng(self._setup.origin.is_thread):
+            with self._workload.learner.preserving_rng(self._workload.origin.is_thread):
                 if self._is_due(step, run.snapshot_every):
                     self.draw(step, is_for_run=self._mode.is_first())
                 if self._is_due(step, run.evaluate_every) and (step or SLOW_METRICS.isdisjoint(run.metrics)):
                     self.evaluate(step, is_candidate=step > 0)
 
         if (at_sync := user_code.callback()) is not None:
-            worker = self._setup.worker
-            with self._setup.learner.lent(spawn_seed(self._settings.seed, "at_sync", worker, step)) as networks:
+            worker = self._workload.worker
+            with self._workload.learner.lent(spawn_seed(self._settings.seed, "at_sync", worker, step)) as networks:
                 if isinstance(self._settings.classifier, OwnTask):
                     networks = {MODEL: networks[CLASSIFIER]}
                 metrics = {plain(name): value for name, value in self._metrics.items()}
@@ -207,7 +208,7 @@ class Monitor:
     def evaluate_early_end(self, step: int) -> None:
         """Sample from and evaluate the final model of a run that `run.patience` has ended."""
         if self._evaluates():
-            with self._setup.learner.preserving_rng(self._setup.origin.is_thread):
+            with self._workload.learner.preserving_rng(self._workload.origin.is_thread):
                 if self._settings.run.snapshot_every:
                     self.draw(step, is_for_run=self._mode.is_first())
                 self.evaluate(step)
@@ -215,22 +216,10 @@ class Monitor:
     def _evaluates(self) -> bool:
         """Whether this worker evaluates and saves samples. If many share a model and a test set, a few suffice."""
         is_replica = self._mode.is_shared and self._settings.splits_one_dataset and not self._mode.is_first()
-        return not is_replica or self._setup.worker < MAX_REPLICAS
+        return not is_replica or self._workload.worker < MAX_REPLICAS
 
     def _is_due(self, step: int, every: int) -> bool:
         return every > 0 and (step % every == 0 or step == self._settings.run.steps)
-
-    def _measure(self, is_candidate: bool) -> tuple[list[Metric], Metric | None]:
-        """The test metrics, and the validation metric if there is one."""
-        learner = self._setup.learner
-        evaluator = self._setup.evaluator
-        shard = self._setup.shard
-        metrics = []
-        if held_out.has_enough_test_samples(self._settings, self._setup.found):
-            metrics = [*learner.measure(evaluator.evaluate), *measure_utility(learner, evaluator, shard)]
-        if isinstance(evaluator, TaskEvaluator):
-            return metrics, learner.measure(evaluator.validate) if is_candidate else None
-        return metrics, validation_metric(metrics)
 
     def evaluate(self, step: int, is_candidate: bool = False) -> None:
         """Evaluate the model, and record its metrics.
@@ -238,9 +227,8 @@ class Monitor:
         Args:
             is_candidate: whether this step may become the best round.
         """
-        evaluator = self._setup.evaluator
         with self._evaluating():
-            metrics, valid = self._measure(is_candidate)
+            metrics, valid, nearest, confusion = self._workload.measure(is_candidate)
         if is_candidate:
             self._best.judge(step, valid)
         self._write_metrics(step, metrics)
@@ -253,24 +241,24 @@ class Monitor:
 
         if (value := score(metrics)) is not None and math.isfinite(value):
             self._score = {step: value}
-        if isinstance(evaluator, Evaluator) and (pairs := evaluator.nearest) is not None:
-            self._save_image(self._journal.folder / NEAREST, grid(pairs, len(pairs) // 2))
-        if isinstance(evaluator, TaskEvaluator) and evaluator.newest_confusion is not None:
-            self._save_confusion(step, evaluator.newest_confusion)
+        if nearest is not None:
+            self._save_image(self._journal.folder / NEAREST, nearest)
+        if confusion is not None:
+            self._save_confusion(step, confusion)
 
     def record(self, step: int, metrics: list[Metric]) -> None:
-        """Write metrics that a script has measured, also after `tracking`. They do not select a checkpoint."""
+        """Write the workload's own metrics, also after `tracking`. They do not select a checkpoint."""
         with contextlib.nullcontext() if self._is_tracking else self.tracking(step):
             self._write_metrics(step, metrics)
 
     def _write_metrics(self, step: int, metrics: list[Metric]) -> None:
         extra_fields = {} if self._best.choice.best is None else {"best_step": self._best.choice.best}
         if self._settings.data.folds:
-            extra_fields[POOLED_CASES_KEY] = self._setup.found.in_folds
+            extra_fields[POOLED_CASES_KEY] = self._workload.found.in_folds
         for metric in metrics:
             name = plain(metric.name)
             seconds = round(metric.seconds, 3)
-            drawn = self._setup.shard.drawn
+            drawn = self._workload.drawn
             self._journal.metric(
                 step, drawn, name, metric.value, seconds, **as_fields(metric.name), **metric.details, **extra_fields
             )
@@ -294,7 +282,7 @@ class Monitor:
 
     def draw(self, step: int, is_for_run: bool) -> None:
         """Save a grid of samples in the worker's folder; with `is_for_run` also in the run folder."""
-        image = self._grid()
+        image = self._workload.fakes()
         if image is None:
             return
         name = f"fakes-{step:06d}.png"
@@ -303,27 +291,13 @@ class Monitor:
         if is_for_run:
             self._save_image(self._run_folder / name, image)
 
-    def _grid(self) -> np.ndarray | None:
-        """The samples as one image; None if they are neither images nor points."""
-        learner = self._setup.learner
-        if describe.has_class_rows(self._setup) and (generator := conditional_generator(learner)) is not None:
-
-            def take(label: int, count: int) -> torch.Tensor | None:
-                random = torch.Generator().manual_seed(spawn_seed(self._settings.seed, "grid", label))
-                return generator.draw(count, random, label) if label in generator.classes else None
-
-            return class_grid(self._setup.classes, learner.sample_shape, take, "no site holds this class")
-
-        samples = learner.show(describe.GRID_COLUMNS**2)
-        return None if samples is None or not is_drawable(samples.shape[1:]) else grid(samples, describe.GRID_COLUMNS)
-
     def save_early_samples(self, step: int, trained_s: float) -> None:
         """Show samples early if the first snapshot is far off. The training stays bitwise the same."""
         if step >= self._settings.run.snapshot_every or trained_s < self._next_grid_s:
             return
         self._next_grid_s = 2 * trained_s
         if self._mode.is_first():
-            with self._setup.learner.preserving_rng(self._setup.origin.is_thread):
+            with self._workload.learner.preserving_rng(self._workload.origin.is_thread):
                 self.draw(step, is_for_run=True)
 
     def _save_image(self, path: Path, image: np.ndarray) -> bool:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 import threading
 import traceback
+from collections.abc import Callable
 
-from degan import assemble
 from degan.core.runtime import rehearsal
 from degan.core.runtime.driver import innermost_user_line
 from degan.settings.schema.experiment import Experiment
@@ -16,8 +16,13 @@ from degan.training.protocol import Learner
 SLOW_S = 10.0
 
 
-def rehearse(settings: Experiment, learner: Learner, slow_s: float = SLOW_S) -> None:
+def rehearse(
+    settings: Experiment, learner: Learner, needs: Callable[[Experiment, Learner], object], slow_s: float = SLOW_S
+) -> None:
     """Run a few steps of the algorithm without peers, and print what it does.
+
+    Args:
+        needs: see `degan.core.worker.plan.Plan`.
 
     Raises:
         UsageError: the algorithm fails, or does not fit its settings.
@@ -36,6 +41,6 @@ def rehearse(settings: Experiment, learner: Learner, slow_s: float = SLOW_S) -> 
     timer.start()
     try:
         rehearsal.rehearse(settings, learner)
-        assemble.needs(settings, learner)
+        needs(settings, learner)
     finally:
         timer.cancel()

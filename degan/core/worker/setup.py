@@ -4,25 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import json
 import logging
-import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import msgspec
 import numpy as np
 import torch
 
 import degan.settings
-from degan import assemble, models, user_code
-from degan.core.runtime.mode import Arrays
+from degan import user_code
+from degan.core.runtime.context import Context
 from degan.core.runtime.task_check import check_task
+from degan.core.worker import sample_grids
 from degan.core.worker.process import inherited
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
-from degan.data.base import Source
+from degan.core.worker.workload import Evaluation, ModeState, Workload
+from degan.data.base import Batch, Source
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.data.pixels import WIDE_KINDS
@@ -30,12 +29,11 @@ from degan.data.shard import Shard
 from degan.data.sources import dataset
 from degan.data.splits import check_all_held, class_counts, split
 from degan.errors import UsageError
-from degan.features.study.site import given_model
+from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
-from degan.metrics.evaluators import create_evaluator
-from degan.metrics.metric import Metric
+from degan.metrics.evaluators import create_evaluator, measure_utility
+from degan.metrics.metric import validation_metric
 from degan.metrics.task_evaluator import TaskEvaluator
-from degan.models import classifiers
 from degan.models.custom import check_range
 from degan.settings.across_sites import check_model_given
 from degan.settings.code_option import HOOKS
@@ -44,15 +42,12 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import AnyOwn, OwnModel
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, WORKER_COUNT_KEY, Checkpoint, data_identity
-from degan.storage.artifacts.image_grids import is_drawable
+from degan.storage.artifacts.image_grids import grid, is_drawable
 from degan.storage.runs.named_classes import CLASS_NAMES
-from degan.training import build, class_digest, class_weights, initial_weights, keep_local
+from degan.training import class_digest, class_weights, initial_weights
 from degan.training.device import pick_device
-from degan.training.flat import count_parameters
 from degan.training.learner import GradientLearner
 from degan.training.loader import Loader
-from degan.training.names import DISCRIMINATOR, GENERATOR
-from degan.training.protocol import Learner
 from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
 from degan.training.schedule import share
 from degan.utils.allocator import reuse_large_blocks
@@ -62,6 +57,10 @@ log = logging.getLogger(__name__)
 
 # The number of leading weights by which workers check that custom networks are initialised identically.
 COMPARED_WEIGHTS = 1000
+
+
+# Builds a worker's learner, from the settings, the data and its summary, the worker's number, its device and a log.
+BuildLearner = Callable[[Experiment, Source, DatasetSummary, int, torch.device, Callable[[str], None]], GradientLearner]
 
 
 class LoadedData(NamedTuple):
@@ -94,63 +93,20 @@ def read(settings: Experiment) -> LoadedData:
     return LoadedData(summary, source, generators, data_set.history, data_set.changes, valid)
 
 
-def check_fit(settings: Experiment, source: Source) -> int:
-    """Check the mode, each worker's shard, and that the networks fit the data; returns their parameter count.
-
-    Raises:
-        UsageError: one of the workers could not train with this data.
-    """
-    assemble.check(settings)
-    parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
-
-    shape = source.sample_shape
-    classes = len(source.classes)
-    _check_classes(settings, source, parts)
-    if settings.classifier is not None:
-        networks = {"classifier": classifiers.build(settings.classifier, shape, classes)}
-    else:
-        networks = dict(zip((GENERATOR, DISCRIMINATOR), models.pair_of(settings, shape, classes), strict=True))
-    keep_local.check(settings, networks)
-    return sum(map(count_parameters, networks.values()))
-
-
-def build_learner(
-    settings: Experiment,
-    source: Source,
-    found: DatasetSummary,
-    worker: int,
-    device: torch.device,
-    log: Callable[[str], None],
-) -> GradientLearner:
-    """Build the learner with its initial weights, or with the model of `run.evaluate_only`. Raises UsageError."""
-    if not settings.run.evaluate_only:
-        return build.of_source(settings, source, worker, device, log)
-    learner = build.of_source(msgspec.structs.replace(settings, init_from=None), source, worker, device, log)
-    log(f"the model to evaluate: {given_model.load(learner, settings, source, found)}")
-    return learner
-
-
 @dataclass
-class Setup:
-    """A worker's data, learner and evaluator.
+class Setup(Workload):
+    """The workload whose data, learner and evaluator degan builds.
 
     Attributes:
-        counts: each worker's samples per class; empty for a worker whose data is on another host.
-        facts: values other than settings on which all workers must agree.
-        found: the dataset's summary.
         sample_reals: returns k training samples for reals.png, float32 (k, *sample_shape); the same ones for the same
             data. None for samples that cannot be plotted, such as ratings.
-        origin: what the worker inherits from its process.
-        privacy: the privacy guarantee, if this worker is the one that records it.
         generators: the random generators of `LoadedData` that this worker seeds; None if it seeds none.
-        history, changes: see `degan.data.data_set.DataSet`.
-        write_privacy_record: with `privacy.epsilon`, writes `degan.features.privacy.privacy_record`.
     """
 
     settings: Experiment
     worker: int
     shard: Shard
-    learner: Learner
+    learner: GradientLearner
     evaluator: Evaluator | TaskEvaluator
     classes: tuple[str, ...]
     counts: list[list[int]]
@@ -158,17 +114,24 @@ class Setup:
     found: DatasetSummary
     sample_reals: Callable[[int], torch.Tensor] | None
     origin: ProcessContext = OWN_PROCESS
-    privacy: dict[str, Any] | None = None
     generators: Sequence[Any] | None = None
     history: History | None = None
     changes: str = ""
-    write_privacy_record: Callable[[], None] | None = None
 
     @classmethod
     def build(
-        cls, settings: Experiment, worker: int, inception: Path | None = None, origin: ProcessContext = OWN_PROCESS
+        cls,
+        settings: Experiment,
+        worker: int,
+        origin: ProcessContext,
+        order_seed: int,
+        build_learner: BuildLearner,
+        inception: Path | None,
     ) -> Setup:
-        """Load the data, select the shard, build the networks.
+        """Load the data, select the shard, build the networks; `degan.assemble.build_setup` has the arguments.
+
+        Args:
+            order_seed: decides the order of the batches.
 
         Raises:
             UsageError: the data or the initial weights are missing, or the device does not exist.
@@ -182,10 +145,8 @@ class Setup:
         if is_serialised:
             source = copy.copy(source)
         parts = split(settings.data.split, source.labels, settings.places, settings.seed, source.people)
-        _check_classes(settings, source, parts)
+        check_classes(settings, source, parts)
         trains = not settings.data.is_test_only
-        # With a reproducible batch order, a resume would repeat this site's update in a sum with different sites.
-        order_seed = secrets.randbits(128) if settings.privacy.has_secure_sum else settings.seed
         shard = Shard(source, parts[worker], order_seed, worker, settings.data.batch_size)
         if trains and len(shard) < settings.data.batch_size:
             log.info(
@@ -252,12 +213,63 @@ class Setup:
         )
 
     @property
-    def peer_info(self) -> dict[str, Any]:
-        """The shard's size and class counts, for the peers."""
-        return {"samples": len(self.shard), "histogram": self.counts[self.worker]}
+    def samples(self) -> int:
+        return len(self.shard)
 
-    def checkpoint(self, step: int, mode_state: tuple[Arrays, dict[str, Any]], **values: Any) -> Checkpoint:
-        """A checkpoint with everything needed to continue from this step."""
+    @property
+    def patients(self) -> int:
+        return len(np.unique(self.shard.groups))
+
+    @property
+    def drawn(self) -> int:
+        return self.shard.drawn
+
+    @property
+    def wait_s(self) -> float:
+        return self.shard.wait_s
+
+    @property
+    def shares_cores(self) -> bool:
+        # Workers that are threads compute one at a time.
+        return not self.origin.is_thread
+
+    def check(self) -> list[str]:
+        return [] if self.settings.data.is_test_only else super().check()
+
+    def context(self, log: Callable[[str], None]) -> Context:
+        return super().context(log)._replace(evaluator=self.evaluator, shard=self.shard)
+
+    def begin_step(self, step: int) -> None:
+        optimiser = self.settings.optimiser
+        if optimiser.schedule or optimiser.warm_up:
+            self.learner.scale_rates(share(optimiser, step, self.settings.run.steps))
+
+    def next_batch(self) -> Batch:
+        return self.shard.next_batch()
+
+    def measure(self, validates: bool) -> Evaluation:
+        learner = self.learner
+        evaluator = self.evaluator
+        metrics = []
+        if held_out.has_enough_test_samples(self.settings, self.found):
+            metrics = [*learner.measure(evaluator.evaluate), *measure_utility(learner, evaluator, self.shard)]
+        if isinstance(evaluator, TaskEvaluator):
+            valid = learner.measure(evaluator.validate) if validates else None
+            return Evaluation(metrics, valid, confusion=evaluator.newest_confusion)
+        pairs = evaluator.nearest
+        return Evaluation(metrics, validation_metric(metrics), None if pairs is None else grid(pairs, len(pairs) // 2))
+
+    def fakes(self) -> np.ndarray | None:
+        return sample_grids.fakes(self.settings, self.learner, self.classes)
+
+    def reals(self) -> np.ndarray | None:
+        sample = self.sample_reals
+        return None if sample is None else sample_grids.reals(self.settings, self.shard.source, sample)
+
+    def close(self) -> None:
+        self.shard.close()
+
+    def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
         arrays, mode_values = mode_state
         optimiser = {
             **learner_state.optimiser_tensors(self.learner),
@@ -281,43 +293,11 @@ class Setup:
         model = learner_state.model_tensors(self.learner, frozen)
         return Checkpoint(step, model, optimiser, all_values, degan.settings.agreed(self.settings), saved_once)
 
-    def begin_step(self, step: int) -> None:
-        """Apply the learning-rate schedule before a step."""
-        optimiser = self.settings.optimiser
-        if optimiser.schedule or optimiser.warm_up:
-            self.learner.scale_rates(share(optimiser, step, self.settings.run.steps))
-
-    def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
-        """Receive the function that records a step's metrics. Only a script's setup uses it."""
-
-    def finish(self, step: int | None, report: Callable[[], None]) -> None:
-        """A hook after the loop.
-
-        Args:
-            step: the final model's step, or None if the worker left early.
-            report: sends the site's report ahead of work that may take long.
-        """
-
-    @property
-    def patients(self) -> int:
-        """The number of patients that the worker trains on; without patient IDs, each sample counts."""
-        return len(np.unique(self.shard.groups))
-
-    @property
-    def shares_cores(self) -> bool:
-        """Whether the worker sets its own number of threads. Workers that are threads compute one at a time."""
-        return not self.origin.is_thread
-
     def _has_same_shard(self, checkpoint: Checkpoint) -> bool:
         previous_workers = checkpoint.agreed.get(WORKER_COUNT_KEY, self.settings.workers)
         return previous_workers == self.settings.workers or not self.settings.splits_one_dataset
 
-    def restore(self, checkpoint: Checkpoint) -> tuple[Arrays, dict[str, Any]]:
-        """The inverse of `checkpoint`; returns the mode's state.
-
-        Raises:
-            UsageError: the checkpoint does not fit the networks.
-        """
+    def restore(self, checkpoint: Checkpoint) -> ModeState:
         try:
             counters = checkpoint.values["counters"]
             model = checkpoint.with_frozen(next(iter(self.learner.modules.values())))
@@ -341,7 +321,7 @@ class Setup:
         return arrays, checkpoint.values["mode"]
 
 
-def _check_classes(settings: Experiment, source: Source, parts: Sequence[np.ndarray]) -> None:
+def check_classes(settings: Experiment, source: Source, parts: Sequence[np.ndarray]) -> None:
     """Refuse a class that no worker holds, in a run whose result is a generator of all classes. Raises DataError."""
     if settings.splits_one_dataset and (settings.tracks_classes or "utility" in settings.run.metrics):
         check_all_held(class_counts(source.labels, parts, len(source.classes)), source.classes)
@@ -379,8 +359,3 @@ def _facts(
         facts["model (sum of the first weights)"] = round(float(first.sum(dtype=np.float64)), 4)
         facts |= learner.untrained_metadata()
     return facts
-
-
-def shards_json(setup: Setup) -> str:
-    """The class counts of all workers' shards, for the report."""
-    return json.dumps({"classes": list(setup.classes), "counts": setup.counts})

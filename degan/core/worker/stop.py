@@ -6,7 +6,7 @@
 | SIGUSR2, or `launch stop` at this worker's node | continue; the workers agree on a last step |
 | the agreed last step is done, whichever worker asked for it | stop together |
 | Ctrl-C, SIGTERM, SIGHUP, SIGUSR1 | leave |
-| in a study: SIGUSR2, or `launch stop` | leave; the organiser stops a study by asking every site |
+| without `may_stop_others`: SIGUSR2, or `launch stop` | leave; an organiser stops a run by asking every site |
 | all peers are lost for longer than the settings allow (`degan.core.worker.isolation`) | give up |
 
 A lower row overrides a higher one, and the run's last step is never a stop.
@@ -41,11 +41,18 @@ class Stop:
         is_agreed: whether all workers stop after the newest step. All synchronise first, even one that leaves.
     """
 
-    def __init__(self, settings: Experiment, mode: Mode, signals: Signals | ThreadSignals, log: Callable[[str], None]):
+    def __init__(
+        self,
+        settings: Experiment,
+        mode: Mode,
+        signals: Signals | ThreadSignals,
+        log: Callable[[str], None],
+        may_stop_others: bool,
+    ):
         self._steps = settings.run.steps
         self._mode = mode
         self._signals = signals
-        self._is_site = settings.security.study is not None
+        self._may_stop_others = may_stop_others
         self.isolation = Isolation(settings, log)
         self.is_agreed = False
         self._has_asked_peers = False
@@ -62,7 +69,7 @@ class Stop:
 
     @property
     def _is_leaving(self) -> bool:
-        return self._signals.is_leaving or (self._is_site and self._is_asked_to_stop)
+        return self._signals.is_leaving or (self._is_asked_to_stop and not self._may_stop_others)
 
     @property
     def is_requested(self) -> bool:
@@ -71,7 +78,7 @@ class Stop:
 
     def ask_peers(self, step: int) -> None:
         """Between steps: if the user wants all workers to stop, agree on a last step after `step`."""
-        if self._is_asked_to_stop and not self._is_site and not self._has_asked_peers:
+        if self._is_asked_to_stop and self._may_stop_others and not self._has_asked_peers:
             self._mode.ask_to_stop(step)
             self._has_asked_peers = True
 

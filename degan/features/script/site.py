@@ -19,14 +19,10 @@ from typing import NoReturn
 import safetensors.torch
 
 from degan import user_code
-from degan.core.worker.console import Console
 from degan.core.worker.incarnation import Incarnation
-from degan.core.worker.process.signals import Signals, ThreadSignals
-from degan.core.worker.setup import Setup
 from degan.errors import UsageError
 from degan.features.script.kept_state import Kept
 from degan.features.script.learner import ScriptLearner
-from degan.features.script.setup import ScriptSetup
 from degan.features.script.starting import StartupLock
 from degan.features.script.tensors import ScriptTensors, Tensors
 from degan.features.script.turns import (
@@ -75,6 +71,7 @@ class ScriptSite:
         passes: the number of passes that the script has run, including any before a resume.
         next_step: the step that the worker has begun.
         test: the final model's metrics. They are recorded when the script ends, because a second test voids them.
+        write_metrics: writes the metrics of a step; set by the worker's loop.
     """
 
     learner: ScriptLearner
@@ -91,7 +88,7 @@ class ScriptSite:
         self.failure: UsageError | None = None
         self._first, self._startup_lock, self._is_dry = first, startup_lock, is_dry
         self._turns = Turns()
-        self._setup: ScriptSetup | None = None
+        self.write_metrics: Callable[[int, list[Metric]], None] = lambda step, metrics: None
         # The worker's latest message, for which it awaits a reply; None before `start`.
         self._newest: ToScript | None = None
 
@@ -160,8 +157,8 @@ class ScriptSite:
 
     def record(self, metrics: Sequence[Metric]) -> None:
         """Write metrics of the current step."""
-        if self._setup is not None and not isinstance(self._newest, Ended):
-            self._setup.record(self.step, list(metrics))
+        if not isinstance(self._newest, Ended):
+            self.write_metrics(self.step, list(metrics))
 
     def exit(self, error: BaseException | None) -> int:
         """Let the worker finish after the script; returns its exit code. Raises the worker's or script's error."""
@@ -182,23 +179,13 @@ class ScriptSite:
     # --- from the worker's thread -------------------------------------------------------------
 
     def _work(self) -> None:
-        incarnation = dataclasses.replace(
-            self._first, settings=self.settings, build=self._build, conclude=self._conclude
-        )
+        incarnation = dataclasses.replace(self._first, settings=self.settings)
         try:
             if self._is_dry:
                 incarnation.dry_run()
             self._turns.end(0 if self._is_dry else incarnation.run())
         except BaseException as error:
             self._turns.end(error)
-
-    def _build(self) -> ScriptSetup:
-        self._setup = ScriptSetup.of(self.settings, self.worker, self.learner, self)
-        return self._setup
-
-    def _conclude(self, _: Setup, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
-        assert self._setup is not None, "the worker has trained"
-        self._setup.conclude(run, step, console, signals)
 
     def _keep_initial(self, tensors: Tensors) -> None:
         try:

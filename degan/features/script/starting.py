@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from degan.errors import UsageError
+from degan.features.script import environment
 from degan.settings.script import MAX_PASS_S
 from degan.utils.locks import POLL_S, acquire, is_locked
 
@@ -47,3 +49,14 @@ class StartupLock:
                 has_logged = True
                 log(f"waiting for worker {', '.join(sorted(others))}, whose script has not reached degan.rounds")
             time.sleep(POLL_S)
+
+
+def check_number(number: str | None) -> None:
+    """Refuse a worker's number that would come from torchrun's variables. Raises UsageError."""
+    if number is None and environment.is_under_torchrun():
+        raise UsageError("under torchrun all ranks of a script are one worker; give its number: -m degan.worker 0 ...")
+
+
+def lock(home: Path) -> StartupLock | None:
+    """Take the startup lock; under torchrun only rank 0 holds it."""
+    return None if environment.is_other_rank() else StartupLock(home)

@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 
 from degan.algorithms import Vectors
+from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.on_rounds.layout import MASKED
 from degan.core.runtime.on_rounds.leader import Gathered, Leader, Round
-from degan.core.runtime.on_rounds.link import DesertedError
 from degan.data.base import Batch
 from degan.features.secure_sum.aggregator import DECLINE, SEED, SecureAggregator
 from degan.features.secure_sum.fixed_point import FixedPoint

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Collection
 from pathlib import Path
 
 import msgspec
 
+from degan.core.worker.hooks import Site, WorkerHook
 from degan.core.worker.setup import Setup
+from degan.core.worker.workload import Workload
 from degan.data.base import Source
 from degan.data.custom.raw_contents import item_digests
 from degan.errors import UsageError
@@ -64,7 +67,7 @@ class SumGuard:
             self._warn(f"warning: this release is not compared with earlier ones: {error}")
 
 
-def guard_training(setup: Setup, run: Path, has_trained: bool, warn: Callable[[str], None]) -> BeforeMask:
+def guard_training(setup: Workload, run: Path, has_trained: bool, warn: Callable[[str], None]) -> BeforeMask:
     """Check what a run will send; returns the function to call before each masked message leaves.
 
     Raises:
@@ -82,11 +85,24 @@ def guard_training(setup: Setup, run: Path, has_trained: bool, warn: Callable[[s
     return lambda cohort: guard.release(cohort) if len(cohort) == len(contribution.seats) else None
 
 
-def warn_if_held(setup: Setup, warn: Callable[[str], None]) -> None:
-    """For a dry run: warn if the run would need approval. Raises UsageError: the record cannot be read."""
-    contribution = contribution_of(setup)
-    if contribution is not None and (difference := SumRecord().compare(contribution, service_terms.approved())):
-        warn(f"warning: this experiment will need the operator's approval: {'; '.join(difference.reasons)}")
+class SumGuardHook(WorkerHook):
+    """Guards a worker's training. Raises UsageError: as `SumGuard`.
+
+    Attributes:
+        before_mask: the result of `guard_training`, for this incarnation's rounds; set by `running`.
+    """
+
+    before_mask: BeforeMask
+
+    def dry_run(self, site: Site) -> None:
+        contribution = contribution_of(site.workload)
+        if contribution is not None and (difference := SumRecord().compare(contribution, service_terms.approved())):
+            reasons = "; ".join(difference.reasons)
+            site.console.warn(f"warning: this experiment will need the operator's approval: {reasons}")
+
+    def running(self, site: Site, is_resumed: bool) -> contextlib.AbstractContextManager[None]:
+        self.before_mask = guard_training(site.workload, site.run, is_resumed, site.console.warn)
+        return contextlib.nullcontext()
 
 
 def present_seats(contribution: Contribution, seats: list[str]) -> list[str]:
@@ -99,7 +115,7 @@ def present_seats(contribution: Contribution, seats: list[str]) -> list[str]:
     return [seat for seat in contribution.seats if seat not in absent]
 
 
-def contribution_of(setup: Setup, has_trained: bool = False) -> Contribution | None:
+def contribution_of(setup: Workload, has_trained: bool = False) -> Contribution | None:
     """What a worker's training contributes to exact sums; None if nothing.
 
     Args:
@@ -119,7 +135,7 @@ def contribution_of(setup: Setup, has_trained: bool = False) -> Contribution | N
         contribution = Contribution.of(settings, setup.worker, "updates", is_masked=True)
         # The secret order of the batches hides nothing if each step takes all samples.
         step_size = settings.data.batch_size * settings.optimiser.accumulate
-        is_exact = not (settings.is_script or has_trained) and step_size >= len(setup.shard)
+        is_exact = not (settings.is_script or has_trained) and step_size >= setup.samples
     else:
         return None
 
@@ -129,6 +145,7 @@ def contribution_of(setup: Setup, has_trained: bool = False) -> Contribution | N
     if setup.history is not None:
         trained = labelled_contents(setup.history, is_trained=True)
     else:
+        assert isinstance(setup, Setup), "degan has read the samples of an exact term"
         trained = read_contents(setup.shard.source, setup.found.digest if term is None else digest_of(term))
     return msgspec.structs.replace(contribution, samples=samples_of(trained), data=data)
 

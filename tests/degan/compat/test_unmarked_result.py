@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import config
+from degan.assemble import build_setup
 from degan.compat import unmarked_result
-from degan.core.worker.setup import Setup
 from peers.session.states import post_state, state_layout
 from peers.types import Lease
 from tests.support.memory_bus import MemoryHub
@@ -32,7 +32,7 @@ def settings(split, study):
     ],
 )
 def test_only_a_stored_study_with_the_same_settings_takes_it(split, left_with, study, is_taken):
-    hub, setup = MemoryHub(), Setup.build(settings(split, study), 0)
+    hub, setup = MemoryHub(), build_setup(settings(split, study), 0)
     sizes = {name: size for name, size in setup.learner.sizes.items() if "exp_avg" not in name}
     vectors = {name: np.full(size, 0.5, np.float32) for name, size in sizes.items()}
     giver = hub.bus(1, (0,), "earlier")

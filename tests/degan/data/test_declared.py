@@ -7,8 +7,8 @@ import pytest
 
 import degan.settings
 from degan import user_code
+from degan.assemble import build_setup
 from degan.core.runtime.connect import agreed_values
-from degan.core.worker.setup import Setup
 from degan.data import load, prepare
 from degan.errors import DataError, SettingsError, UsageError
 from tests.support.pictures import everything, found_in, make, save, save_dicom
@@ -31,7 +31,7 @@ def settings(root, mode="local", **data):
 
 
 def agreed_at(root, **data):
-    setup = Setup.build(settings(root, **data), 0)
+    setup = build_setup(settings(root, **data), 0)
     return agreed_values(setup.settings, setup.learner, setup.facts)
 
 
@@ -128,7 +128,7 @@ def test_a_site_with_one_training_image_trains_batch_norm(tmp_path):
     root = make(tmp_path / "set", "normal/1.png", "normal/2.png", size=32)
     plain = {"name": "folder", "root": str(root), "split": {"kind": "own"}, "classes": CLASSES}
     networks = {"classifier": {"name": "resnet", "norm": "batch", "image_size": 8}, "mode": {"name": "local"}}
-    setup = Setup.build(degan.settings.build({"name": "a", "data": plain, **networks}), 0)
+    setup = build_setup(degan.settings.build({"name": "a", "data": plain, **networks}), 0)
     gradient, _ = setup.learner.gradients((0, setup.learner.size), setup.shard.next_batch())
     assert len(setup.shard) == 1 and np.isfinite(gradient).all() and np.abs(gradient).max() > 0
 

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 
 import degan.settings
 from degan import user_code
-from degan.core.worker.setup import Setup
+from degan.assemble import build_setup
 from degan.data import load
 from degan.errors import UsageError
 from degan.storage.artifacts.learner_state import model_tensors
@@ -148,9 +148,9 @@ def test_a_custom_dataset_grows(site):
 def test_a_new_run_starts_from_earlier_weights(site, networks):
     site.train(networks=networks)
     file = site.run / "w0/checkpoints/000002/model.safetensors"
-    plain = Setup.build(site.settings(networks, seed=2), 0)
+    plain = build_setup(site.settings(networks, seed=2), 0)
     for given in (site.run, file.parent, file):
-        setup = Setup.build(site.settings(networks, seed=2, init_from=str(given), peers=2), 1)
+        setup = build_setup(site.settings(networks, seed=2, init_from=str(given), peers=2), 1)
         tensors = model_tensors(setup.learner)
         assert all(torch.equal(tensors[name], tensor) for name, tensor in load_file(file).items())
         assert "model (init_from)" in setup.facts.keys() - plain.facts.keys()
@@ -171,7 +171,7 @@ def test_weights_that_are_missing_or_of_another_model_are_refused(site, tmp_path
     site.train()
     for given in (site.run, tmp_path / "nothing", site.root, site.file):
         with pytest.raises(UsageError, match="^init_from: "):
-            Setup.build(site.settings(CLASSIFIER, init_from=str(given)), 0)
+            build_setup(site.settings(CLASSIFIER, init_from=str(given)), 0)
 
 
 def test_images_that_return_keep_their_part(site, tmp_path):

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import config
-from degan.core.worker.setup import Setup
+from degan.assemble import build_setup
 from degan.data import load, prepare, sources
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
@@ -78,7 +78,7 @@ def test_a_resume_with_other_pictures_of_the_same_number_is_refused(tmp_path, ca
 
 
 def test_a_checkpoint_of_an_earlier_version_is_taken_with_a_line(tmp_path):
-    one, lines = Setup.build(settings(make(tmp_path / "data", *NAMES)), 0), []
+    one, lines = build_setup(settings(make(tmp_path / "data", *NAMES)), 0), []
     saved = one.checkpoint(7, ({}, {}))
     check_same_data(7, saved.values, one.found, lines.append)
     assert lines == []
@@ -103,16 +103,16 @@ def test_workers_agree_on_the_pictures_of_a_common_split(tmp_path):
     here, there = (make(tmp_path / root, *parted) for root in ("here", "there"))
     os.rename(there / "train", there / "Training")
     os.rename(there / "test", there / "Validation")
-    one, other = (Setup.build(settings(root, workers=2), worker) for worker, root in enumerate((here, there)))
+    one, other = (build_setup(settings(root, workers=2), worker) for worker, root in enumerate((here, there)))
     assert one.facts == other.facts and one.found.digest in one.facts.values()
     other_picture(there / "Validation")
-    facts = Setup.build(settings(there, workers=2), 1).facts
+    facts = build_setup(settings(there, workers=2), 1).facts
     assert {key for key in facts if facts[key] != one.facts[key]} == {"data (digest)"}
 
 
 def test_own_data_may_differ_in_pictures_and_not_in_kind(tmp_path):
     def facts(root):
-        found = Setup.build(settings(root, "own", workers=2), 0).facts
+        found = build_setup(settings(root, "own", workers=2), 0).facts
         return {key: value.partition(" (declare")[0] for key, value in found.items()}
 
     ramp = np.linspace(0, 1, 16).reshape(4, 4)
@@ -234,5 +234,5 @@ def test_the_preparation_tells_what_was_found(tmp_path, capsys):
         "data: left out: 1 suffix .txt (a/notes.txt)",
     ):
         assert line in prepared
-    record = json.loads(Setup.build(settings(root), 0).found.as_json())
+    record = json.loads(build_setup(settings(root), 0).found.as_json())
     assert record["left_out"] == {"suffix .txt": [1, "a/notes.txt"]} and record["train"] == [9, 9]

@@ -11,7 +11,9 @@ import torch
 from PIL import Image
 
 import config
-from degan.core.worker.setup import Setup, shards_json
+from degan.assemble import build_setup
+from degan.core.worker.describe import shards_json
+from degan.core.worker.setup import Setup
 from degan.data import load
 from degan.metrics import classifier
 from degan.worker import prepare
@@ -38,7 +40,7 @@ def settings(seed: int = 5, workers: int = WORKERS, image_size: int = 8, evaluat
 
 
 def build(worker: int, **words) -> Setup:
-    return Setup.build(settings(**words), worker)
+    return build_setup(settings(**words), worker)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -213,7 +215,7 @@ def test_a_worker_measures_with_all_that_it_was_given(monkeypatch, digits, tmp_p
 
     made = []
     monkeypatch.setattr("degan.metrics.evaluators.Evaluator", lambda *words, **more: made.append((words, more)))
-    Setup.build(one.settings, 1, inception=tmp_path / "weights.pth")
+    build_setup(one.settings, 1, inception=tmp_path / "weights.pth")
     (((given, weights), more),) = made
     assert (given, weights) == (one.settings, tmp_path / "weights.pth")
     assert more["device"] == torch.device("cpu") and len(more["train"]) == 1437

@@ -10,12 +10,14 @@ from safetensors.torch import load_file
 import config
 from config import SettingsError
 from degan import assemble, user_code
+from degan.assemble import build_setup
 from degan.core.runtime.context import Context
-from degan.core.worker.setup import Setup, check_fit, read
+from degan.core.worker.setup import read
 from degan.data.base import Batch
 from degan.storage.artifacts.learner_state import model_tensors
 from degan.training import build
 from degan.training.guard import NonFiniteGuard
+from degan.worker.prepare import check_fit
 from tests.degan.features.arena.test_world import assert_equal_bits, simulated
 from tests.golden.runs import live, silent
 
@@ -153,7 +155,7 @@ def test_evaluating_leaves_the_personal_layers_of_a_users_algorithm(leaders, tmp
 
 
 def test_local_tensors_are_in_nothing_that_a_runner_can_send():
-    learner = Setup.build(experiment(FEDERATED, PRIVATE), 0).learner
+    learner = build_setup(experiment(FEDERATED, PRIVATE), 0).learner
     marker = 123.0
     with torch.no_grad():
         modules = learner.modules
@@ -178,7 +180,7 @@ def test_with_every_parameter_local_a_mode_is_the_local_mode(mode, networks):
     """No spectral norm: on some processors its matrix-vector products round by the address of the weights."""
 
     def train(settings):
-        setup = Setup.build(settings, 1)
+        setup = build_setup(settings, 1)
         runner = assemble.build(Context(settings, 1, setup.learner, setup.facts, setup.peer_info, silent))
         runner.begin([], {}, None)
         for step in range(1, 4):

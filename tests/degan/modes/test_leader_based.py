@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from degan.core.runtime import meeting
+from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.on_rounds import runner as rounds
-from degan.core.runtime.on_rounds.link import DesertedError
 from degan.settings.schema.bus import Bus as BusSettings
 from degan.training.gan_pair import GanPair
 from peers.errors import BusError

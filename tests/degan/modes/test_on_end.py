@@ -13,10 +13,9 @@ import config
 from config import UsageError
 from degan import user_code
 from degan.algorithms import OnEnd, Weight
-from degan.assemble import needs
+from degan.assemble import build_setup, needs
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.final_model import StopRequestedError
-from degan.core.worker.setup import Setup
 from degan.features.privacy.gossip.releases import noise_of
 from degan.settings.algorithms import class_settings
 from degan.storage.artifacts.checkpoints import Checkpoints
@@ -57,7 +56,7 @@ def trained_alone(workers, learner):
     """The networks of each worker after the same steps of the local mode, and the numbers of samples."""
     settings, found, samples = experiment(workers, {"name": "local"}, learner), [], []
     for worker in range(workers):
-        setup = Setup.build(settings, worker)
+        setup = build_setup(settings, worker)
         runner = AloneRunner(settings, worker, setup.learner)
         for step in range(1, 7):
             runner.step(step, setup.shard.next_batch, is_sync_point=False)
@@ -209,7 +208,7 @@ def test_a_killed_worker_finds_what_was_given_and_ends_as_if_nothing_had_been(ta
 
 def test_what_an_algorithm_gives_decides_what_it_needs(tail):
     settings = tail(Tail, codec="raw")
-    learner = Setup.build(settings, 0).learner
+    learner = build_setup(settings, 0).learner
     assert needs(settings, learner).state_bytes == 4 * (learner.size + 1)
     assert noise_of(settings) is None
 

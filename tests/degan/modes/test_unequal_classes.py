@@ -10,9 +10,10 @@ from torch import nn
 import config
 from config import SettingsError, UsageError
 from degan import user_code
+from degan.assemble import build_setup
 from degan.cli import export
 from degan.core.runtime.split_step import SplitStep
-from degan.core.worker.setup import Setup, check_fit, read
+from degan.core.worker.setup import read
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.models import class_statistics
@@ -22,6 +23,7 @@ from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.saved import Saved
 from degan.training.encoder import Encoder
 from degan.training.gan_pair import GanPair
+from degan.worker.prepare import check_fit
 from launch.__main__ import main as launch
 from tests.degan.features.arena.test_world import assert_equal_bits, simulated
 from tests.golden.runs import live
@@ -171,7 +173,7 @@ def test_every_site_ends_with_a_generator_of_all_classes(mode, tmp_path):
 @pytest.mark.parametrize("updates", ["simultaneous", "alternating"])
 def test_the_warm_start_leaves_the_discriminator_out_and_a_resume_does_not_repeat_it(updates):
     settings = experiment({"name": "local"}, **RECIPE)
-    first, resumed = (Setup.build(settings, 0) for _ in range(2))
+    first, resumed = (build_setup(settings, 0) for _ in range(2))
 
     def losses(setup):
         batch, pair = setup.shard.next_batch(), setup.learner
@@ -286,7 +288,7 @@ def test_drawing_from_a_custom_generator_with_noise_changes_no_weight(tmp_path):
 
 def test_a_class_that_no_site_holds_is_refused():
     settings = experiment({"name": "gossip"}, groups=[[0, 1, 2, 3], [4, 5, 6], [8, 9]], **RECIPE)
-    for start in (lambda: check_fit(settings, read(settings).source), lambda: Setup.build(settings, 1)):
+    for start in (lambda: check_fit(settings, read(settings).source), lambda: build_setup(settings, 1)):
         with pytest.raises(UsageError, match=r"data.split: no worker holds the class 7"):
             start()
 

@@ -12,9 +12,9 @@ import pytest
 
 import degan.settings
 from degan import user_code
+from degan.assemble import build_setup
 from degan.cli import evaluate, export
 from degan.core.runtime import final_model
-from degan.core.worker.setup import Setup
 from degan.errors import UsageError
 from degan.features.study.records import sites
 from tests.degan.prediction.conftest import noise, trained
@@ -41,7 +41,7 @@ def organiser(tmp_path_factory) -> Path:
     study = studies.Study(folder, studies.SITES[:2], data=data)
     levels = (np.array(list(SHADES.values())) + 15) / 127.5 - 1
     weights = np.concatenate([np.repeat(2 * levels / 64, 64), -(levels**2)]).astype(np.float32)
-    setup = Setup.build(study.settings, 0)
+    setup = build_setup(study.settings, 0)
     setup.learner.load_parameters((0, setup.learner.size), weights)
     models = final_model.models_of(study.settings, setup.learner, {}, studies.STEPS)
     for name in study.seats:
@@ -117,7 +117,7 @@ def started(monkeypatch):
         plain = {"name": "next", "peers": 1, "device": "cpu", "init_from": str(model), "mode": {"name": "local"}}
         plain |= {"data": {"name": "folder", "root": str(root), "split": {"kind": "own"}, **data}, "run": run}
         settings = degan.settings.build(plain | {"classifier": {"name": "logistic", "image_size": 8}})
-        return Setup.build(settings, 0).learner, " ".join(warnings)
+        return build_setup(settings, 0).learner, " ".join(warnings)
 
     return start
 

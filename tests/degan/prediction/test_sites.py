@@ -35,7 +35,7 @@ def sites(tmp_path_factory):
     settings = degan.settings.build(plain | {"run": {"steps": 2, "evaluate_every": 0, "baseline": False}})
     build = Setup.build
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Setup, "build", lambda settings, worker: build(settings.at_site(worker), worker))
+        patch.setattr(Setup, "build", lambda settings, worker, *rest: build(settings.at_site(worker), worker, *rest))
         runs.live(settings, folder / "run")
     return folder
 

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 from degan import user_code
+from degan.assemble import build_setup
 from degan.core.runtime.gate import UnlistedMessageError
-from degan.core.worker.setup import Setup
 from degan.data import contents
 from degan.data.custom import raw_contents
 from degan.data.sources import dataset
@@ -307,7 +307,7 @@ def test_tags_share_no_value_with_the_digests_or_with_another_seat(tmp_path):
 
 def test_a_report_has_the_tags_and_not_the_digests(tmp_path):
     study = Study(tmp_path, ["berlin", "paris"])
-    setup = Setup.build(study.settings, 1)
+    setup = build_setup(study.settings, 1)
     tags = tags_of(tmp_path / "w1", setup.found.contents, worker=1)
     with study.bus(study.settings, 1) as gate:
         site_report.send(gate, setup, tmp_path, 4)

@@ -10,7 +10,7 @@ import torch
 import degan
 import degan.settings
 from degan import user_code
-from degan.core.worker.setup import Setup
+from degan.assemble import build_setup
 from degan.errors import UsageError
 from degan.settings import code_option
 from degan.storage.artifacts.checkpoints import Checkpoints
@@ -46,7 +46,7 @@ def use(tmp_path, monkeypatch):
 
 
 def trained(settings):
-    setup = tasks.train(Setup.build(settings, 0), 2)
+    setup = tasks.train(build_setup(settings, 0), 2)
     return tasks.weights(setup).tolist(), [one.name for one in setup.learner.measure(setup.evaluator.evaluate)]
 
 
@@ -107,7 +107,7 @@ def test_the_list_in_the_warning_makes_the_helper_count(text, use, caplog):
     use(text)
     assert user_code.optional_part("loss") is None
     settings = use(text, caplog.messages[-1].partition("--code my.py")[2])
-    assert Setup.build(settings, 0).learner.losses == ("train_loss",)
+    assert build_setup(settings, 0).learner.losses == ("train_loss",)
 
 
 def test_a_part_that_other_code_uses_too_is_named_with_the_list_that_decides(use, caplog):
@@ -153,9 +153,9 @@ def test_what_the_user_has_named_is_refused_instead(use, tmp_path):
 
 
 def test_a_run_that_has_passed_over_the_optimiser_resumes_with_it(use, tmp_path, caplog):
-    before, checkpoints = tasks.train(Setup.build(use(CLASSIFIER), 0), 2), Checkpoints(tmp_path / "saved", keep=1)
+    before, checkpoints = tasks.train(build_setup(use(CLASSIFIER), 0), 2), Checkpoints(tmp_path / "saved", keep=1)
     checkpoints.save(before.checkpoint(2, ({}, {})))
-    resumed = Setup.build(use(CLASSIFIER + "optimiser = torch.optim.AdamW"), 0)
+    resumed = build_setup(use(CLASSIFIER + "optimiser = torch.optim.AdamW"), 0)
     resumed.restore(checkpoints.load(2))
     assert torch.equal(tasks.weights(resumed), tasks.weights(before)) and "begins again" in caplog.text
 

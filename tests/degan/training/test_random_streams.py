@@ -11,8 +11,8 @@ from torch import nn
 
 import config
 from degan import user_code
+from degan.assemble import build_setup
 from degan.core.worker import describe
-from degan.core.worker.setup import Setup
 from degan.storage.runs.folder import REALS
 from degan.utils.seeds import spawn_seed
 
@@ -36,7 +36,7 @@ def build():
 
     def build(dataset):
         user_code.give({"classifier": nn.Sequential(nn.Flatten(), nn.Linear(16, 2)), "dataset": (dataset, Augmented())})
-        return Setup.build(settings, 0)
+        return build_setup(settings, 0)
 
     yield build
     user_code.give({})

@@ -13,7 +13,7 @@ from torch import nn
 import config
 import degan
 from degan import user_code as own
-from degan.core.worker.setup import Setup
+from degan.assemble import build_setup
 
 SAMPLES, VALUES = 60, 700
 SETTINGS = {"peers": 2, "data": {"batch_size": 8}, "model": {"latent": 4}}
@@ -84,12 +84,12 @@ def test_each_worker_draws_its_own_random_numbers_and_others_after_a_resume():
     )
 
     def drawn(worker, is_resumed=False):
-        setup = Setup.build(settings, worker)
+        setup = build_setup(settings, worker)
         checkpoint = setup.checkpoint(5, ({}, {}))
         if is_resumed:
             setup.shard.next_batch()
             checkpoint = setup.checkpoint(5, ({}, {}))
-            setup = Setup.build(settings, worker)
+            setup = build_setup(settings, worker)
             setup.restore(checkpoint)
         return setup.shard.next_batch().samples
 

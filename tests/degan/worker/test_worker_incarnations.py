@@ -6,7 +6,6 @@ import errno
 import signal
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,8 +14,9 @@ import torch
 import config
 from config import UsageError
 from degan import assemble
+from degan.core.runtime.context import Context
 from degan.core.runtime.split_step import SplitStep
-from degan.core.worker import incarnation, setup
+from degan.core.worker import setup, training_job
 from degan.core.worker.faults import GRADIENT_METHODS, LOAD_METHODS, FaultInjector, script
 from degan.core.worker.isolation import IsolatedError
 from degan.core.worker.process.origin import ProcessContext
@@ -35,37 +35,35 @@ class Incarnations:
     """Stand-ins for the parts of an incarnation; `ends` has the end of each incarnation, in order."""
 
     has_left = is_outdated = False
-    record = None
 
     def __init__(self, patch: pytest.MonkeyPatch, *ends: Any):
         self.ends, self.built, self.loops, self.closed, self.setup = list(ends), [], [], 0, []
         patch.setattr(setup.Setup, "build", self.build_setup)
         patch.setattr(assemble, "build", self.build_mode)
-        patch.setattr(incarnation, "Loop", self.make_loop)
-        patch.setattr(Signals, "install", lambda signals, is_site: self.built.append("installed"))
+        patch.setattr(training_job, "Loop", self.make_loop)
+        patch.setattr(Signals, "install", lambda signals, may_stop_others: self.built.append("installed"))
         self.signals: Signals | None = None
 
-    def build_setup(self, settings: config.Experiment, number: int, origin: ProcessContext) -> Any:
+    def build_setup(self, settings: config.Experiment, number: int, origin: ProcessContext, *_) -> Any:
         self.setup.append((settings.name, number))
         pair = SimpleNamespace(size=5, sizes={}, device="cpu", wrap=lambda wrapper: wrapper(pair))
-        found = SimpleNamespace(lines=list, train=(9,), test=(2,))
-        told = {"facts": "facts", "peer_info": "peer_info", "found": found, "evaluator": None, "patients": 9}
-        shard = mock.MagicMock(__len__=lambda _: 9)
-        told |= {"watch": lambda record: None, "finish": lambda step, report: None}
-        return SimpleNamespace(settings=settings, worker=number, learner=pair, shard=shard, **told)
+        found = SimpleNamespace(lines=list)
+        context = Context(settings, number, pair, "facts", "peer_info", print)
+        told = {"found": found, "check": list, "close": list, "context": lambda log: context}
+        return SimpleNamespace(settings=settings, worker=number, learner=pair, **told)
 
-    def build_mode(self, context) -> Any:
+    def build_mode(self, context, *_) -> Any:
         self.built.append((context.worker, context.facts, context.peer_info, context.may_take_over))
         return self
 
-    def make_loop(self, made, mode, out, checkpoints, steps, signals, log, before_step, report, evaluating) -> Any:
-        self.loops.append((out, checkpoints.folder, steps))
+    def make_loop(self, site, plan, mode, checkpoints, steps, before_step, report, evaluating) -> Any:
+        self.loops.append((site.run, checkpoints.folder, steps))
         self.before_step = before_step
-        self.signals, self.mode = signals, mode
-        assert (out / f"w{made.worker}" / "pid").read_text().strip().isdigit(), "the folder is ours by now"
+        self.signals, self.mode = site.signals, mode
+        assert (site.home / "pid").read_text().strip().isdigit(), "the folder is ours by now"
         return self
 
-    def run(self, may_be_late) -> None:
+    def run(self) -> None:
         end = self.ends.pop(0)
         if callable(end) and not isinstance(end, type):
             end = end(self)
@@ -203,7 +201,7 @@ def ends(monkeypatch):
 
 def test_the_meaning_of_each_signal(ends):
     signals = Signals()
-    signals.install()
+    signals.install(may_stop_others=True)
     found = {number: handler.__name__ for number, handler in ends}
     leave, stop = signals._leave.__name__, signals._stop.__name__
     alone = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
@@ -212,7 +210,7 @@ def test_the_meaning_of_each_signal(ends):
 
 def test_a_hang_up_or_a_signal_of_a_batch_job_that_is_ignored_stays_ignored(ends, monkeypatch):
     monkeypatch.setattr(signal, "getsignal", lambda number: signal.SIG_IGN)
-    Signals().install()
+    Signals().install(may_stop_others=True)
     assert {number for number, _ in ends} == {signal.SIGINT, signal.SIGUSR2}
 
 

@@ -6,8 +6,9 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.on_rounds.leader_state import LeaderState
-from degan.core.runtime.on_rounds.link import DesertedError, Link
+from degan.core.runtime.on_rounds.link import Link
 from degan.core.runtime.on_rounds.reminders import Reminders
 from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from peers.errors import LeaseExpiredError

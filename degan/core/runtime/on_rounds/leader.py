@@ -8,10 +8,11 @@ from typing import NamedTuple
 
 from degan.algorithms import Vectors
 from degan.core.runtime.driver import Driver
+from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
 from degan.core.runtime.on_rounds.announcements import Announcements
 from degan.core.runtime.on_rounds.leader_state import LeaderState
-from degan.core.runtime.on_rounds.link import DesertedError, Link
+from degan.core.runtime.on_rounds.link import Link
 from degan.core.runtime.on_rounds.member import Member
 from degan.core.runtime.on_rounds.peer_fields import mean_losses
 from degan.core.runtime.on_rounds.reminders import DECLINE

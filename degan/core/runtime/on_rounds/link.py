@@ -16,10 +16,6 @@ from peers.rounds.rounds import LeaderRounds
 from peers.session.rendezvous import Rendezvous
 
 
-class DesertedError(Exception):
-    """No peer is left for a round, which this worker must not train alone; it repeats the round when a peer returns."""
-
-
 @dataclass
 class Traffic:
     """The bytes that a worker has sent and received, as predicted from the layout."""

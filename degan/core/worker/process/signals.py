@@ -36,10 +36,10 @@ class Signals:
         self._left_at_s = 0.0
         self._was_gentle = False
 
-    def install(self, is_site: bool = False) -> None:
-        """Install the handlers. A site of a study stops nobody else, so SIGUSR2 only makes it leave."""
+    def install(self, may_stop_others: bool) -> None:
+        """Install the handlers. Without `may_stop_others`, SIGUSR2 only makes this worker leave."""
         if threading.current_thread() is not threading.main_thread():
-            # A script has the main thread, in which the handlers were installed before it began.
+            # The user's code has the main thread, in which the handlers were installed before it began.
             return
         for name in ("SIGINT", "SIGTERM", "SIGUSR1", "SIGHUP"):
             if not hasattr(signal, name):
@@ -49,7 +49,7 @@ class Signals:
             if name == "SIGINT" or signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, self._leave)
         if hasattr(signal, "SIGUSR2"):
-            signal.signal(signal.SIGUSR2, self._leave_gently if is_site else self._stop)
+            signal.signal(signal.SIGUSR2, self._stop if may_stop_others else self._leave_gently)
 
     def check_cancelled(self) -> None:
         """Do nothing: the handlers interrupt the main thread themselves."""
@@ -99,7 +99,7 @@ class ThreadSignals:
     def is_together(self) -> bool:
         return self._process.is_together
 
-    def install(self, is_site: bool = False) -> None:
+    def install(self, may_stop_others: bool) -> None:
         pass
 
     def check_cancelled(self) -> None:

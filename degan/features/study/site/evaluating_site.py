@@ -11,8 +11,6 @@ import contextlib
 import dataclasses
 import math
 import time
-from collections.abc import Callable
-from pathlib import Path
 
 import msgpack
 import msgspec
@@ -22,8 +20,10 @@ from degan.core.runtime import final_model
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.final_model import StopRequestedError
 from degan.core.worker import describe
-from degan.core.worker.console import Console
+from degan.core.worker.hooks import Outcome, Site
+from degan.core.worker.plan import Plan
 from degan.core.worker.setup import Setup
+from degan.core.worker.training_job import resumable_steps
 from degan.errors import UsageError
 from degan.features.study import published_models
 from degan.features.verdict import model_testing
@@ -49,31 +49,37 @@ RETRY_S = 30.0
 EMPTY_HELLO = msgpack.packb({"agreed": {}, "checkpoints": [], "peer_info": {}})
 
 
-@dataclasses.dataclass
 class EvaluatingSite:
-    """One incarnation of a worker that only tests.
+    """The `degan.core.worker.plan.Job` of a worker that only tests. Raises UsageError: its folder has another run."""
 
-    Attributes:
-        run: the run folder.
-        is_stopped: whether the user has asked this worker to end.
-        set_up_again: reads the data once more, without the samples on which other workers of this folder trained.
-    """
+    is_resumed = False
+    waits_for = "the final model"
 
-    setup: Setup
-    run: Path
-    console: Console
-    is_stopped: Callable[[], bool]
-    set_up_again: Callable[[], Setup]
+    def __init__(self, site: Site, plan: Plan):
+        self._site = site
+        self._plan = plan
+        self._home = site.home
+        self.console = site.console
+        if site.resume is None:
+            resumable_steps(site, self._checkpoints)
 
     @property
-    def _home(self) -> Path:
-        return self.run / f"w{self.setup.worker}"
+    def setup(self) -> Setup:
+        assert isinstance(self._site.workload, Setup), "the settings refuse data that degan does not read"
+        return self._site.workload
 
     @property
     def _checkpoints(self) -> Checkpoints:
         return Checkpoints(self._home / "checkpoints", keep=2)
 
-    def test(self, may_take_over: bool = False) -> int:
+    def run(self) -> Outcome:
+        self._site.signals.has_begun = True
+        return Outcome(self._test())
+
+    def close(self) -> None:
+        pass
+
+    def _test(self) -> int:
         """Get the models, test them, and write the finish mark; returns the step of the final model.
 
         Raises:
@@ -85,7 +91,9 @@ class EvaluatingSite:
         if not outgoing.is_sent(settings, "lease"):
             return self._test_supplied_model(None)
 
-        with contextlib.closing(model_testing.open_bus(self.setup, self._home, self.console, may_take_over)) as bus:
+        with contextlib.closing(
+            model_testing.open_bus(self.setup, self._home, self.console, self._site.may_take_over)
+        ) as bus:
             lease = LeaseKeeper(bus, settings.bus.lease_s, self.console.log, lambda error: None)
             lease.claim(EMPTY_HELLO)
             with contextlib.closing(lease):
@@ -98,8 +106,8 @@ class EvaluatingSite:
     def _test_supplied_model(self, bus: Bus | None) -> int:
         setup = self.setup
         step = self.setup.settings.run.steps
-        describe.write_files(setup, self.run, is_first=setup.worker == 0)
-        describe.write_contents(setup, self.run, False, self.console.log)
+        describe.write_files(setup, self._site.run, is_first=setup.worker == 0)
+        describe.write_contents(setup, self._site.run, False, self.console.log)
         self._save(step)
         tests = [self._evaluate(setup.learner, "given", step)]
         model_testing.save(setup, self._home, tests, self.console)
@@ -112,8 +120,8 @@ class EvaluatingSite:
         step = self._await_final(bus, lease, stored)
         setup = self.setup
         tests = []
-        describe.write_files(setup, self.run, is_first=False)
-        describe.write_contents(setup, self.run, False, self.console.log)
+        describe.write_files(setup, self._site.run, is_first=False)
+        describe.write_contents(setup, self._site.run, False, self.console.log)
 
         best = choice.from_checkpoint(self._checkpoints.values(step)).best
         if best is not None and best != step and best in self._checkpoints.steps():
@@ -122,7 +130,7 @@ class EvaluatingSite:
             tests.append(self._evaluate(learner, "best", best, best))
         tests.insert(0, self._evaluate(setup.learner, "joint", step, best))
         if setup.settings.run.cross_test:
-            tests = CrossTest(setup, bus, self._home, step, self.console).test_others(tests, self.is_stopped)
+            tests = CrossTest(setup, bus, self._home, step, self.console).test_others(tests, self._site.is_stopped)
         model_testing.save(setup, self._home, tests, self.console)
         if not outgoing.is_sent(setup.settings, "tests") and setup.settings.security.study:
             self.console.log("these results stay at this site, because no metric leaves a site in this experiment")
@@ -132,7 +140,7 @@ class EvaluatingSite:
     # --- the final model ------------------------------------------------------------------------
 
     def _await_final(self, bus: Bus, lease: LeaseKeeper, stored: int | None) -> int:
-        """Load the final model and save it with the best one; returns its step. Raises as `test`.
+        """Load the final model and save it with the best one; returns its step. Raises as `_test`.
 
         Args:
             stored: the result of `_saved_final_step`; that model is tested again if the others no longer offer one.
@@ -144,7 +152,7 @@ class EvaluatingSite:
         tried = dict[int, str]()
         for _ in Wait(math.inf, MAX_POLL_S):
             lease.check()
-            if self.is_stopped() or bus.is_asked_to_stop:
+            if self._site.is_stopped() or bus.is_asked_to_stop:
                 raise StopRequestedError("this site was asked to stop")
 
             # Read the leases first: a worker writes its finish mark before it releases its lease.
@@ -184,8 +192,9 @@ class EvaluatingSite:
         return newest.step if newest.values[RUN_STEPS_KEY] == settings.run.steps else None
 
     def _reload_data(self) -> None:
-        if any(home != self._home for home in self.run.glob("w[0-9]*")):
-            self.setup = self.set_up_again()
+        """Read the data once more, without the samples on which other workers of this folder have trained."""
+        if any(home != self._home for home in self._site.run.glob("w[0-9]*")):
+            self._site.workload = self._plan.workload(self.setup.settings, self.setup.worker, self.setup.origin)
 
     def _fetch_final(self, bus: Bus) -> int | None:
         self._reload_data()
@@ -240,7 +249,7 @@ class EvaluatingSite:
     def _evaluate(self, learner: Learner, model: TestedModel, step: int, best: int | None = None) -> ModelTest:
         """Test a model, and append its metrics to the run's metrics.jsonl."""
         evaluator = self.setup.evaluator
-        journal = Journal(self.run, self.setup.worker, self.console.log)
+        journal = Journal(self._site.run, self.setup.worker, self.console.log)
         assert isinstance(evaluator, TaskEvaluator), "the settings refuse a GAN"
         self.console.write("stage", f"testing the {model} model")
         chosen = {} if best is None else {"best_step": best}

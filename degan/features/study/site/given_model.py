@@ -5,9 +5,12 @@ Unlike a warm start, it must match exactly: nothing is reinitialised or reordere
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
+import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file
 
@@ -26,13 +29,28 @@ from degan.storage.artifacts.checkpoints import MANIFEST, Checkpoint
 from degan.storage.runs import named_classes
 from degan.storage.runs.initial_weights import locate
 from degan.storage.runs.lines import read_object
-from degan.training import class_digest
+from degan.training import build, class_digest
 from degan.training.frozen import frozen_parameters
+from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER
 from degan.training.protocol import Learner
 
 # The data settings that change a network's input.
 PREPROCESSING = "data.size", "data.window", "data.plane"
+
+
+def build_learner(
+    settings: Experiment,
+    source: Source,
+    found: DatasetSummary,
+    worker: int,
+    device: torch.device,
+    log: Callable[[str], None],
+) -> GradientLearner:
+    """Build a learner with the model to evaluate. Raises UsageError: as `load`."""
+    learner = build.of_source(msgspec.structs.replace(settings, init_from=None), source, worker, device, log)
+    log(f"the model to evaluate: {load(learner, settings, source, found)}")
+    return learner
 
 
 def load(learner: Learner, settings: Experiment, source: Source, found: DatasetSummary) -> Path:

@@ -5,13 +5,11 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Callable
-from pathlib import Path
 
+from degan.core.worker.hooks import Site, WorkerHook
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.guesses import as_yaml
 from degan.errors import DataError
-from degan.features.privacy import privacy_record
-from degan.features.privacy.privacy_record import PrivacyRecord, UnitCounts
 from degan.utils import service_terms
 from degan.utils.command_names import INVITED
 
@@ -31,21 +29,11 @@ def conclude(found: DatasetSummary, log: Callable[[str], None]) -> None:
         raise DataError(found.most_lost)
 
 
-def report_units(counts: UnitCounts) -> None:
-    """Pass the units of a private dry run to `degan join --check`, for the approver's page."""
-    if folder := os.environ.get(service_terms.UNITS_FOLDER):
-        privacy_record.write(Path(folder), PrivacyRecord("0", units=(counts,)))
+class SiteCheck(WorkerHook):
+    """Refuses a site with fewer patients than its policy needs, and concludes its dry run."""
 
+    def prepare(self, site: Site) -> None:
+        service_terms.check_patients(site.workload.patients, site.run)
 
-def check_patients(patients: int, out: Path) -> None:
-    """Enforce `min_patients` of a site's policy before anything is sent. Without patient IDs, each sample counts.
-
-    Raises:
-        DataError: the site has too few patients.
-    """
-    if patients < (minimum := service_terms.min_patients()):
-        out.mkdir(parents=True, exist_ok=True)
-        (out / service_terms.TOO_FEW_PATIENTS).touch()
-        raise DataError(
-            f"min_patients: this site's policy needs {minimum:,}, and it has {patients:,}; lower min_patients"
-        )
+    def dry_run(self, site: Site) -> None:
+        conclude(site.workload.found, site.console.log)

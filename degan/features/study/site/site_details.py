@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 
+from degan.core.worker.monitor import Status
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions, withheld_classes
 from degan.features.verdict.records import Verdict
 from degan.settings import Experiment
@@ -22,7 +23,7 @@ from degan.storage.runs.records import Records, as_count
 MAX_POINTS = 200
 
 
-class SiteDetails:
+class SiteDetails(Status):
     """Tails one site's metrics.jsonl, and returns only what the site has agreed to send.
 
     A resumed run may have records of steps that it has not reached again, so each method takes the current step.
@@ -37,8 +38,7 @@ class SiteDetails:
         self._tail = Tail(run / METRICS)
         self._records = Records()
 
-    def add_to_status(self, news: bytes, step: int) -> bytes:
-        """Add a training site's details to `news`, which is `degan.storage.runs.journal.Journal.newest`."""
+    def extend(self, news: bytes, step: int) -> bytes:
         if not (self._shares_curves or self._shares_classes):
             return news
         history = self.history(step)

@@ -10,7 +10,8 @@ from typing import Any
 import msgspec
 
 from degan.core.runtime import connect, final_model
-from degan.core.worker.setup import Setup
+from degan.core.worker.hooks import Outcome, Site, WorkerHook
+from degan.core.worker.workload import Workload
 from degan.features.study.records.sites import SiteReport
 from degan.features.study.site import data_tags
 from degan.features.study.site.site_details import SiteDetails
@@ -25,40 +26,66 @@ from peers.bus.interface import Bus
 from peers.errors import PeersError
 
 
-def publish(setup: Setup, run: Path, step: int | None, warn: Callable[[str], None]) -> None:
+class Report(WorkerHook):
+    """Sends the report as it stands, before work that may take long."""
+
+    def finished(self, site: Site, outcome: Outcome) -> None:
+        publish(site.workload, site.run, outcome.step, site.console.warn)
+
+
+class LaterReport(Report):
+    """Sends it again, with the results of that work. A site that has left the run has none."""
+
+    def finished(self, site: Site, outcome: Outcome) -> None:
+        if not outcome.has_left:
+            super().finished(site, outcome)
+
+
+class FailureReport(WorkerHook):
+    """Tells the organiser of a fatal error."""
+
+    def failed(self, site: Site) -> None:
+        publish(site.workload, site.run, None, site.console.warn)
+
+
+def publish(workload: Workload, run: Path, step: int | None, warn: Callable[[str], None]) -> None:
     """Send the report, if this run sends one. The model is saved, so a failure is only a warning.
 
     Args:
         step: the step of the site's model; None if the site has failed.
     """
-    if not outgoing.is_sent(setup.settings, "report"):
+    if not outgoing.is_sent(workload.settings, "report"):
         return
     try:
-        with contextlib.closing(connect.open_briefly(setup.settings, setup.worker, run / f"w{setup.worker}")) as bus:
-            send(bus, setup, run, step)
+        with contextlib.closing(
+            connect.open_briefly(workload.settings, workload.worker, run / f"w{workload.worker}")
+        ) as bus:
+            send(bus, workload, run, step)
     except PeersError as error:
         warn(f"the organiser did not receive this site's report: {error}; the same command sends it again")
 
 
-def send(bus: Bus, setup: Setup, run: Path, step: int | None) -> None:
+def send(bus: Bus, workload: Workload, run: Path, step: int | None) -> None:
     """Like `publish`, on an open bus. Raises PeersError."""
-    settings = setup.settings
+    settings = workload.settings
     if step is None:
-        send_failure(bus, settings, run / f"w{setup.worker}", setup.facts)
+        send_failure(bus, settings, run / f"w{workload.worker}", workload.facts)
         return
 
     marked = final_model.own_provenance(bus, settings)
-    record = attendance.read(run / f"w{setup.worker}", settings.run.log_every)
+    record = attendance.read(run / f"w{workload.worker}", settings.run.log_every)
     if marked is not None and not marked.is_taken and record.giver is not None and not record.took_part:
         # This seat has trained in another folder, and that report describes the model.
         return
-    report = _build_report(setup, run, step)
+    report = _build_report(workload, run, step)
     # The metrics belong to the current weights, even if the finish mark lists different weights.
     has_model = marked is not None and final_model.BOARD in marked.models
-    models = final_model.models_of(settings, setup.learner, {}, step) if has_model else {}
+    models = final_model.models_of(settings, workload.learner, {}, step) if has_model else {}
     models = {**marked.models, **models} if marked is not None and has_model else models
 
-    own_provenance = provenance.of(settings, setup.worker, setup.facts, models, marked is not None and marked.is_taken)
+    own_provenance = provenance.of(
+        settings, workload.worker, workload.facts, models, marked is not None and marked.is_taken
+    )
     _store(bus, report, own_provenance)
 
 
@@ -81,24 +108,24 @@ def _failure_report(home: Path, log_every: int) -> SiteReport:
     return SiteReport(step=step, took_part=attendance.size(took_part), has_failed=True)
 
 
-def _build_report(setup: Setup, run: Path, step: int) -> SiteReport:
-    settings = setup.settings
-    home = run / f"w{setup.worker}"
+def _build_report(workload: Workload, run: Path, step: int) -> SiteReport:
+    settings = workload.settings
+    home = run / f"w{workload.worker}"
     lines = read_lines(run / METRICS) if (run / METRICS).is_file() else []
     # A resumed run may have records of steps that it has not reached again.
     reached = [
-        line for line in lines if line.get("worker") == setup.worker and (as_finite(line.get("step")) or 0) <= step
+        line for line in lines if line.get("worker") == workload.worker and (as_finite(line.get("step")) or 0) <= step
     ]
     numeric = [line for line in reached if as_finite(line.get("value")) is not None]
     record = choice.read(home)
     at_best = [line for line in numeric if record and line.get("step") == record.choice.best != step]
     shared_verdict = verdict.read(home) if outgoing.is_sent(settings, "verdict") else None
     shared_verdict = shared_verdict if shared_verdict and shared_verdict.step == step else None
-    details = SiteDetails(settings, setup.worker, run)
+    details = SiteDetails(settings, workload.worker, run)
     return SiteReport(
         step=step,
         took_part=attendance.size(attendance.read(home, settings.run.log_every).took_part),
-        samples=len(setup.shard)
+        samples=workload.samples
         if any(outgoing.is_sent(settings, kind) for kind in ("samples", "histogram"))
         else None,
         metrics={f"{line.get('metric')} at the best step": line for line in at_best}
@@ -106,12 +133,14 @@ def _build_report(setup: Setup, run: Path, step: int) -> SiteReport:
         verdict=shared_verdict.as_shared() if shared_verdict else None,
         history=details.history(step),
         by_class=details.by_class(step, shared_verdict),
-        tests=_current_tests(setup, home) if outgoing.is_sent(settings, "tests") else [],
-        data=data_tags.of(settings, setup.worker, home),
+        tests=_current_tests(workload, home) if outgoing.is_sent(settings, "tests") else [],
+        data=data_tags.of(settings, workload.worker, home),
     )
 
 
-def _current_tests(setup: Setup, home: Path) -> list[model_tests.ModelTest]:
+def _current_tests(workload: Workload, home: Path) -> list[model_tests.ModelTest]:
     """The stored tests, if they were made with the current model and data."""
-    tests = model_tests.read(home, setup.found.digest)
-    return tests if tests and tests[0].weights == final_model.weights_digest(setup.settings, setup.learner) else []
+    tests = model_tests.read(home, workload.found.digest)
+    return (
+        tests if tests and tests[0].weights == final_model.weights_digest(workload.settings, workload.learner) else []
+    )

@@ -37,7 +37,7 @@ def signals(ended):
     names = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
     before = {number: signal.getsignal(number) for number in names}
     found = Signals()
-    found.install()
+    found.install(may_stop_others=True)
     yield found
     for number, handler in before.items():
         signal.signal(number, handler)

@@ -13,7 +13,7 @@ from PIL import Image
 
 import config
 from degan import user_code
-from degan.core.worker.setup import Setup
+from degan.assemble import build_setup
 from degan.errors import UsageError
 from degan.features.secure_sum import sum_guard
 from degan.features.secure_sum.differences import Contribution, find_difference, samples_of
@@ -90,7 +90,7 @@ class Site:
 
 def run(settings, has_trained=False):
     """Do what a worker does up to its first masked message; returns its setup."""
-    setup = Setup.build(settings, 0)
+    setup = build_setup(settings, 0)
     sum_guard.guard_training(setup, Path(), has_trained, print)(settings.seats)
     return setup
 
@@ -129,7 +129,7 @@ def test_in_any_sequence_exactly_the_new_differences_wait(tmp_path, monkeypatch,
             case "study":
                 study = draw.choice("123")
         settings = settings_of(site.root, seats, study, data, seed=draw.randrange(9))
-        samples = trained_on(Setup.build(settings, 0))
+        samples = trained_on(build_setup(settings, 0))
         monkeypatch.delenv(service_terms.APPROVED, raising=False)
 
         difference = held(settings)
@@ -172,13 +172,13 @@ def test_rounds_of_secret_batches_and_resumed_runs_are_compared_by_their_sites_a
 
 def test_a_sum_that_never_left_holds_up_no_other(tmp_path):
     Site(tmp_path)
-    sum_guard.guard_training(Setup.build(settings_of(tmp_path, "abcd"), 0), tmp_path, False, print)
+    sum_guard.guard_training(build_setup(settings_of(tmp_path, "abcd"), 0), tmp_path, False, print)
     assert held(settings_of(tmp_path, "abc")) is None
 
 
 def test_two_runs_at_once_are_compared_before_the_second_leaves(tmp_path):
     Site(tmp_path)
-    setups = [Setup.build(settings_of(tmp_path, seats), 0) for seats in ("abc", "abcd")]
+    setups = [build_setup(settings_of(tmp_path, seats), 0) for seats in ("abc", "abcd")]
     first, second = (sum_guard.guard_training(setup, tmp_path, False, print) for setup in setups)
     first("abc")
     with pytest.raises(HeldError, match="--approve a[+]b[+]c[+]d"):
@@ -203,7 +203,7 @@ def test_the_sums_of_a_table_wait_if_a_row_has_changed(tmp_path, monkeypatch, is
         try:
             table = {"name": "own", "root": None, "classes": [], "batch_size": 4}
             blocks = {"classifier": {"name": "own"}, "privacy": {"secure_sum": secure_sum}}
-            setup = Setup.build(settings_of("", "abcd", data=table, **blocks), 0)
+            setup = build_setup(settings_of("", "abcd", data=table, **blocks), 0)
             setup.history = setup.history if is_hashable else None
             sum_guard.guard_training(setup, tmp_path, False, print)("abcd")
         except HeldError as error:

@@ -116,7 +116,7 @@ def test_nothing_leaves_by_default_with_noise_or_outside_a_study(tmp_path):
     journal_of(tmp_path).metric(1, 1, "accuracy_by_class", [0.5], 0.0, classes=["ill"], counts=[9])
     for settings in (study_with(tmp_path).settings, noisy, outside):
         details = SiteDetails(settings, 0, tmp_path)
-        assert (details.history(1), details.by_class(1), details.add_to_status(b"{}", 1)) == (None, None, b"{}")
+        assert (details.history(1), details.by_class(1), details.extend(b"{}", 1)) == (None, None, b"{}")
         assert not outgoing.is_sent(settings, "curves") and not outgoing.is_sent(settings, "class_metrics")
 
 
@@ -131,7 +131,7 @@ def test_the_history_is_the_sites_own_and_ends_at_the_current_step(tmp_path):
     history = details.history(3)
     assert history.curves == {"accuracy": [(1, 0.1), (2, None), (3, 0.3)]} and history.took_part == [(1, 1), (3, 3)]
     journal.metric(5, 5, "accuracy", 0.5, 0.0)
-    live = json.loads(details.add_to_status(journal.newest, 5))["history"]
+    live = json.loads(details.extend(journal.newest, 5))["history"]
     assert live["curves"]["accuracy"][-1] == [5, 0.5] and live["step"] == 4, "attendance is written later"
 
 

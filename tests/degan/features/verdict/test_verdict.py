@@ -17,10 +17,10 @@ from torch import nn
 import config
 import degan
 from degan import user_code
+from degan.assemble import build_setup
 from degan.cli import compare, evaluate
 from degan.core.worker.console import Console
 from degan.core.worker.process.signals import Signals
-from degan.core.worker.setup import Setup
 from degan.features.arena.command import main as arena
 from degan.features.verdict import records as verdict
 from degan.features.verdict.conclusion import conclude
@@ -127,7 +127,7 @@ def test_utility_of_a_run_without_labels_is_refused(capsys):
 
 
 def test_a_request_to_stop_ends_the_verdict_and_keeps_the_run(classified, tmp_path):
-    setup = Setup.build(config.load(classified, is_start=False), 0)
+    setup = build_setup(config.load(classified, is_start=False), 0)
     setup.shard.next_batch()
     signals, stream = Signals(), io.StringIO()
     signals.is_leaving = True

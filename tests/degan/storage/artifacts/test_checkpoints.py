@@ -15,6 +15,7 @@ import torch
 
 import config
 from config import UsageError
+from degan.assemble import build_setup
 from degan.core.runtime.alone import AloneRunner
 from degan.core.worker.setup import Setup
 from degan.errors import DamagedError
@@ -287,7 +288,7 @@ CASES = [
 def build(model: str, updates: str, **settings) -> tuple[Setup, AloneRunner]:
     data = {**DIGITS, "model": MODELS[model], "mode": {"name": "local", "updates": updates}, **settings}
     experiment = config.build(data)
-    setup = Setup.build(experiment, 0)
+    setup = build_setup(experiment, 0)
     return setup, AloneRunner(experiment, 0, setup.learner)
 
 

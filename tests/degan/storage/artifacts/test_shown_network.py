@@ -12,11 +12,9 @@ from PIL import Image
 from torch import nn
 
 import config
+from degan.assemble import build_setup
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.split_step import SplitStep
-from degan.core.worker.loop import Loop
-from degan.core.worker.process.signals import Signals
-from degan.core.worker.setup import Setup
 from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.image_grids import grid
@@ -26,6 +24,7 @@ from degan.utils.seeds import spawn_seed
 from tests.degan.training.test_step import experiment, new_pair, reals
 from tests.support.learner_views import tensors_of
 from tests.support.plain_gan import LATENT, copy_weights, dcgan, mlp, seed_of
+from tests.support.worker_loop import new_loop
 
 SEED = 3
 
@@ -95,7 +94,7 @@ def test_a_run_measures_draws_and_saves_the_average(tmp_path):
             "run": {"steps": 3, "evaluate_every": 1, "snapshot_every": 1, "checkpoint_every": 2},
         }
     )
-    setup, lines = Setup.build(settings, 0), []
+    setup, lines = build_setup(settings, 0), []
     setup.evaluator = gauge = Gauge()
     moments, step = [copy.deepcopy(setup.learner.ema.module)], AloneRunner.step
 
@@ -108,7 +107,7 @@ def test_a_run_measures_draws_and_saves_the_average(tmp_path):
     (tmp_path / "w0").mkdir()
     checkpoints = Checkpoints(tmp_path / "w0" / "checkpoints", keep=3)
     mode = Noted(settings, 0, setup.learner, lines.append)
-    assert Loop(setup, mode, tmp_path, checkpoints, [], Signals(), lines.append).run() == 3
+    assert new_loop(setup, mode, tmp_path, checkpoints, [], lines.append).run() == 3
     # Every evaluation, before the first step and after each, has the same latents.
     assert len(gauge.seen) == len(moments) == 4
     for number, (seen, average) in enumerate(zip(gauge.seen, moments, strict=True)):
@@ -209,7 +208,7 @@ def test_dropout_of_every_worker_draws_from_a_seed_of_its_own():
     )
     with torch.random.fork_rng(devices=[]):
         for worker in range(2):
-            setup = Setup.build(settings, worker)
+            setup = build_setup(settings, worker)
             assert torch.initial_seed() == seed_of(SEED, "global", worker)
             seeded = torch.Generator().manual_seed(seed_of(SEED, "latents", worker))
             assert torch.equal(setup.learner.random_state()["latents"], seeded.get_state())

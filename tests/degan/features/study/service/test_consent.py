@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import degan.settings
+from degan.assemble import build_setup
 from degan.compat import service_folder
-from degan.core.worker.setup import Setup
 from degan.features.secure_sum import sum_guard
 from degan.features.secure_sum.sum_record import HeldError, SumRecord
 from degan.features.study.organiser import commands as organiser
@@ -51,7 +51,7 @@ def work(secure, seats):
             for name, value in run.process.job.environment.items():
                 patch.setenv(name, value)
             try:
-                sum_guard.guard_training(Setup.build(settings, run.worker), Path(words[4]), False, print)(
+                sum_guard.guard_training(build_setup(settings, run.worker), Path(words[4]), False, print)(
                     settings.seats
                 )
                 run.process.returncode = 0

@@ -1,56 +1,30 @@
-"""The setup of a worker whose learner is a script: degan has neither its data nor an evaluator."""
+"""The workload of a script, which reads its data and measures its model by itself."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 import torch
 
 import degan.settings
 from degan import user_code
-from degan.core.runtime.mode import Arrays
-from degan.core.worker.console import Console
-from degan.core.worker.process.signals import Signals, ThreadSignals
-from degan.core.worker.setup import Setup
+from degan.core.worker.workload import ModeState, Workload
 from degan.data import contents
 from degan.data.dataset_summary import UNLABELLED, DatasetSummary
-from degan.data.shard import Shard
 from degan.errors import UsageError
+from degan.features.script import site
 from degan.features.script.learner import ScriptLearner
 from degan.metrics.metric import Metric
 from degan.settings import Experiment
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint
 from degan.storage.artifacts.learner_state import strip_prefix
 
-if TYPE_CHECKING:
-    from degan.features.script.site import ScriptSite
-
 KEEP_PREFIX, EXACT_PREFIX, MODE_PREFIX = "keep.", "exact.", "mode."
 # The script may read anything, so its checkpoints do not identify its data.
 DATA_DIGEST = "script"
-
-
-class ScriptShard(Shard):
-    """The samples of a script, of which only the number is known."""
-
-    wait_s = 0.0
-
-    def __init__(self, count: int, script: ScriptSite):
-        self._count, self._script = count, script
-
-    def close(self) -> None:
-        pass
-
-    def __len__(self) -> int:
-        return self._count
-
-    @property
-    def drawn(self) -> int:
-        return self._count * self._script.passes
 
 
 class ScriptData(DatasetSummary, frozen=True):
@@ -63,47 +37,42 @@ class ScriptData(DatasetSummary, frozen=True):
         return [f"data: {self.summary()}" + f" (digest of the files {self.contents})" * bool(self.contents)]
 
 
-@dataclass(kw_only=True)
-class ScriptSetup(Setup):
-    """The `Setup` of a worker that runs a script.
-
-    Attributes:
-        record: writes metrics of a step; set by the loop.
-    """
+class ScriptWorkload(Workload):
+    """The networks of the script that runs in this process. It sets its own number of threads."""
 
     learner: ScriptLearner
-    script: ScriptSite
-    record: Callable[[int, list[Metric]], None] = lambda step, metrics: None
-    _has_begun: bool = False
+    classes = (UNLABELLED,)
 
-    @classmethod
-    def of(cls, settings: Experiment, worker: int, learner: ScriptLearner, script: ScriptSite) -> ScriptSetup:
-        samples = learner.samples
+    def __init__(self, settings: Experiment, worker: int):
+        script = site.current()
+        assert script is not None, "the script has started this worker"
+        self.settings = settings
+        self.worker = worker
+        self.script = script
+        self.learner = script.learner
+        self.counts = [[self.samples] if number == worker else [] for number in range(settings.workers)]
+        self.facts = user_code.code_metadata()
         root = settings.data.folder or ""
-        summary = ScriptData(
+        self.found = ScriptData(
             data=settings.data.name,
             root=root,
-            classes=(UNLABELLED,),
-            train=(samples,),
+            classes=self.classes,
+            train=(self.samples,),
             test=(0,),
             digest=DATA_DIGEST,
             contents=contents.of_folder(Path(root).expanduser()) if root else None,
         )
-        return cls(
-            settings=settings,
-            worker=worker,
-            shard=ScriptShard(samples, script),
-            learner=learner,
-            evaluator=cast(Any, None),
-            classes=summary.classes,
-            counts=[[samples] if number == worker else [] for number in range(settings.workers)],
-            facts=user_code.code_metadata(),
-            found=summary,
-            sample_reals=None,
-            script=script,
-        )
+        self._has_begun = False
 
-    def checkpoint(self, step: int, mode_state: tuple[Arrays, dict[str, Any]], **values: Any) -> Checkpoint:
+    @property
+    def samples(self) -> int:
+        return self.learner.samples
+
+    @property
+    def drawn(self) -> int:
+        return self.samples * self.script.passes
+
+    def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
         learner, (arrays, mode_values) = self.learner, mode_state
         # The algorithm computes in float32, even if the model has a lower precision.
         exact = learner.state()[0] if learner.is_rounded else {}
@@ -133,7 +102,7 @@ class ScriptSetup(Setup):
             step, learner.model_tensors(), optimiser, all_values, degan.settings.agreed(self.settings), frozen
         )
 
-    def restore(self, checkpoint: Checkpoint) -> tuple[Arrays, dict[str, Any]]:
+    def restore(self, checkpoint: Checkpoint) -> ModeState:
         learner, values = self.learner, checkpoint.values
         try:
             if values[FROZEN_DIGEST_KEY] != learner.layout.frozen:
@@ -166,24 +135,4 @@ class ScriptSetup(Setup):
         self.script.next_step = step
 
     def watch(self, record: Callable[[int, list[Metric]], None]) -> None:
-        self.record = record
-
-    def finish(self, step: int | None, report: Callable[[], None]) -> None:
-        # The code after the script's loop may take hours, or fail.
-        report()
-        self.script.await_exit(step)
-
-    @property
-    def patients(self) -> int:
-        return len(self.shard)
-
-    @property
-    def shares_cores(self) -> bool:
-        # The script sets its own thread count.
-        return False
-
-    def conclude(self, run: Path, step: int, console: Console, signals: Signals | ThreadSignals) -> None:
-        """After the script has ended with the final model: compute the verdict."""
-        from degan.features.script import verdict
-
-        verdict.conclude(step, console, signals)
+        self.script.write_metrics = record

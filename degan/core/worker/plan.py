@@ -1,0 +1,63 @@
+"""What `degan.assemble` has decided for one worker. The core calls these objects, and never asks which they are."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
+
+from degan.core.runtime.context import Context
+from degan.core.runtime.mode import Runner
+from degan.core.runtime.requirements import Requirements
+from degan.core.worker.hand_over import HandOver
+from degan.core.worker.hooks import Outcome, Site, WorkerHook
+from degan.core.worker.membership import Quorum
+from degan.core.worker.monitor import Status
+from degan.core.worker.process.origin import ProcessContext
+from degan.core.worker.workload import Workload
+from degan.settings.schema.experiment import Experiment
+from degan.training.protocol import Learner
+
+
+class Job(Protocol):
+    """What an incarnation does while it holds its folder. Its constructor may refuse, and sends nothing.
+
+    Attributes:
+        is_resumed: whether it continues an earlier training.
+        waits_for: what it waits for before it begins, for the log.
+    """
+
+    is_resumed: bool
+    waits_for: str
+
+    def run(self) -> Outcome:
+        """Do the work. Raises UsageError, IsolatedError, peers.errors.PeersError."""
+
+    def close(self) -> None:
+        """Disconnect; called at every end of `run`, errors included."""
+
+
+class Plan(NamedTuple):
+    """The parts of one worker. No field has a default, because a forgotten one could drop a protection.
+
+    Attributes:
+        workload: builds what trains, from the settings, the worker's number and what it inherits.
+        job: builds what an incarnation does, usually a `degan.core.worker.training_job.TrainingJob`.
+        hooks: in the order of their calls.
+        open_runner, needs: as `Runner.open` and `Runner.needs`.
+        hand_over: passes the result on.
+        status: builds the status that the worker publishes while it trains.
+        quorum: what a worker without enough peers waits for.
+        may_stop_others: whether a stop request ends the run for all workers; otherwise only this worker leaves.
+        hides_best: see `degan.storage.artifacts.checkpoints.Checkpoints`.
+    """
+
+    workload: Callable[[Experiment, int, ProcessContext], Workload]
+    job: Callable[[Site, Plan], Job]
+    hooks: tuple[WorkerHook, ...]
+    open_runner: Callable[[Context], Runner]
+    needs: Callable[[Experiment, Learner], Requirements]
+    hand_over: type[HandOver]
+    status: type[Status]
+    quorum: Quorum
+    may_stop_others: bool
+    hides_best: bool

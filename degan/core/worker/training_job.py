@@ -1,0 +1,113 @@
+"""The job of a worker that trains: find its checkpoints, open its runner, and run the loop."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import degan.settings
+from degan.core.runtime.mode import Runner
+from degan.core.worker.faults import FaultInjector, script
+from degan.core.worker.hooks import Outcome, Site
+from degan.core.worker.loop import Loop
+from degan.core.worker.plan import Plan
+from degan.core.worker.progress import WorkerProgress
+from degan.errors import UsageError
+from degan.storage.artifacts.checkpoints import (
+    WORKER_COUNT_KEY,
+    Checkpoints,
+    check_same_data,
+    check_same_experiment,
+    read,
+)
+from peers.errors import DisagreementError, DuplicateError
+
+
+class TrainingJob:
+    """A `degan.core.worker.plan.Job`. Raises UsageError: the worker's folder has another run's checkpoints."""
+
+    waits_for = "the others"
+
+    def __init__(self, site: Site, plan: Plan):
+        settings = site.workload.settings
+        log = site.console.log
+        self._site = site
+        self._plan = plan
+        self._progress = WorkerProgress(site.console, settings)
+        self._mode: Runner | None = None
+
+        faults = script(os.environ, settings).for_worker(site.workload.worker)
+        self._injector = FaultInjector(faults)
+        if faults.faults:
+            log("this worker injects faults into itself, as DEGAN_FAULTS says: " + ", ".join(map(str, faults.faults)))
+            site.workload.learner.wrap(lambda part: self._injector.hold(part, settings))
+
+        self._checkpoints = Checkpoints(
+            site.home / "checkpoints",
+            keep=settings.run.keep_checkpoints,
+            log=log,
+            keeps_best=settings.run.keep_best,
+            written=self._injector.saving,
+            hides_best=plan.hides_best,
+            unit=settings.unit,
+        )
+        self._steps = resumable_steps(site, self._checkpoints)
+        self.is_resumed = any(self._steps)
+
+    def run(self) -> Outcome:
+        site = self._site
+        progress = self._progress
+        context = site.workload.context(site.console.log)._replace(
+            may_take_over=site.may_take_over,
+            checks_nodes=site.is_first,
+            home=site.home,
+            is_leaving=site.is_stopped,
+            check_cancelled=site.signals.check_cancelled,
+            tell=progress.tell,
+        )
+        mode = self._mode = self._plan.open_runner(context)
+        progress.start()
+        callbacks = self._injector.begin, progress.note, progress.evaluating
+        try:
+            loop = Loop(site, self._plan, mode, self._checkpoints, self._steps, *callbacks)
+            return Outcome(loop.run(), loop.has_left, loop.is_outdated)
+        except (DisagreementError, DuplicateError) as error:
+            if mode.bus is not None:
+                mode.bus.leave_notice(str(error))
+            raise
+
+    def close(self) -> None:
+        self._progress.close()
+        if self._mode is not None:
+            self._mode.close()
+
+
+def resumable_steps(site: Site, checkpoints: Checkpoints) -> list[int]:
+    """The steps that a worker may resume from, newest last. Raises UsageError for another run's checkpoints."""
+    workload = site.workload
+    settings = workload.settings
+    log = site.console.log
+    if site.resume is None:
+        if checkpoints.steps():
+            fix = "add --resume latest to resume, or choose another --out"
+            raise UsageError(f"{site.home} holds checkpoints of an earlier run; {fix}")
+        return []
+
+    if site.resume == "latest":
+        steps = checkpoints.intact_steps()
+    elif (path := Path(site.resume).resolve()).parent == checkpoints.folder.resolve():
+        steps = [read(path).step]
+    else:
+        raise UsageError(f"--resume {site.resume}: expected latest, or a folder in {checkpoints.folder}")
+    if not steps:
+        log(f"nothing to resume in {checkpoints.folder}; starting from scratch")
+        return []
+
+    newest = checkpoints.load(steps[-1])
+    check_same_experiment(newest, degan.settings.agreed(settings), str(checkpoints.folder / f"{newest.step:06d}"))
+    previous_workers = newest.agreed.get(WORKER_COUNT_KEY, settings.workers)
+    if previous_workers != settings.workers:
+        note = "; the samples are split again" if settings.splits_one_dataset else ""
+        log(f"the run had {previous_workers} workers, and has {settings.workers} from now on{note}")
+    check_same_data(newest.step, newest.values, workload.found, log, workload.history, workload.changes, settings.unit)
+    return steps

@@ -1,0 +1,14 @@
+"""A cell publishes its networks, whose generators the organiser combines into a mixture. A late cell trains on."""
+
+from __future__ import annotations
+
+from degan.core.runtime import final_model
+from degan.core.worker.hand_over import HandOver
+from degan.storage.runs.provenance import RESULT
+from peers.bus.interface import Bus
+
+
+class CellHandOver(HandOver):
+    def _publish_site_model(self, bus: Bus) -> None:
+        self._publish(bus, self._workload.learner, {}, RESULT)
+        final_model.mark(bus, self._settings, self._workload.facts)

@@ -1,0 +1,22 @@
+"""What a script's worker does after the last pass."""
+
+from __future__ import annotations
+
+from degan.core.worker.hooks import Outcome, Site, WorkerHook
+from degan.features.script import verdict
+from degan.features.script.workload import ScriptWorkload
+
+
+class ScriptExit(WorkerHook):
+    """Lets the code after the script's loop run. It may take hours, or fail."""
+
+    def finished(self, site: Site, outcome: Outcome) -> None:
+        assert isinstance(site.workload, ScriptWorkload)
+        site.workload.script.await_exit(None if outcome.has_left else outcome.step)
+
+
+class ScriptVerdict(WorkerHook):
+    """Computes the verdict after the script has ended."""
+
+    def finished(self, site: Site, outcome: Outcome) -> None:
+        verdict.conclude(outcome.step, site.console, site.signals)

@@ -1,0 +1,46 @@
+"""The hand-over of a study, whose sites may return in another folder, or with a later release."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from degan.compat import unmarked_result
+from degan.core.runtime import final_model
+from degan.core.worker.hand_over import HandOver
+from degan.features.privacy import privacy_record
+from degan.storage.runs import outgoing
+from peers.bus.interface import Bus
+
+
+class SiteHandOver(HandOver):
+    """`degan.features.study.organiser.fetch_result` is the organiser's side."""
+
+    def _take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin | None, int]:
+        settings = self._settings
+        origin, steps = super()._take_final(bus, restore)
+        if origin is None:
+            origin = unmarked_result.take(bus, self._workload, restore)
+            if origin is not None and not outgoing.has_noise(settings):
+                # The organiser can read only the current format.
+                self._publish_final(steps, {}, is_needed=True, is_taken=True)
+
+        if origin is None and restore is None and (seats := final_model.finished_with_other_settings(bus, settings)):
+            self._log(
+                f"{', '.join(seats)} completed the study before its seats or timeouts changed; this site gets the "
+                "model when one of them repeats its command with a new invitation"
+            )
+        return origin, steps
+
+    def _describe_taken(self, bus: Bus, origin: final_model.ModelOrigin, is_new: bool) -> str:
+        provenance = final_model.own_provenance(bus, self._settings) if is_new else None
+        if provenance is None or provenance.is_taken:
+            return super()._describe_taken(bus, origin, is_new)
+        return (
+            "warning: this site has completed the study before, in another folder. Nothing is trained now: the "
+            "model and the organiser's table remain those of that training, which may have used today's test "
+            "samples. To train again, the organiser changes a setting, such as seed, and invites all sites"
+        )
+
+    def _unit(self) -> privacy_record.Unit | None:
+        record = privacy_record.read(self._home)
+        return record.kind if record else None

@@ -1,0 +1,16 @@
+"""A worker's loop around a runner that a test has built."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from degan.assemble import assemble
+from degan.core.worker.hooks import Site
+from degan.core.worker.loop import Loop
+from degan.core.worker.process.signals import Signals
+
+
+def new_loop(setup, mode, out, checkpoints, steps, log, *callbacks, signals=None) -> Loop:
+    """The loop with the plan of the settings, but without its hooks, which only an incarnation starts."""
+    site = Site(setup, out, SimpleNamespace(log=log), signals or Signals())
+    return Loop(site, assemble(setup.settings)._replace(hooks=()), mode, checkpoints, steps, *callbacks)
