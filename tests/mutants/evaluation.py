@@ -67,7 +67,7 @@ MUTANTS = (
     Mutant(
         "the best round counts each site alike",
         "degan/core/worker/best_round.py",
-        "metric.value, sum(self._setup.found.valid))",
+        "metric.value, sum(self._workload.found.valid))",
         "metric.value, 1)",
         COMMON,
     ),

@@ -29,7 +29,7 @@ MUTANTS = (
     Mutant(
         "no line tells how many images were drawn",
         "degan/core/worker/monitor.py",
-        '"images": self._setup.shard.drawn}',
+        '"images": self._workload.drawn}',
         '"images": 0}',
         LOOP + "test_every_line_of_a_run",
     ),

@@ -14,7 +14,7 @@ MUTANTS = (
     ),
     Mutant(
         "a resumed script begins with a new optimiser",
-        "degan/features/script/setup.py",
+        "degan/features/script/workload.py",
         "self.script.is_restored, self.script.passes = True,",
         "self.script.is_restored, self.script.passes = False,",
         WORKERS + "test_a_killed_run_resumes_bitwise",

@@ -61,8 +61,8 @@ MUTANTS = (
     Mutant(
         "a new study takes an unmarked model",
         "degan/compat/unmarked_result.py",
-        '(setup.settings.security.study or "").startswith(LEGACY_STUDY_PREFIX)',
-        "setup.settings.security.study",
+        '(workload.settings.security.study or "").startswith(LEGACY_STUDY_PREFIX)',
+        "workload.settings.security.study",
         "tests/degan/compat/test_unmarked_result.py::test_only_a_stored_study_with_the_same_settings_takes_it",
     ),
     Mutant(

@@ -208,7 +208,7 @@ MUTANTS = (
     ),
     Mutant(
         "the batches of a secure sum follow the seed",
-        "degan/core/worker/setup.py",
+        "degan/assemble.py",
         "secrets.randbits(128) if settings.privacy.has_secure_sum else settings.seed",
         "settings.seed",
         SECURE_SUM,
@@ -286,8 +286,8 @@ MUTANTS = (
     Mutant(
         "the best round weighs sites by training images",
         "degan/core/worker/best_round.py",
-        "metric.value, sum(self._setup.found.valid)",
-        "metric.value, sum(self._setup.found.train)",
+        "metric.value, sum(self._workload.found.valid)",
+        "metric.value, sum(self._workload.found.train)",
         VERDICT,
     ),
     Mutant(
@@ -334,8 +334,8 @@ MUTANTS = (
     ),
     Mutant(
         "a site's weight is its patients",
-        "degan/core/worker/setup.py",
-        '{"samples": len(self.shard),',
+        "degan/core/worker/workload.py",
+        '{"samples": self.samples,',
         '{"samples": self.patients,',
         VERDICT,
     ),
