@@ -61,7 +61,9 @@ def assemble(settings: Experiment) -> Plan:
         workload=_workload,
         job=job,
         hooks=(*_first_steps(settings), *filter(None, (guard, budget)), *_last_steps(settings)),
-        open_runner=lambda context: build(context, guard and guard.before_mask, budget and budget.private_site),
+        open_runner=lambda context: build(
+            context, guard.before_mask if guard else None, budget.private_site if budget else None
+        ),
         needs=needs,
         hand_over=_hand_over(settings),
         status=_status(settings),

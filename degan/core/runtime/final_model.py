@@ -21,10 +21,9 @@ import numpy as np
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.mode import Arrays
 from degan.core.runtime.on_graph.outgoing_pipeline import state_to_send
-from degan.features.privacy.privacy_record import Unit
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance, provenance
-from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Vote
+from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Unit, Vote
 from degan.training import names
 from degan.training.protocol import Learner
 from peers.board import Board, live_leases

@@ -11,7 +11,6 @@ organiser's side.
 from __future__ import annotations
 
 import contextlib
-import copy
 from collections.abc import Callable, Iterator
 
 import msgspec
@@ -184,9 +183,7 @@ class HandOver:
         # Local tensors stay as this worker has trained them.
         learner = self._learner_at(last_step)
         if learner is not None and final_model.take(bus, self._settings, learner, self._workload.facts, board=BEST):
-            workload = copy.copy(self._workload)
-            workload.learner = learner
-            self._checkpoints.save(workload.checkpoint(best, ({}, {}), is_taken=True))
+            self._checkpoints.save(self._workload.with_learner(learner).checkpoint(best, ({}, {}), is_taken=True))
 
     def mark_fetched(self, bus: Bus, step: int) -> None:
         """Write the finish mark, after the fetched models have been saved."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -88,6 +89,12 @@ class Workload(ABC):
     def peer_info(self) -> dict[str, Any]:
         """The number of samples and their class counts, for the peers."""
         return {"samples": self.samples, "histogram": self.counts[self.worker]}
+
+    def with_learner(self, learner: Learner) -> Workload:
+        """A copy that saves another model of the same networks."""
+        other = copy.copy(self)
+        other.learner = learner
+        return other
 
     def check(self) -> list[str]:
         """Warnings about the data. Raises DataError: it does not allow a measurement that the settings ask for."""

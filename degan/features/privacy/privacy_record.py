@@ -12,11 +12,11 @@ from typing import Annotated, Literal
 import msgspec
 
 from degan.errors import UsageError
+from degan.storage.runs.provenance import Unit
 from degan.utils.atomic import write_atomically
 
 FILE = "epsilon.json"
 
-Unit = Literal["patient", "image"]
 # The unit of all sites of a run; "mixed" if one is known to have "image", and another has not.
 RunUnit = Literal["patient", "image", "mixed", "unknown"]
 

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from degan.errors import UsageError
 from degan.features.privacy import privacy_record
-from degan.features.privacy.privacy_record import PrivacyRecord, RunUnit, Unit
+from degan.features.privacy.privacy_record import PrivacyRecord, RunUnit
 from degan.features.study.records import contributors, sites
 from degan.settings.schema.data import NONE
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.provenance import training_seats
+from degan.storage.runs.provenance import Unit, training_seats
 
 _WORDS = {"patient": "each patient", "image": "each image or volume", None: "not recorded here"}
 

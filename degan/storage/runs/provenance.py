@@ -18,13 +18,12 @@ import statistics
 from collections import Counter
 from collections.abc import Collection, Mapping
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgpack
 import msgspec
 
 import degan.settings
-from degan.features.privacy.privacy_record import Unit
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.values import Count
 
@@ -44,6 +43,8 @@ FREE = (
 CLASSES_PREFIX = "data (classes"
 FINGERPRINT_BYTES = 8
 EMPTY: Mapping[str, Any] = MappingProxyType({})
+# What a differentially private model protects.
+Unit = Literal["patient", "image"]
 
 
 class Model(msgspec.Struct, frozen=True):

@@ -49,7 +49,7 @@ class Incarnations:
         pair = SimpleNamespace(size=5, sizes={}, device="cpu", wrap=lambda wrapper: wrapper(pair))
         found = SimpleNamespace(lines=list)
         context = Context(settings, number, pair, "facts", "peer_info", print)
-        told = {"found": found, "check": list, "close": list, "context": lambda log: context}
+        told = {"found": found, "samples": 9, "check": list, "close": list, "context": lambda log: context}
         return SimpleNamespace(settings=settings, worker=number, learner=pair, **told)
 
     def build_mode(self, context, *_) -> Any:

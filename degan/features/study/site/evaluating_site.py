@@ -8,7 +8,6 @@ tests it.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 import time
 
@@ -209,7 +208,7 @@ class EvaluatingSite:
         if best is not None and best != step:
             learner = model_testing.scratch_learner(setup)
             if final_model.take(bus, settings, learner, setup.facts, board=BEST):
-                best_setup = dataclasses.replace(setup, learner=learner)
+                best_setup = setup.with_learner(learner)
                 self._checkpoints.save(best_setup.checkpoint(best, ({}, {}), is_taken=True, **{RUN_STEPS_KEY: None}))
             else:
                 self.console.warn(f"the model of the best step, {best}, is not available; only the final one is tested")

@@ -9,6 +9,7 @@ from degan.core.runtime import final_model
 from degan.core.worker.hand_over import HandOver
 from degan.features.privacy import privacy_record
 from degan.storage.runs import outgoing
+from degan.storage.runs.provenance import Unit
 from peers.bus.interface import Bus
 
 
@@ -41,6 +42,6 @@ class SiteHandOver(HandOver):
             "samples. To train again, the organiser changes a setting, such as seed, and invites all sites"
         )
 
-    def _unit(self) -> privacy_record.Unit | None:
+    def _unit(self) -> Unit | None:
         record = privacy_record.read(self._home)
         return record.kind if record else None
