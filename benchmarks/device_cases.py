@@ -31,8 +31,7 @@ import config
 import degan
 from benchmarks import plain_loop
 from degan import user_code
-from degan.assemble import build_setup
-from degan.core.runtime.on_rounds.runner import followed_peers
+from degan.assemble import build_setup, program_of
 from degan.settings.schema.data import Data
 from peers.exchange.auto import queued_s
 from tests.support.fleets import close, in_threads, meet_at_sync_points, memory_buses
@@ -143,7 +142,7 @@ def _steps(settings: config.Experiment, steps: int) -> Figures:
     hub, workers = MemoryHub(), settings.workers
     in_rounds = hasattr(settings.mode, "fraction")
     buses = (
-        [hub.bus(w, followed_peers(settings, w), f"a{w}") for w in range(workers)]
+        [hub.bus(w, program_of(settings).followed_peers(w), f"a{w}") for w in range(workers)]
         if in_rounds
         else memory_buses(workers)
     )

@@ -24,6 +24,7 @@ import torch.nn.functional as F
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import config
+from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.data.shard import Shard
 from degan.data.sources import load
@@ -64,7 +65,7 @@ def trained(settings, train, minutes, generator):
     with mock.patch.object(projected, "Generator", generator):
         learner = build.on_cpu(settings, train)
     shard = Shard(train, np.arange(len(train)), settings.seed, 0, settings.data.batch_size)
-    runner = AloneRunner(settings, 0, learner)
+    runner = AloneRunner(program_of(settings), 0, learner)
     step, spent_s = runner.begin([], {}, None), 0.0
     for limit in minutes:
         while spent_s < 60 * limit:

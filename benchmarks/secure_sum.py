@@ -55,7 +55,8 @@ def worker(options: argparse.Namespace) -> None:
         settings = config.build(values | ({"privacy": {"secure_sum": "all"}} if kind == "secure" else {}))
         peer_info = {"samples": 100 + options.worker}
         runners[kind] = build(
-            Context(settings, options.worker, Still(options.values), {}, peer_info, lambda line: None)
+            Context(settings, options.worker, Still(options.values), {}, peer_info, lambda line: None),
+            before_mask=lambda cohort: None,
         )
         runners[kind].begin([], {}, None)
 

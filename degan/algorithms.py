@@ -38,16 +38,14 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, overload
+from contextlib import AbstractContextManager
+from types import FrameType
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, overload
 
 import numpy as np
 
 from degan.settings.schema.base import Fraction, Natural, Positive, Rate, Seconds, Weight
 from degan.utils.integer_vectors import pack_integers, unpack_integers
-
-if TYPE_CHECKING:
-    from degan.core.runtime.driver import Driver
-    from degan.core.runtime.training import Training
 
 __all__ = [
     "Algorithm",
@@ -208,6 +206,42 @@ class GraphExchange(Protocol):
     def degrees(self) -> tuple[int, int]: ...
 
 
+class _Training(Protocol):
+    """The backend of the local methods of `Algorithm`; see `degan.core.runtime.training.Training`."""
+
+    size: int
+    samples: int
+
+    @property
+    def layers(self) -> dict[str, Layer]: ...
+    @property
+    def lr(self) -> float: ...
+    @property
+    def networks(self) -> list[str]: ...
+    def model(self, caller: FrameType) -> np.ndarray: ...
+    def load_model(self, values: np.ndarray) -> None: ...
+    def network(self, name: str, caller: FrameType) -> np.ndarray: ...
+    def load(self, name: str, values: np.ndarray) -> None: ...
+    def train(self, correct: Correct | None, on_device: bool) -> int: ...
+    def to_device(self, values: np.ndarray) -> Any: ...
+    def to_host(self, values: Any) -> np.ndarray: ...
+    def data(self, batches: int) -> Iterable[Any]: ...
+    def gradient(self, same_batch: bool) -> np.ndarray: ...
+    def apply(self, gradient: np.ndarray) -> None: ...
+    def note(self, figures: Mapping[str, float]) -> None: ...
+
+
+class _Driver(Protocol):
+    """What an algorithm needs from its caller; see `degan.core.runtime.driver.Driver`."""
+
+    seed: int
+
+    @property
+    def gan(self) -> Any: ...
+    def exchanging(self, *vectors: object) -> AbstractContextManager[None]: ...
+    def sample(self, live: list[int]) -> list[int]: ...
+
+
 class Algorithm:
     """An algorithm whose workers train alone, and the base class of all algorithms.
 
@@ -228,9 +262,11 @@ class Algorithm:
     keep_local: ClassVar[Sequence[str]] = ()
     uses_sgd: bool
     # Set by `degan.core.runtime.driver`.
-    _training: Training
-    _driver: Driver
+    _training: _Training
+    _driver: _Driver
     _is_zero_copy = False
+    # The class of `gan`, if it is a subclass of `degan.core.runtime.gan.Gan`.
+    _gan_class: ClassVar[type | None] = None
 
     def __init_subclass__(cls, zero_copy: bool = False, **others: Any):
         """With `zero_copy`, a class uses the runner's buffers directly. Subclasses do not inherit the flag.

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
+import importlib.util
 import os
 import secrets
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
+from degan.settings.graph import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.cellular import Cellular
@@ -22,8 +25,11 @@ from degan.utils import service_terms
 from degan.utils.command_names import INVITED
 
 if TYPE_CHECKING:
+    from degan.algorithms import Algorithm
     from degan.core.runtime.context import Context
     from degan.core.runtime.mode import Runner
+    from degan.core.runtime.on_rounds.protocol import RoundProtocol
+    from degan.core.runtime.program import Program
     from degan.core.runtime.requirements import Requirements
     from degan.core.worker.hand_over import HandOver
     from degan.core.worker.hooks import WorkerHook
@@ -33,6 +39,7 @@ if TYPE_CHECKING:
     from degan.core.worker.setup import BuildLearner, Setup
     from degan.core.worker.workload import Workload
     from degan.features.privacy.site import PrivateSite
+    from degan.features.secure_sum.masks import BeforeMask
     from degan.training.protocol import Learner
 
 
@@ -64,7 +71,7 @@ def assemble(settings: Experiment) -> Plan:
         open_runner=lambda context: build(
             context, guard.before_mask if guard else None, budget.private_site if budget else None
         ),
-        needs=needs,
+        dry_run=dry_run,
         hand_over=_hand_over(settings),
         status=_status(settings),
         quorum=_quorum(settings),
@@ -122,7 +129,7 @@ def _first_steps(settings: Experiment) -> Iterator[WorkerHook]:
     if settings.mode.traits.has_noise:
         from degan.features.privacy.gossip.hook import GuaranteeHook
 
-        yield GuaranteeHook()
+        yield GuaranteeHook(program_of)
     if settings.security.study is not None or INVITED in os.environ or service_terms.min_patients():
         from degan.features.study.site.site_check import SiteCheck
 
@@ -234,24 +241,58 @@ def runner_of(mode: ModeSettings) -> type[Runner]:
     raise AssertionError(f"{mode.algorithm} has no runner")
 
 
-def build(
-    context: Context, before_mask: Callable[[Collection[str]], None] | None = None, site: PrivateSite | None = None
-) -> Runner:
-    """Build one worker's runner. Raises as `Runner.open`.
+def algorithm_class(mode: ModeSettings) -> type[Algorithm]:
+    """The algorithm class that a mode names. Raises UsageError: a custom class is not loaded."""
+    if mode.is_own:
+        from degan import user_code
+
+        return user_code.algorithm(mode)
+    for folder in ("modes", "library"):
+        name = f"degan.{folder}.{kind_of(mode)}"
+        if importlib.util.find_spec(name) is not None:
+            algorithm: type[Algorithm] = getattr(importlib.import_module(name), mode.algorithm)
+            return algorithm
+    raise AssertionError("the settings know no other algorithm")
+
+
+def program_of(settings: Experiment, before_mask: BeforeMask | None = None, site: PrivateSite | None = None) -> Program:
+    """The algorithm of a run, with the protocol of its rounds. Raises as `algorithm_class`.
 
     Args:
-        before_mask: required with a secure sum; called with the seats of a sum before this worker's term leaves.
-        site: required with `privacy.epsilon`.
+        before_mask, site: a worker's guard of its masked sums, and its private data. A run that has a secure sum or an
+            epsilon can compute its sizes without them, but fails to start.
     """
+    algorithm = algorithm_class(settings.mode)
+    if not isinstance(settings.mode, Federated | MultiDiscriminator):
+        from degan.core.runtime.program import Program
+
+        return Program(settings, algorithm)
+
+    if settings.privacy.has_secure_sum:
+        from degan.features.secure_sum.protocol import SecureProtocol
+
+        protocol: RoundProtocol = SecureProtocol(settings, algorithm, before_mask)
+    else:
+        from degan.core.runtime.on_rounds.protocol import PlainProtocol
+
+        protocol = PlainProtocol(settings, algorithm)
+    if settings.has_epsilon:
+        from degan.features.privacy.private_rounds import PrivateProtocol
+
+        protocol = PrivateProtocol(protocol, site)
+    return protocol
+
+
+def build(context: Context, before_mask: BeforeMask | None = None, site: PrivateSite | None = None) -> Runner:
+    """Build one worker's runner; the other arguments are those of `program_of`. Raises as `Runner.open`."""
     from degan.core.runtime.unshared import effective_settings
 
-    context = context._replace(site=site, before_mask=before_mask or context.before_mask)
     if not context.learner.size:
         context.log("keep_local names every parameter, so nothing is exchanged: this worker trains alone")
         context = context._replace(settings=effective_settings(context.settings, context.learner))
     if context.checks_nodes:
         context = context._replace(needs=needs(context.settings, context.learner))
-    return runner_of(context.settings.mode).open(context)
+    return runner_of(context.settings.mode).open(program_of(context.settings, before_mask, site), context)
 
 
 def check(settings: Experiment) -> None:
@@ -264,4 +305,17 @@ def needs(settings: Experiment, learner: Learner) -> Requirements:
     from degan.core.runtime.unshared import effective_settings
 
     settings = effective_settings(settings, learner)
-    return runner_of(settings.mode).needs(settings, learner)
+    return runner_of(settings.mode).needs(program_of(settings), learner)
+
+
+def dry_run(settings: Experiment, learner: Learner) -> None:
+    """As `Plan.dry_run`."""
+    program_of(settings).rehearse(learner)
+    needs(settings, learner)
+
+
+def batches_a_step(settings: Experiment, learner: Learner) -> float:
+    """As `Program.batches_a_step`."""
+    from degan.core.runtime.unshared import effective_settings
+
+    return program_of(effective_settings(settings, learner)).batches_a_step(learner)

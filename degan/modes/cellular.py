@@ -52,6 +52,7 @@ class Cellular(OnGraph, zero_copy=True):
 
     # It holds the individuals. `degan.features.cellular.runner` saves and shows them, and mixes their generators.
     gan: PopulationGan
+    _gan_class = PopulationGan
     # The settings that the algorithm reads; `degan.settings.schema.modes.cellular` has their defaults.
     population: int
     batches: int

@@ -98,7 +98,7 @@ def prepare(
             if settings.classifier is not None and code:
                 run_isolated(functools.partial(_check_task, settings.at_site(worker), data.source))
         if settings.mode.is_own:
-            run_isolated(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source), assemble.needs))
+            run_isolated(lambda: rehearse(settings, build.on_cpu(settings, sites[0].source), assemble.dry_run))
     return settings, [data._replace(generators=inherited.generators(data.generators) if code else ()) for data in sites]
 
 
@@ -125,7 +125,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
         for worker, site in enumerate(sites if settings.classifier is not None and code else ()):
             _check_task(settings.at_site(worker), site.source)
         if settings.mode.is_own:
-            rehearse(settings, build.on_cpu(settings, data.source), assemble.needs)
+            rehearse(settings, build.on_cpu(settings, data.source), assemble.dry_run)
 
         if run is not None:
             checkpoints = Checkpoints(run / "w0" / "checkpoints", keep=1)

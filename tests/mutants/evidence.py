@@ -63,8 +63,8 @@ MUTANTS = (
     Mutant(
         "an absent site's baseline trains for the rounds that it took part in",
         ALONE,
-        "round(step * batches_a_step(",
-        "round((steps_trained or step) * batches_a_step(",
+        "round(step * assemble.batches_a_step(",
+        "round((steps_trained or step) * assemble.batches_a_step(",
         ABSENT,
     ),
     Mutant("the verdict forgets that lower is better", COMPARISON, "        better=kind.better,\n", "", DIRECTION),

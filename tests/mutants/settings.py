@@ -33,9 +33,9 @@ MUTANTS = (
     ),
     Mutant(
         "feedbacks travel with the codec of batches",
-        "degan/core/runtime/on_rounds/layout.py",
-        "codec_for(answer_codec(settings), rehearsal.answer)",
-        "build_codec(settings.mode.codec)",
+        "degan/core/runtime/on_rounds/protocol.py",
+        "codec_for(answer_codec(self.settings), rehearsal.answer)",
+        "build_codec(self.settings.mode.codec)",
         MULTI,
     ),
     Mutant(

@@ -159,14 +159,14 @@ MUTANTS = (
     ),
     Mutant(
         "a secure sum weighs all sites alike",
-        "degan/features/secure_sum/sites.py",
+        "degan/features/secure_sum/protocol.py",
         "weight = max(1, samples) if",
         "weight = 1 if",
         "tests/degan/features/secure_sum/test_secure_rounds.py::test_an_algorithm_ends_with_the_weights_of_plain_rounds",
     ),
     Mutant(
         "a uniform secure sum shows and uses the samples",
-        "degan/features/secure_sum/sites.py",
+        "degan/features/secure_sum/protocol.py",
         '.weighting == "size" else 1',
         ".weighting else 1",
         "tests/degan/features/secure_sum/test_secure_rounds.py::test_an_algorithm_ends_with_the_weights_of_plain_rounds",
@@ -187,9 +187,9 @@ MUTANTS = (
     ),
     Mutant(
         "the identities are not kept in the run folder",
-        "degan/features/secure_sum/sites.py",
-        "Identities(settings, worker, run)",
-        "Identities(settings, worker, None)",
+        "degan/features/secure_sum/protocol.py",
+        "Identities(self.settings, worker, run)",
+        "Identities(self.settings, worker, None)",
         SECURE_SUM,
     ),
     Mutant(

@@ -35,7 +35,10 @@ def live(settings, out, workers=None, change=lambda worker, mode: None, tell=lam
         )
         others = tuple(other for other in range(settings.workers) if other != worker)
         modes[worker] = assemble.runner_of(settings.mode)(
-            context, hub.bus(worker, others, f"{incarnation}-{worker}"), read_object(home / FOLDER / RECORD_FILE)
+            assemble.program_of(settings),
+            context,
+            hub.bus(worker, others, f"{incarnation}-{worker}"),
+            read_object(home / FOLDER / RECORD_FILE),
         )
         change(worker, modes[worker])
 

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 import config
-from degan.core.runtime.on_rounds.runner import followed_peers
+from degan.assemble import program_of
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import close, in_threads
 from tests.support.learner_views import average_of, model_of, unlabelled
@@ -80,7 +80,7 @@ class Fleet:
 
     def bus(self, bus, incarnation):
         """A bus of the same worker in this incarnation."""
-        return bus._hub.bus(bus.worker, followed_peers(self.settings, bus.worker), incarnation)
+        return bus._hub.bus(bus.worker, program_of(self.settings).followed_peers(bus.worker), incarnation)
 
     def again(self, worker):
         """A new incarnation of a worker whose mode was closed."""

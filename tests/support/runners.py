@@ -18,13 +18,22 @@ def silent(line):
     """A log that keeps nothing."""
 
 
+def unguarded(cohort):
+    """A `before_mask` that lets every sum leave."""
+
+
 def new_runner(settings, learner, bus, peer_info=None, log=silent, facts=None, graph=None, **context):
     """The runner of the settings for the worker of a bus; `context` has more fields of `Context`."""
     kind = assemble.runner_of(settings.mode)
+    program = assemble.program_of(settings, unguarded)
     if kind is AloneRunner:
-        return AloneRunner(settings, bus.worker, learner, log)
+        return AloneRunner(program, bus.worker, learner, log)
     made = Context(settings, bus.worker, learner, facts or {}, peer_info or {}, log, **context)
-    return GraphRunner(made, bus, graph or graph_of(settings)) if kind is GraphRunner else kind(made, bus)
+    return (
+        GraphRunner(program, made, bus, graph or graph_of(settings))
+        if kind is GraphRunner
+        else kind(program, made, bus)
+    )
 
 
 def split_step_of(runner):

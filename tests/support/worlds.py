@@ -28,6 +28,7 @@ from degan.core.runtime.on_graph.averages import Averages
 from degan.core.runtime.on_rounds import selection
 from degan.core.runtime.on_rounds.aggregator import PlainAggregator
 from degan.core.runtime.on_rounds.swaps import Swaps
+from degan.core.runtime.rivals import Rivals
 from degan.core.runtime.split_step import SplitStep
 from degan.core.worker import setup
 from degan.core.worker.console import Console
@@ -40,7 +41,6 @@ from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
 from degan.data.shard import Shard
 from degan.features.cellular.coevolution import mixture, population
-from degan.features.cellular.opponents import Rivals
 from degan.metrics import classifier
 from degan.metrics.evaluate import Evaluator
 from degan.modes.cellular import Cellular

@@ -12,18 +12,17 @@ import torch
 import degan
 import degan.settings
 from degan import user_code
-from degan.assemble import build_setup
+from degan.assemble import build_setup, program_of
 from degan.core.runtime.gate import Gate
 from degan.features.secure_sum import identities, masks
 from degan.features.secure_sum import sites as live_sites
 from degan.features.secure_sum.fixed_point import FixedPoint
 from degan.features.secure_sum.masks import Attempt, Masker, RefusedError
-from degan.features.secure_sum.sites import create_keyring
 from degan.storage.runs.lines import read_lines
 from degan.utils.seeds import seed_libraries
 from peers.wire.header import decode_header
 from tests.support import clinics, studies
-from tests.support.runners import silent
+from tests.support.runners import silent, unguarded
 from tests.wiring import plain
 
 ROUNDS = 2
@@ -93,7 +92,9 @@ class Sites:
         values = {"name": "sum", "peers": 6, "data": {"name": "digits"}, "classifier": {"name": "logistic"}}
         values |= {"mode": {"name": "federated"}, "privacy": {"secure_sum": secure_sum}}
         self.settings = settings = degan.settings.build(values | blocks)
-        self.keyrings = [create_keyring(settings, site, 10 + site, None, silent) for site in range(6)]
+        self.keyrings = [
+            program_of(settings, unguarded).create_keyring(site, 10 + site, None, silent) for site in range(6)
+        ]
         self.encoding = FixedPoint(settings.privacy, {}, {"sums": 5}, {"classifier": 9})
 
     def attempt(self, sites):

@@ -6,12 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 from degan.core.runtime.context import Context
-from degan.core.runtime.driver import Driver
 from degan.core.runtime.mode import Arrays, Load, Runner
+from degan.core.runtime.program import Program
 from degan.core.runtime.requirements import Requirements
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
-from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
 from peers.types import MembershipView
@@ -21,7 +20,7 @@ class AloneRunner(Runner):
     """See `degan.core.runtime.mode.Mode`.
 
     Args:
-        settings: the experiment.
+        program: the algorithm.
         worker: this worker's number.
         learner: the learner that is trained.
         log: called with each log message.
@@ -29,20 +28,18 @@ class AloneRunner(Runner):
 
     bus: Bus | None = None
 
-    def __init__(
-        self, settings: Experiment, worker: int, learner: Learner, log: Callable[[str], None] = lambda line: None
-    ):
+    def __init__(self, program: Program, worker: int, learner: Learner, log: Callable[[str], None] = lambda line: None):
         self._worker = worker
-        self._training = Training(settings, learner, log)
-        self.driver = Driver(settings, worker, self._training)
+        self._training = Training(program.settings, learner, log)
+        self.driver = program.driver(worker, self._training)
         self._stop_at: int | None = None
 
     @classmethod
-    def open(cls, context: Context) -> AloneRunner:
-        return cls(context.settings, context.worker, context.learner, context.log)
+    def open(cls, program: Program, context: Context) -> AloneRunner:
+        return cls(program, context.worker, context.learner, context.log)
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
+    def needs(cls, program: Program, learner: Learner) -> Requirements:
         return Requirements(vector_bytes=4 * learner.size)
 
     def begin(self, checkpoints: list[int], saved: dict[str, Any], load: Load) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,9 +32,7 @@ class Context(NamedTuple):
         is_leaving: whether this worker has been asked to stop.
         check_cancelled: called while this worker waits for its peers to start; raises to end the wait.
         tell: called with the mode's current stage after the last step, for the progress line.
-        before_mask: called with the seats of a masked sum before this worker's term leaves; raises to keep it back.
         attack: makes this worker byzantine; None to use the attack in `DEGAN_FAULTS`, if any.
-        site: with `privacy.epsilon`, the `degan.features.privacy.site.PrivateSite`; untyped as its module loads scipy.
     """
 
     settings: Experiment
@@ -52,6 +50,4 @@ class Context(NamedTuple):
     is_leaving: Callable[[], bool] = lambda: False
     check_cancelled: Callable[[], None] = lambda: None
     tell: Callable[[str], None] = lambda stage: None
-    before_mask: Callable[[Collection[str]], None] = lambda cohort: None
     attack: Attack | None = None
-    site: object = None

@@ -7,8 +7,6 @@ an exception that `except Exception` does not catch, and is raised again when th
 from __future__ import annotations
 
 import functools
-import importlib
-import importlib.util
 import os
 import sys
 import sysconfig
@@ -21,15 +19,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import msgspec
 import numpy as np
 
-from degan import HOME, user_code
+from degan import HOME
 from degan.algorithms import Algorithm, AllExchange, GraphExchange, OnEnd, OnRounds, Provided, Received, Vectors
 from degan.core.runtime.algorithm_state import FORMS_KEY, AlgorithmState, encode_forms
-from degan.core.runtime.gan import Gan
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.features.cellular.population_trainer import PopulationGan
-from degan.settings.graph import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.training.schedule import share
 from degan.utils.integer_vectors import pack_integers, unpack_integers
@@ -37,34 +32,18 @@ from degan.utils.seeds import spawn_seed
 from peers.errors import PeersError
 
 if TYPE_CHECKING:
-    from degan.core.runtime.on_rounds.selection import CohortPolicy
+    from degan.core.runtime.gan import Gan
 
 # How often an algorithm may call an exchange again after the step has been interrupted.
 MAX_EXCHANGE_RETRIES = 1000
 
 Contract = TypeVar("Contract", bound=Algorithm)
+# Draws the cohort of a round from the live workers; it also gets the number of the round.
+Sampler = Callable[[list[int], int], list[int]]
 
 
 class InterruptedStep(BaseException):
     """The step cannot continue. Not an `Exception`, so that an algorithm does not catch it by mistake."""
-
-
-def algorithm_class(settings: Experiment) -> type[Algorithm]:
-    """The algorithm class that the settings specify. Raises UsageError: a custom class is not loaded."""
-    mode = settings.mode
-    if settings.has_epsilon:
-        # It loads scipy, which other runs do not need.
-        from degan.features.privacy.private_rounds import PrivateRounds
-
-        return PrivateRounds
-    if mode.is_own:
-        return user_code.algorithm(mode)
-    for folder in ("modes", "library"):
-        name = f"degan.{folder}.{kind_of(mode)}"
-        if importlib.util.find_spec(name) is not None:
-            algorithm: type[Algorithm] = getattr(importlib.import_module(name), mode.algorithm)
-            return algorithm
-    raise AssertionError("the settings know no other algorithm")
 
 
 class Driver:
@@ -74,7 +53,7 @@ class Driver:
     could not be reached, even if the method has caught that.
 
     Args:
-        settings: the experiment.
+        cls, settings: the algorithm class, and the experiment.
         worker: this worker's number.
         training: this worker's local training; also an attribute.
         exchange: the interface to the other workers, for an `OnAll` or an `OnGraph`.
@@ -85,15 +64,19 @@ class Driver:
     """
 
     def __init__(
-        self, settings: Experiment, worker: int, training: Training, exchange: AllExchange | GraphExchange | None = None
+        self,
+        cls: type[Algorithm],
+        settings: Experiment,
+        worker: int,
+        training: Training,
+        exchange: AllExchange | GraphExchange | None = None,
     ):
         self.training, self._name = training, settings.mode.algorithm
         self.seed = spawn_seed(settings.seed, "algorithm", worker)
-        self._sampler: CohortPolicy | None = None
+        self._sampler: Sampler | None = None
         self._settings = settings
         self._failure: Exception | None = None
         self._refused_exchanges = 0
-        cls = algorithm_class(settings)
         if cls.step is Algorithm.step and not issubclass(cls, OnRounds):
             raise UsageError(f"{self._name} has no method step; define step(self)")
         training.copies = not cls._is_zero_copy
@@ -132,12 +115,13 @@ class Driver:
 
     @functools.cached_property
     def gan(self) -> Gan:
-        """As `Algorithm.gan`; in cellular mode it includes the population. Raises ValueError: the run has no GAN."""
+        """As `Algorithm.gan`. Raises ValueError: the run has no GAN."""
+        from degan.core.runtime.gan import Gan
+
         self.training.writes.before_change()
         self.training.writes.is_notified = False
-        if self._settings.mode.traits.evolves:
-            return PopulationGan(self._settings, self.training, self.algorithm.worker)
-        return Gan(self._settings, self.training)
+        cls: type[Gan] = self.algorithm._gan_class or Gan
+        return cls(self._settings, self.training, self.algorithm.worker)
 
     # --- calls --------------------------------------------------------------------------------
 
@@ -169,7 +153,7 @@ class Driver:
         self.training.variances.warn()
         return self.training.losses
 
-    def choose(self, live: list[int], sampler: CohortPolicy | None = None) -> list[int]:
+    def choose(self, live: list[int], sampler: Sampler | None = None) -> list[int]:
         """Call `OnRounds.choose`, which by default draws from the sampler, or takes all workers if it is None."""
         self._sampler = sampler
         with self._calling():
@@ -177,7 +161,7 @@ class Driver:
 
     def sample(self, live: list[int]) -> list[int]:
         """The default of `OnRounds.choose`."""
-        return list(live) if self._sampler is None else self._sampler.sample(live, self.algorithm.t)
+        return list(live) if self._sampler is None else self._sampler(live, self.algorithm.t)
 
     def set_cohort(self, cohort: list[int]) -> None:
         """Set `OnRounds.cohort` for this round."""

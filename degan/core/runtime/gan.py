@@ -24,10 +24,10 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 import torch
 
+from degan.core.runtime.rivals import Rivals
 from degan.core.runtime.split_step import SplitStep
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
-from degan.features.cellular.opponents import Rivals
 from degan.settings.schema.experiment import Experiment
 from degan.training import names
 from degan.training.flat import to_numpy
@@ -43,6 +43,7 @@ class Gan:
     Args:
         settings: the experiment.
         training: this worker's local training, with the learner and its guard.
+        worker: this worker's number; also an attribute.
 
     Attributes:
         latent: the size of the generator's latent vector.
@@ -53,11 +54,12 @@ class Gan:
         ValueError: the run trains no GAN.
     """
 
-    def __init__(self, settings: Experiment, training: Training):
+    def __init__(self, settings: Experiment, training: Training, worker: int):
         if settings.model is None:
             raise ValueError(
                 "self.gan is for a GAN, and this run trains a classifier; give model instead of classifier"
             )
+        self.worker = worker
         learner = training.learner
         self._split = learner.extend(SplitStep)
         self._rivals = learner.extend(Rivals)

@@ -10,6 +10,7 @@ import numpy as np
 
 from degan.core.runtime.context import Context
 from degan.core.runtime.driver import Driver
+from degan.core.runtime.program import Program
 from degan.core.runtime.requirements import Requirements
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
@@ -110,7 +111,7 @@ class Runner(Mode):
 
     @classmethod
     @abstractmethod
-    def open(cls, context: Context) -> Runner:
+    def open(cls, program: Program, context: Context) -> Runner:
         """Connect, and create one worker's runner.
 
         Raises:
@@ -119,7 +120,7 @@ class Runner(Mode):
 
     @classmethod
     @abstractmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
+    def needs(cls, program: Program, learner: Learner) -> Requirements:
         """What a worker needs from its node and the wire. Raises UsageError: the algorithm fails."""
 
     @classmethod

@@ -15,20 +15,16 @@ from degan.algorithms import AllExchange, GraphExchange, OnAll, OnEnd, OnGraph, 
 from degan.core.runtime.driver import Driver
 from degan.core.runtime.stand_in import StandIn
 from degan.core.runtime.training import Training, check_vector
-from degan.core.runtime.unshared import effective_settings
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.features.secure_sum import contract
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.base import ModeSettings
 from degan.training import names
-from degan.training.protocol import Learner
-
-# The number of steps for a small model; a large model gets about `VALUE_BUDGET / size` steps.
-MAX_STEPS, VALUE_BUDGET = 8, 20_000_000
 
 Sizes = dict[str, int]
+# Turns the only answer of a round into the argument of `merge`.
+Alone = Callable[[Vectors], Received]
 
 
 class Rehearsal(NamedTuple):
@@ -57,34 +53,6 @@ class Rehearsal(NamedTuple):
 NO_EXCHANGE = Rehearsal({}, exchanges=0)
 
 
-def rehearse(settings: Experiment, learner: Learner) -> Rehearsal:
-    """Dry-run the configured algorithm with the sizes of a learner's networks, to find the vectors that it sends.
-
-    Raises:
-        UsageError: the algorithm fails, or does not send the same vectors in each step.
-    """
-    if settings.has_epsilon:
-        # A recipe declares its sums, and is never run without a ledger.
-        from degan.features.privacy import private_rounds
-
-        model_size = names.size_of(learner.sizes, names.model_vectors(learner.sizes, has_moments=False))
-        shared, answer = private_rounds.sizes_of(settings, private_rounds.recipe_of(settings, learner), model_size)
-        return Rehearsal(shared, answer=answer)
-    # Built-in algorithms send the same vectors in each step.
-    steps = max(2, min(MAX_STEPS, VALUE_BUDGET // max(1, learner.size))) if settings.mode.is_own else 1
-    return _rehearse(settings, learner, StandIn(settings, learner), steps)
-
-
-def batches_a_step(settings: Experiment, learner: Learner) -> float:
-    """The mean number of batches that a step of the algorithm draws. Raises as `rehearse`."""
-    settings = effective_settings(settings, learner)
-    # The difference leaves out the batches of the beginning and the end.
-    short, long = StandIn(settings, learner), StandIn(settings, learner)
-    _rehearse(settings, learner, short, 1)
-    _rehearse(settings, learner, long, 1 + MAX_STEPS)
-    return (long.drawn - short.drawn) / MAX_STEPS
-
-
 class NoPeers(AllExchange, GraphExchange):
     """The other workers in a rehearsal: each exchange is noted, and returns the worker's own vectors."""
 
@@ -102,7 +70,7 @@ class NoPeers(AllExchange, GraphExchange):
     def exchange(self, each: Callable[[int], Vectors] | None, vectors: Vectors) -> Received:
         if each is None:
             self.exchanges.append(Rehearsal(sizes_of(vectors)))
-            return _received_from_self(vectors).with_flows(
+            return received_from_self(vectors).with_flows(
                 lambda received, name: np.zeros_like(received.mean(name)), lambda: 0
             )
 
@@ -112,44 +80,44 @@ class NoPeers(AllExchange, GraphExchange):
         sizes_of(each(1))
         own = each(0)
         self.exchanges.append(Rehearsal(sizes_of(own), is_direct=True))
-        return _received_from_self(own)
+        return received_from_self(own)
 
     def degrees(self) -> tuple[int, int]:
         return 1, 1
 
     def offer(self, vectors: Vectors) -> Received:
         self.exchanges.append(Rehearsal(sizes_of(vectors), is_offered=True))
-        return _received_from_self(vectors)
+        return received_from_self(vectors)
 
 
-def _rehearse(settings: Experiment, learner: Learner, stand_in: StandIn, steps: int) -> Rehearsal:
+def training_of(settings: Experiment, stand_in: StandIn) -> Training:
+    """The local training of a rehearsal."""
     mode = settings.mode
-    no_peers = NoPeers()
-    vectors = (
-        names.model_vectors(learner.sizes, mode.optimiser_state == "average")
-        if isinstance(mode, RoundSettings)
-        else None
-    )
+    vectors = None
+    if isinstance(mode, RoundSettings):
+        vectors = names.model_vectors(stand_in.sizes, mode.optimiser_state == "average")
     training = Training(settings, stand_in, lambda line: None, vectors)
     # A round with `local_time_s` would take its full time here.
     training.time_s = None
     training.on_repeat = stand_in.repeat
-    driver = Driver(settings, 0, training, no_peers)
+    return training
+
+
+def run(
+    driver: Driver, mode: ModeSettings, no_peers: NoPeers, next_batch: Callable[[], Batch], steps: int, alone: Alone
+) -> Rehearsal:
+    """Rehearse an algorithm that trains with `training_of`, and exchanges with `no_peers`. Raises UsageError."""
     with np.errstate(all="ignore"):
         shared = driver.start({})
         driver.state()
         if isinstance(driver.algorithm, OnEnd):
-            return _rehearse_end(driver, mode, stand_in.next_batch, steps)
+            return _rehearse_end(driver, mode, next_batch, steps)
         if isinstance(mode, RoundSettings):
-            in_rounds = _rehearse_rounds(driver, training, settings, shared, stand_in.next_batch, steps)
-            if settings.privacy.has_secure_sum:
-                posts_moments = in_rounds.leader_trains and in_rounds.asked is not None
-                contract.check(driver.algorithm, learner.sizes, in_rounds.given, posts_moments)
-            return in_rounds
+            return _rehearse_rounds(driver, mode.algorithm, shared, next_batch, steps, alone)
         per_step = []
         for step in range(1, steps + 1):
             no_peers.exchanges.clear()
-            driver.step(step, stand_in.next_batch)
+            driver.step(step, next_batch)
             driver.state()
             per_step.append(list(no_peers.exchanges))
     rehearsal = _check_same_exchanges(mode.algorithm, per_step)
@@ -181,10 +149,10 @@ def _check_same_exchanges(name: str, steps: list[list[Rehearsal]]) -> Rehearsal:
 
 
 def _rehearse_rounds(
-    driver: Driver, training: Training, settings: Experiment, shared: Any, next_batch: Callable[[], Batch], steps: int
+    driver: Driver, name: str, shared: Any, next_batch: Callable[[], Batch], steps: int, alone: Alone
 ) -> Rehearsal:
     """Rehearse rounds with a worker that leads and is its own cohort. Raises UsageError."""
-    name = settings.mode.algorithm
+    training = driver.training
     sizes = returned_sizes(name, "start", shared)
     per_round = []
     leader_trains = False
@@ -199,10 +167,7 @@ def _rehearse_rounds(
         asked_sizes = None if asked is shared else returned_sizes(name, "ask", asked)
         per_round.append(Rehearsal(sizes, asked=asked_sizes, answer=returned_sizes(name, "answer", answer)))
         steps_before = training.optimiser_steps.total()
-        is_secure = settings.privacy.has_secure_sum
-        shared = driver.merge(
-            shared, contract.MeansOnly.alone(settings, answer) if is_secure else _received_from_self(answer)
-        )
+        shared = driver.merge(shared, alone(answer))
         leader_trains = leader_trains or training.optimiser_steps.total() > steps_before
         merged = returned_sizes(name, "merge", shared)
         if step == steps:
@@ -234,12 +199,12 @@ def _rehearse_end(driver: Driver, mode: ModeSettings, next_batch: Callable[[], B
     if mode.is_own:
         # A mistake here would show after hours of training. The built-in `finish` methods may be slow.
         driver.begin(steps + 1, next_batch)
-        driver.finish(_received_from_self(vectors))
+        driver.finish(received_from_self(vectors))
         driver.state()
     return Rehearsal(found[0])
 
 
-def _received_from_self(vectors: Vectors) -> Received:
+def received_from_self(vectors: Vectors) -> Received:
     """The result of an exchange in which nobody else has taken part."""
     copies = copy_vectors(vectors)
     return Received({0: 1.0}, {0: 0}, lambda worker: copy_vectors(copies), lambda name: copies[name].copy())

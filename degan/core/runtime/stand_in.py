@@ -109,7 +109,7 @@ class StandIn(Learner):
 
 
 class GanStandIn:
-    """Stands in for both `degan.core.runtime.split_step.SplitStep` and `degan.features.cellular.opponents.Rivals`."""
+    """Stands in for both `degan.core.runtime.split_step.SplitStep` and `degan.core.runtime.rivals.Rivals`."""
 
     def __init__(self, learner: StandIn):
         self._sizes, self._sample_shape = learner.sizes, learner.sample_shape

@@ -57,7 +57,7 @@ class Incarnation:
         site = self._set_up()
         learner = site.workload.learner
         if settings.mode.is_own:
-            rehearse(settings, learner, self.plan.needs)
+            rehearse(settings, learner, self.plan.dry_run)
         for hook in self.plan.hooks:
             hook.dry_run(site)
 

@@ -7,7 +7,6 @@ from typing import NamedTuple, Protocol
 
 from degan.core.runtime.context import Context
 from degan.core.runtime.mode import Runner
-from degan.core.runtime.requirements import Requirements
 from degan.core.worker.hand_over import HandOver
 from degan.core.worker.hooks import Outcome, Site, WorkerHook
 from degan.core.worker.membership import Quorum
@@ -43,7 +42,8 @@ class Plan(NamedTuple):
         workload: builds what trains, from the settings, the worker's number and what it inherits.
         job: builds what an incarnation does, usually a `degan.core.worker.training_job.TrainingJob`.
         hooks: in the order of their calls.
-        open_runner, needs: as `Runner.open` and `Runner.needs`.
+        open_runner: as `Runner.open`.
+        dry_run: rehearses the algorithm, and checks that it fits its runner. Raises UsageError.
         hand_over: passes the result on.
         status: builds the status that the worker publishes while it trains.
         quorum: what a worker without enough peers waits for.
@@ -55,7 +55,7 @@ class Plan(NamedTuple):
     job: Callable[[Site, Plan], Job]
     hooks: tuple[WorkerHook, ...]
     open_runner: Callable[[Context], Runner]
-    needs: Callable[[Experiment, Learner], Requirements]
+    dry_run: Callable[[Experiment, Learner], None]
     hand_over: type[HandOver]
     status: type[Status]
     quorum: Quorum

@@ -7,7 +7,6 @@ import threading
 import traceback
 from collections.abc import Callable
 
-from degan.core.runtime import rehearsal
 from degan.core.runtime.driver import innermost_user_line
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
@@ -17,12 +16,12 @@ SLOW_S = 10.0
 
 
 def rehearse(
-    settings: Experiment, learner: Learner, needs: Callable[[Experiment, Learner], object], slow_s: float = SLOW_S
+    settings: Experiment, learner: Learner, dry_run: Callable[[Experiment, Learner], None], slow_s: float = SLOW_S
 ) -> None:
     """Run a few steps of the algorithm without peers, and print what it does.
 
     Args:
-        needs: see `degan.core.worker.plan.Plan`.
+        dry_run: see `degan.core.worker.plan.Plan`.
 
     Raises:
         UsageError: the algorithm fails, or does not fit its settings.
@@ -40,7 +39,6 @@ def rehearse(
     timer.daemon = True
     timer.start()
     try:
-        rehearsal.rehearse(settings, learner)
-        needs(settings, learner)
+        dry_run(settings, learner)
     finally:
         timer.cancel()

@@ -18,8 +18,6 @@ import msgspec
 import torch
 
 from degan import assemble, user_code
-from degan.core.runtime.driver import algorithm_class
-from degan.core.runtime.rehearsal import batches_a_step, rehearse
 from degan.core.runtime.unshared import effective_settings
 from degan.data.sources import dataset, load
 from degan.errors import UsageError
@@ -155,7 +153,7 @@ class Contest:
         self._load_code(entry.code)
         with provenance.recording(self._files[entry.code] if entry.settings.mode.is_own else set()):
             self._template(index, TrialSettings(1.0))
-        declared = algorithm_class(entry.settings).search_space
+        declared = assemble.algorithm_class(entry.settings.mode).search_space
         where = f"{entry.settings.mode.algorithm}.search_space"
         if not isinstance(declared, Mapping) or not all(isinstance(one, list | tuple) for one in declared.values()):
             raise UsageError(f'{where}: expected a list of values for each setting, as {{"local_steps": [1, 5, 20]}}')
@@ -188,7 +186,7 @@ class Contest:
         settings = variants.apply_trial(entry.settings, choice)
         assemble.check(settings)
         with CustomState(self._files[entry.code]).isolated():
-            batches_per_step = batches_a_step(settings, self._simulator.learner) or 1
+            batches_per_step = assemble.batches_a_step(settings, self._simulator.learner) or 1
         if isinstance(mode := settings.mode, Federated) and mode.local_time_s:
             batches_per_step *= math.ceil(mode.local_time_s * self._conditions.speed.at(0.5)) / mode.local_steps
         settings = variants.with_steps(settings, max(1, math.floor(self._budget.batches / batches_per_step)))
@@ -272,8 +270,8 @@ class Contest:
         self._load_code(cell.code)
         learner = self._simulator.learner
         with CustomState(self._files[cell.code]).isolated():
-            exchanges = rehearse(effective_settings(cell.settings, learner), learner).exchanges
-            return max(1, round(batches_a_step(cell.settings, learner) / max(1, exchanges)))
+            exchanges = assemble.program_of(effective_settings(cell.settings, learner)).rehearse(learner).exchanges
+            return max(1, round(assemble.batches_a_step(cell.settings, learner) / max(1, exchanges)))
 
     def _run_all_seeds(
         self, folder: Path, plan: ContestPlan, stage: str, choices: list[tuple[int, TrialSettings]], log: Log

@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from degan.core.runtime.rivals import Rivals
 from degan.features.cellular.coevolution.mixture import evolve, normalise
 from degan.features.cellular.coevolution.population import Individual
-from degan.features.cellular.opponents import Rivals
 from degan.metrics import frechet
 from degan.metrics.evaluate import Evaluator
 from degan.settings.schema.modes.cellular import Cellular

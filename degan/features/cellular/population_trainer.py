@@ -45,22 +45,16 @@ def packed_parts(settings: Experiment, learner: Learner) -> dict[str, list[str]]
 class PopulationGan(Gan):
     """The object behind `Algorithm.gan` in a cell.
 
-    Args:
-        settings: the experiment.
-        training: see `Gan`.
-        cell: the number of the worker.
-
     Attributes:
         initial_rates: the learning rates of the settings, by role.
         own: the individuals of this cell.
         guests: the individuals of its neighbours, by cell.
     """
 
-    def __init__(self, settings: Experiment, training: Training, cell: int):
-        super().__init__(settings, training)
+    def __init__(self, settings: Experiment, training: Training, worker: int):
+        super().__init__(settings, training, worker)
         self._settings = settings
         self._mode = settings.mode_as(Cellular)
-        self._cell = cell
         self._parts = packed_parts(settings, training.learner)
         optimiser = settings.optimiser
         self.initial_rates = dict(zip(ROLES, (optimiser.generator_lr, optimiser.discriminator_lr), strict=True))
@@ -68,7 +62,7 @@ class PopulationGan(Gan):
         self.guests: dict[int, Population] = {}
 
     def _seed(self, *path: int | str) -> int:
-        return spawn_seed(self._settings.seed, "cell", self._cell, *path)
+        return spawn_seed(self._settings.seed, "cell", self.worker, *path)
 
     def numbers(self, *path: int | str) -> np.random.Generator:
         """The random generator of this cell for one purpose, the same in a resumed run."""
@@ -103,7 +97,7 @@ class PopulationGan(Gan):
             if not self._settings.init_from and (index or not (generation or self._mode.alike)):
                 self.reinitialise(self._seed("weights", index))
             for role in ROLES:
-                population[role].append(self.taken(role, self.initial_rates[role], Origin(self._cell, generation)))
+                population[role].append(self.taken(role, self.initial_rates[role], Origin(self.worker, generation)))
         return population
 
     def taken(self, role: str, rate: float, origin: Origin, parent: Origin | None = None) -> Individual:

@@ -18,6 +18,7 @@ from degan.core.runtime.on_graph import offers
 from degan.core.runtime.on_graph.offers import Offers
 from degan.core.runtime.on_graph.runner import GraphRunner
 from degan.core.runtime.peer_runner import connect
+from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements
 from degan.errors import UsageError
@@ -64,11 +65,11 @@ class CellsRunner(GraphRunner):
 
     graph_setting = "mode.grid"
 
-    def __init__(self, context: Context, bus: Bus):
+    def __init__(self, program: Program, context: Context, bus: Bus):
         settings, learner = context.settings, context.learner
         self._mode = settings.mode_as(Cellular)
         self._cell = bus.worker
-        super().__init__(context, bus, grid_of(settings), offer_layout(settings, learner))
+        super().__init__(program, context, bus, grid_of(settings), offer_layout(settings, learner))
         self._home, self._evaluator = context.home, context.evaluator
         assert isinstance(self.driver.gan, PopulationGan), "the GAN of a cell is a bench"
         self._gan = self.driver.gan
@@ -78,12 +79,13 @@ class CellsRunner(GraphRunner):
         self._mixer: Mixer | None = None
 
     @classmethod
-    def open(cls, context: Context) -> CellsRunner:
-        return cls(context, connect(context, grid_of(context.settings).rendezvous_peers(context.worker)))
+    def open(cls, program: Program, context: Context) -> CellsRunner:
+        return cls(program, context, connect(context, grid_of(context.settings).rendezvous_peers(context.worker)))
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
+    def needs(cls, program: Program, learner: Learner) -> Requirements:
         """Redis must hold each version of a cell's individuals that stays readable, and the state for one joiner."""
+        settings = program.settings
         return offers.needs(settings, learner, grid_of(settings), offer_layout(settings, learner))
 
     @classmethod

@@ -13,6 +13,7 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.mode import Arrays
 from degan.core.runtime.on_end.bundles import BundleLayout
 from degan.core.runtime.on_end.runner import EndRunner
+from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements
 from degan.data.base import Batch
@@ -80,17 +81,24 @@ class Distillation:
 class OneShotRunner(EndRunner):
     """See `degan.core.runtime.mode.Mode`."""
 
-    def __init__(self, context: Context, bus: Bus | None, record: dict[str, Any], rehearsal: Rehearsal | None = None):
-        super().__init__(context, bus, record, rehearsal)
+    def __init__(
+        self,
+        program: Program,
+        context: Context,
+        bus: Bus | None,
+        record: dict[str, Any],
+        rehearsal: Rehearsal | None = None,
+    ):
+        super().__init__(program, context, bus, record, rehearsal)
         pair = build_gan(context.settings, context.learner, context.worker)
         self._auxiliary_gan = None if pair is None else AuxiliaryGan(context.settings, pair, context.log)
         self.driver.provide(distillation=Distillation(context, bus))
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal | None = None) -> Requirements:
+    def needs(cls, program: Program, learner: Learner, rehearsal: Rehearsal | None = None) -> Requirements:
         """A worker's bundle, and the images that it makes for the other students."""
-        needed = super().needs(settings, learner, rehearsal)
-        mode = settings.mode_as(OneShot)
+        needed = super().needs(program, learner, rehearsal)
+        mode = program.settings.mode_as(OneShot)
         image_bytes = MAX_SHARED_BATCHES * mode.student.batch * math.prod(learner.sample_shape) if mode.cooperate else 0
         return dataclasses.replace(needed, state_bytes=needed.state_bytes + image_bytes)
 

@@ -107,8 +107,8 @@ def _releases(settings: Experiment, file: Path, arguments: argparse.Namespace) -
     record = read_object(file / PRIVACY) if file.is_dir() else {}
     if "vectors" in record and all(item.startswith(("mode.noise", "run.")) for item in arguments.set):
         return Releases(int(record["exchanges"]), int(record["vectors"]))
-    from degan import user_code
+    from degan import assemble, user_code
     from degan.features.privacy.gossip.guarantee import rehearsed_releases
 
     user_code.use(arguments.code)
-    return rehearsed_releases(settings)
+    return rehearsed_releases(assemble.program_of(settings))

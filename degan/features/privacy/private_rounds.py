@@ -14,26 +14,43 @@ from __future__ import annotations
 import hashlib
 import math
 import time
+from collections.abc import Collection
 
 import numpy as np
 
-from degan.algorithms import Algorithm, OnRounds, Received, Vectors
+from degan.algorithms import AllExchange, GraphExchange, OnRounds, Received, Vectors
+from degan.core.runtime.context import Context
+from degan.core.runtime.driver import Driver
+from degan.core.runtime.on_rounds.protocol import RoundProtocol, Side
+from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
+from degan.core.runtime.rehearsal import Rehearsal
+from degan.core.runtime.training import Training
 from degan.errors import UsageError
 from degan.features.privacy.classifier_recipe import ClassifierRecipe
 from degan.features.privacy.generator_recipe import GeneratorRecipe
 from degan.features.privacy.private_classifier import PrivateNetwork
 from degan.features.privacy.private_generator import Generator
-from degan.features.privacy.private_members import MEMBERS, members_of
 from degan.features.privacy.recipe import PrivateRecipe, State
 from degan.features.privacy.site import PrivateSite
+from degan.features.study.records import contributors
 from degan.settings.private_defaults import SPARE_ROUNDS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import PrivateGenerator
+from degan.storage.runs.provenance import training_seats
+from degan.training import names
 from degan.training.names import CLASSIFIER, GENERATOR
 from degan.training.protocol import Learner
 from degan.utils.command_names import resume_option
+from peers.codecs.base import Codec
 
 MODEL, STAGE, STATE, SUMS = "model", "stage", "state", "sums"
+# With `bus.begin_with`, a shared vector with a flag for each worker; all are zero until the first stage is complete.
+MEMBERS = "members"
+
+
+def members_of(shared: Vectors, workers: int) -> list[int]:
+    """The workers that each stage needs; [] while they are not fixed."""
+    return list(map(int, np.flatnonzero(shared[MEMBERS]) if MEMBERS in shared else range(workers)))
 
 
 def recipe_of(settings: Experiment, learner: Learner) -> PrivateRecipe:
@@ -47,15 +64,8 @@ def recipe_of(settings: Experiment, learner: Learner) -> PrivateRecipe:
     return ClassifierRecipe(classifier)
 
 
-def sizes_of(settings: Experiment, recipe: PrivateRecipe, model_size: int) -> tuple[dict[str, int], dict[str, int]]:
-    """The number of values of the shared vectors and of an answer, by name; the same in every round."""
-    state_size = sum(array.size for array in recipe.start().values())
-    members = {MEMBERS: settings.workers} if settings.bus.begin_with else {}
-    return {MODEL: model_size, STAGE: 1, STATE: state_size, **members}, {SUMS: recipe.answer_size}
-
-
 class PrivateRounds(OnRounds):
-    """Runs a recipe; the runner provides `site` and `begin_with`."""
+    """Runs a recipe; `PrivateProtocol` provides `site` and `begin_with`."""
 
     site: PrivateSite | None = None
     begin_with: int | None = None
@@ -121,11 +131,64 @@ class PrivateRounds(OnRounds):
         return {MODEL: model, STAGE: np.array([stage], np.float32), STATE: flat_state, **flags}
 
 
-def check_complete(algorithm: Algorithm, shared: Vectors) -> None:
-    """Check after the last round that all stages have run. Raises UsageError: too many rounds were void."""
-    assert isinstance(algorithm, PrivateRounds), "privacy.epsilon selects PrivateRounds"
-    if missing := algorithm.missing_stages(shared):
-        raise UsageError(
-            f"the model is not complete: {missing} stages remain, because not every site answered; continue with "
-            f"{resume_option()} --set run.steps={algorithm.t + missing + SPARE_ROUNDS}"
+class PrivateProtocol(RoundProtocol):
+    """Runs `PrivateRounds` in place of the settings' algorithm.
+
+    Args:
+        inner: carries the answers.
+        site: this worker's data and ledger; None for a protocol that only computes sizes, and cannot start.
+    """
+
+    work = "sends its noised sums once"
+
+    def __init__(self, inner: RoundProtocol, site: PrivateSite | None):
+        super().__init__(inner.settings, PrivateRounds)
+        self._inner, self._site = inner, site
+        self.answer_kind, self.control_kinds, self.follows_all = (
+            inner.answer_kind,
+            inner.control_kinds,
+            inner.follows_all,
         )
+
+    def answer_layout(self, learner: Learner, rehearsal: Rehearsal) -> tuple[int, Codec]:
+        return self._inner.answer_layout(learner, rehearsal)
+
+    def side(self, context: Context) -> Side:
+        return self._inner.side(context)
+
+    def driver(self, worker: int, training: Training, exchange: AllExchange | GraphExchange | None = None) -> Driver:
+        driver = super().driver(worker, training, exchange)
+        driver.provide(site=self._site, begin_with=self.settings.bus.begin_with)
+        return driver
+
+    def rehearse(self, learner: Learner) -> Rehearsal:
+        """The sizes that the recipe declares; it is never run without a ledger."""
+        recipe = recipe_of(self.settings, learner)
+        model_size = names.size_of(learner.sizes, names.model_vectors(learner.sizes, has_moments=False))
+        state_size = sum(array.size for array in recipe.start().values())
+        members = {MEMBERS: self.settings.workers} if self.settings.bus.begin_with else {}
+        return Rehearsal({MODEL: model_size, STAGE: 1, STATE: state_size, **members}, answer={SUMS: recipe.answer_size})
+
+    def has_quorum(self, live: Collection[int], shared: SharedVectors) -> bool:
+        """Whether these workers can complete the next stage, which needs all its members."""
+        has_members = set(live) >= set(members_of(shared.by_name(), self.settings.workers))
+        return has_members and len(live) >= (self.settings.bus.begin_with or self.settings.workers)
+
+    def record(self, shared: SharedVectors) -> None:
+        """Record the sites of a recipe that may begin without some, for the reports and the site's service."""
+        if self.settings.bus.begin_with and self._site is not None:
+            seats = training_seats(self.settings)
+            members = tuple(seats[one] for one in members_of(shared.by_name(), self.settings.workers))
+            if members and members != contributors.read(self._site.home):
+                contributors.write(self._site.home, members)
+
+    def finish(self, driver: Driver, shared: SharedVectors) -> None:
+        """Check that all stages have run. Raises UsageError: too many rounds were void."""
+        self.record(shared)
+        algorithm = driver.algorithm
+        assert isinstance(algorithm, PrivateRounds), "this protocol has created the driver"
+        if missing := algorithm.missing_stages(shared.by_name()):
+            raise UsageError(
+                f"the model is not complete: {missing} stages remain, because not every site answered; continue with "
+                f"{resume_option()} --set run.steps={algorithm.t + missing + SPARE_ROUNDS}"
+            )

@@ -52,7 +52,7 @@ class PrivateSite:
 
     Args:
         history: the dataset's history; None for a built-in dataset.
-        home: the worker's folder.
+        home: the worker's folder; also an attribute.
 
     Attributes:
         counts: the units of its weights.
@@ -86,7 +86,7 @@ class PrivateSite:
         self.noise_sites = privacy.noise_sites(settings.workers)
         self.tick_s = privacy.tick_s
 
-        self._home = home
+        self.home = home
         self._worker = worker
         self._mu = mu_of(privacy.epsilon, privacy.delta)
         self._step = max((int(path.name) for path in home.glob("checkpoints/*") if path.name.isdecimal()), default=None)
@@ -169,7 +169,7 @@ class PrivateSite:
 
     def write_record(self) -> None:
         """Write the worker's record; call it before the first checkpoint of this start. Raises UsageError."""
-        privacy_record.write(self._home, self._record)
+        privacy_record.write(self.home, self._record)
 
     def _reserve(self, amount: float, check_cancelled: Callable[[], None]) -> None:
         # Two runs that start together may each get some of their workers' budget. Only worker 0 gives up at once, which
@@ -203,7 +203,7 @@ class PrivateSite:
         return unknown if unknown > BUDGET_TOLERANCE * self._mu**2 else 0.0
 
     def _has_contributed(self) -> bool:
-        seats = contributors.read(self._home)
+        seats = contributors.read(self.home)
         return seats is None or seats_of(self._settings)[self._worker] in seats
 
     def _charge(self, amount: float, planned: float) -> None:

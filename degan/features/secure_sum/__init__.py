@@ -16,6 +16,7 @@ the same updates get new masks.
 | `sites` | the cards of the live workers |
 | `member`, `leader` | the two sides of a round |
 | `before_training` | the masked sum of `degan.core.runtime.sums` |
+| `protocol` | assembles these for the rounds runner and the arena |
 
 Invariants:
 

@@ -16,8 +16,8 @@ from degan.features.secure_sum.masks import Card, Mask
 from degan.utils.integer_vectors import NAME
 from peers.types import PeerMessage
 
-# The message kinds of a member's seed, and of its withdrawal from a round.
-SEED, DECLINE = "seed", "decline"
+# The message kinds of a member's answer, and of its seed.
+MASKED, SEED = "masked", "seed"
 
 
 class SecureAggregator(Aggregator):

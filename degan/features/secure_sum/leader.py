@@ -11,17 +11,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
 
 import msgspec
 
 from degan.algorithms import Vectors
 from degan.core.runtime.mode import DesertedError
-from degan.core.runtime.on_rounds.layout import MASKED
 from degan.core.runtime.on_rounds.leader import Gathered, Leader, Round
+from degan.core.runtime.on_rounds.member import RoundParts
+from degan.core.runtime.on_rounds.reminders import DECLINE
 from degan.data.base import Batch
-from degan.features.secure_sum.aggregator import DECLINE, SEED, SecureAggregator
+from degan.features.secure_sum.aggregator import MASKED, SEED, SecureAggregator
 from degan.features.secure_sum.fixed_point import FixedPoint
 from degan.features.secure_sum.masks import Attempt, Card
 from degan.features.secure_sum.member import ATTEMPT, SecureMember
@@ -31,22 +31,30 @@ from peers.types import PeerMessage
 
 
 class SecureLeader(Leader):
-    """The leader's side of a secure round; main thread only.
-
-    Args:
-        parts: as for `Leader`, with a `SecureMember`.
-    """
+    """The leader's side of a secure round; main thread only."""
 
     _member: SecureMember
 
-    def __init__(self, sites: Sites, encoding: FixedPoint, *parts: Any):
-        super().__init__(*parts)
+    def __init__(self, sites: Sites, encoding: FixedPoint, parts: RoundParts, member: SecureMember):
+        super().__init__(parts, member)
+        self.are_too_few = self._lacks_sites
         self._sites = sites
         self._encoding = encoding
         self._min_sites = sites.keyring.least
         self._cards: dict[int, Card] = {}
         # How long to wait for a live site that the round cannot do without.
         self._grace_s = self._mode.deadline.ceiling_s + 2 * self._link.settings.bus.lease_s
+
+    def meet(self, incarnations: Mapping[int, str]) -> None:
+        self._sites.cards(incarnations)
+
+    def _has_peers(self, step: int) -> bool:
+        # The leader may see a site that this worker does not.
+        newest = self._rounds.newest()
+        return self._sites.are_enough() or newest is not None and newest[0] != self._me and newest[1].round > step
+
+    def _lacks_sites(self) -> bool:
+        return self._sites.are_too_few() and not self._rounds.roster.company(self._link.settings.run.steps).has_finished
 
     def lead(self, step: int, next_batch: Callable[[], Batch]) -> dict[str, float]:
         if not self._sites.are_enough():

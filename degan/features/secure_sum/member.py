@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 import numpy as np
 
 from degan.algorithms import Vectors
-from degan.core.runtime.on_rounds.layout import MASKED
-from degan.core.runtime.on_rounds.member import Member
+from degan.core.runtime.on_rounds.member import Member, RoundParts
+from degan.core.runtime.on_rounds.reminders import DECLINE
 from degan.errors import UsageError
-from degan.features.secure_sum.aggregator import DECLINE, SEED
+from degan.features.secure_sum.aggregator import MASKED, SEED
 from degan.features.secure_sum.fixed_point import FixedPoint, RangeError, Update
 from degan.features.secure_sum.masks import Attempt, Keyring, Masker, RefusedError
 from degan.features.secure_sum.vectors import SecureVectors
@@ -29,7 +27,7 @@ class SecureMember(Member):
     """A member's side of a secure round; main thread only.
 
     Args:
-        parts: as for `Member`, with `SecureVectors`.
+        parts: with `SecureVectors`.
 
     Attributes:
         masker: holds this worker's update.
@@ -37,8 +35,8 @@ class SecureMember(Member):
 
     _shared: SecureVectors
 
-    def __init__(self, keyring: Keyring, encoding: FixedPoint, *parts: Any):
-        super().__init__(*parts)
+    def __init__(self, keyring: Keyring, encoding: FixedPoint, parts: RoundParts):
+        super().__init__(parts)
         self._keyring = keyring
         self._encoding = encoding
         self.masker = Masker(keyring, encoding)

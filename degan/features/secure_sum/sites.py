@@ -3,35 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS
-from degan.features.secure_sum.identities import Identities, UntrustedError
-from degan.features.secure_sum.masks import BeforeMask, Card, Keyring, RefusedError
+from degan.features.secure_sum.identities import UntrustedError
+from degan.features.secure_sum.masks import Card, Keyring, RefusedError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from peers.session.rendezvous import Rendezvous
 from peers.session.roster import Roster
 
 CARD = "card"
-
-
-def create_keyring(
-    settings: Experiment,
-    worker: int,
-    samples: int,
-    run: Path | None,
-    log: Callable[[str], None],
-    before_mask: BeforeMask = lambda cohort: None,
-) -> Keyring:
-    """Create new keys for a worker with this many samples; see `Identities` and `Keyring`. Raises UsageError."""
-    identities = Identities(settings, worker, run)
-    log(f"secure sum: this site's identity is {identities.own_fingerprint}")
-    weight = max(1, samples) if as_round_settings(settings.mode).weighting == "size" else 1
-    return Keyring(settings, worker, weight, identities, log, before_mask)
 
 
 def peer_info_of(keyring: Keyring) -> dict[str, Any]:

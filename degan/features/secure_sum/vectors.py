@@ -13,24 +13,32 @@ import numpy as np
 
 from degan.core.runtime.driver import Driver
 from degan.core.runtime.on_rounds.aggregator import Aggregator
-from degan.core.runtime.on_rounds.layout import buffer_counters
 from degan.core.runtime.on_rounds.link import Link
 from degan.core.runtime.on_rounds.peer_fields import read_counters
 from degan.core.runtime.on_rounds.recovery import Version, version_of
 from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
+from degan.core.runtime.program import Program
 from degan.core.runtime.training import Training
 from degan.features.secure_sum.aggregator import SecureAggregator
 from degan.features.secure_sum.masks import sha256
+from degan.training import names
+from degan.training.protocol import Learner
 from peers.codecs.base import as_bytes
 from peers.session.states import Vectors
 from peers.types import PeerMessage
 
 
+def buffer_counters(learner: Learner) -> dict[str, int]:
+    """The integer buffers of the trained networks, by name."""
+    buffers = [name for name in names.model_vectors(learner.sizes) if name.endswith(names.BUFFERS)]
+    return {name: count for name, count in learner.state(buffers)[1].items() if name not in learner.sizes}
+
+
 class SecureVectors(SharedVectors):
     """The shared vectors with the shared counters."""
 
-    def __init__(self, link: Link, training: Training):
-        super().__init__(link, training)
+    def __init__(self, program: Program, link: Link, training: Training):
+        super().__init__(program, link, training)
         self._counts = buffer_counters(self._learner)
         # The incarnation of the leader from which this worker has last read, and the version that it announced.
         self._source: tuple[str, Version] | None = None
@@ -50,6 +58,11 @@ class SecureVectors(SharedVectors):
     def release(self) -> None:
         super().release()
         self._learner.load({}, self._counts)
+
+    def before_save(self) -> None:
+        """Replace this site's own update by the shared model."""
+        if self.model.size:
+            self.hold()
 
     def request_digest(self, lr_share: float) -> bytes:
         """A digest of everything that a leader controls in this worker's training."""

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 import torch
 
-from degan.core.runtime.rehearsal import batches_a_step
+from degan import assemble
 from degan.core.runtime.training import Training
 from degan.data.shard import Shard
 from degan.metrics.metric import Metric, score
@@ -201,7 +201,7 @@ def _count_batches(
     if steps_trained >= step and not settings.mode.traits.has_rounds:
         return drawn
     with seeded(settings.seed), libraries_seeded(settings.seed):
-        return max(drawn, round(step * batches_a_step(settings, build())))
+        return max(drawn, round(step * assemble.batches_a_step(settings, build())))
 
 
 def _validation_points(batches: int, steps: int, every: int) -> set[int]:

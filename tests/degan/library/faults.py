@@ -8,8 +8,9 @@ import time
 from typing import Any
 
 import config
+from degan.assemble import program_of
 from degan.core.runtime.on_graph.runner import GraphRunner
-from degan.core.runtime.on_rounds.runner import RoundsRunner, followed_peers
+from degan.core.runtime.on_rounds.runner import RoundsRunner
 from degan.data.sources import load
 from degan.features.arena import world
 from degan.features.arena.conditions import Conditions, Range, TraceChange
@@ -75,7 +76,7 @@ class Fleet:
     def _runner(self, worker: int, incarnation: str) -> GraphRunner | RoundsRunner:
         settings, learner = self._settings, new_classifier(self._settings)
         if self._is_in_rounds:
-            bus = self._hub.bus(worker, followed_peers(settings, worker), f"{incarnation}{worker}")
+            bus = self._hub.bus(worker, program_of(settings).followed_peers(worker), f"{incarnation}{worker}")
             facts = {"samples": int(SAMPLES[worker]), "histogram": [int(SAMPLES[worker])]}
             runner = new_runner(settings, learner, bus, facts)
         else:

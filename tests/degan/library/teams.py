@@ -12,8 +12,9 @@ import numpy as np
 import torch
 
 import config
+from degan.assemble import program_of
 from degan.core.runtime.on_graph.runner import GraphRunner
-from degan.core.runtime.on_rounds.runner import RoundsRunner, followed_peers
+from degan.core.runtime.on_rounds.runner import RoundsRunner
 from degan.data.base import Batch
 from degan.settings.graph import graph_of
 from degan.settings.schema.experiment import Experiment
@@ -102,7 +103,7 @@ class Team:
             graph = graph_of(settings)
             bus = memory_bus(self.hub, graph, worker)
             return new_runner(settings, learner, bus, graph=graph)
-        bus = self.hub.bus(worker, followed_peers(settings, worker), f"a{worker}")
+        bus = self.hub.bus(worker, program_of(settings).followed_peers(worker), f"a{worker}")
         peer_info = {"samples": int(SAMPLES[worker]), "histogram": [int(SAMPLES[worker])]}
         return new_runner(settings, learner, bus, peer_info)
 

@@ -10,8 +10,8 @@ import torch
 
 import config
 from degan import models
+from degan.core.runtime.rivals import Rivals
 from degan.data.base import Batch
-from degan.features.cellular.opponents import Rivals
 from degan.training.gan_pair import GanPair
 from degan.training.names import DISCRIMINATOR, GENERATOR
 from tests.support.leaves import SMALLEST

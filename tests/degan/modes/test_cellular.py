@@ -10,11 +10,11 @@ import pytest
 import torch
 
 from config import UsageError
+from degan.assemble import program_of
 from degan.core.runtime.on_graph.offers import OFFER
-from degan.core.runtime.rehearsal import rehearse
+from degan.core.runtime.rivals import Rivals
 from degan.core.runtime.training import Training
 from degan.features.cellular.coevolution.population import ROLES
-from degan.features.cellular.opponents import Rivals
 from degan.features.cellular.population_trainer import PopulationGan
 from degan.features.cellular.runner import grid_of
 from degan.modes.cellular import Cellular
@@ -137,7 +137,7 @@ class Mine(Cellular):
 def test_a_person_changes_a_line_of_the_algorithm():
     more = {"classifier": None, "model": {"name": "mlp", "latent": 4, "hidden": 12}, "data": {"name": "gaussian-ring"}}
     settings = experiment_of(Mine, 2, more, batches=3, fitness_samples=16, slack=0)
-    assert rehearse(settings, new_pair(settings, 0)).is_offered
+    assert program_of(settings).rehearse(new_pair(settings, 0)).is_offered
     grid = Grid(settings)
     grid.run(2)
     assert all(mode.state()[0]["own.drawn"] == 6 for mode in grid.modes)

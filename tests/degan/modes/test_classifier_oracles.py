@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.data.base import Batch
 from degan.storage.artifacts.checkpoints import read
@@ -70,7 +71,7 @@ def test_one_worker_is_the_local_mode(kind, block):
     (exchanged,), losses = train(experiment(kind, mode={"name": "partial_exchange", **block}), 5)
     settings, next_batch = experiment(kind), stream(0)
     alone = new_classifier(settings)
-    mode = AloneRunner(settings, 0, alone)
+    mode = AloneRunner(program_of(settings), 0, alone)
     assert [mode.step(step, next_batch, False) for step in range(1, 6)] == losses[0]
     assert_same(exchanged, alone)
 

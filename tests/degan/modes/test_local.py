@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import config
+from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.training.guard import MAX_CONSECUTIVE_SKIPS, MAX_MAGNITUDE, NonFiniteGuard, is_usable
 from tests.degan.training.test_step import experiment, new_pair, reals
@@ -59,7 +60,7 @@ def moved(before, after):
 )
 def test_of_an_alternating_step_each_section_counts_for_itself(script, expected, counts):
     scripted = Scripted()
-    mode, real = AloneRunner(scripted.settings, 0, scripted.pair), next(reals(scripted.settings))
+    mode, real = AloneRunner(program_of(scripted.settings), 0, scripted.pair), next(reals(scripted.settings))
     before, scripted.script = copy.deepcopy(scripted.state()), list(script)
     losses = mode.step(1, lambda: real, is_sync_point=False)
     assert list(losses) == ["d_loss", "g_loss"] and not scripted.script
@@ -168,7 +169,7 @@ def test_a_local_worker_begins_with_its_newest_checkpoint():
         loaded.append(step)
         return {}, {}
 
-    mode = AloneRunner(scripted.settings, 0, scripted.pair)
+    mode = AloneRunner(program_of(scripted.settings), 0, scripted.pair)
     assert mode.begin([], {}, load) == 0 and loaded == []
     assert mode.begin([2, 7, 9], {}, load) == 9 and loaded == [9]
 
@@ -176,7 +177,7 @@ def test_a_local_worker_begins_with_its_newest_checkpoint():
 def test_a_local_worker_is_first_by_its_number_and_stops_after_the_next_step():
     scripted = Scripted()
     for worker in range(3):
-        mode = AloneRunner(scripted.settings, worker, scripted.pair)
+        mode = AloneRunner(program_of(scripted.settings), worker, scripted.pair)
         assert mode.is_first() is (worker == 0)
         assert not mode.is_shared and mode.synchronise(3)
         assert not mode.is_stopping(10**6)
@@ -197,7 +198,7 @@ def test_a_local_worker_is_first_by_its_number_and_stops_after_the_next_step():
 
 def test_a_synchronisation_leaves_a_local_workers_statistics_its_own():
     scripted = Scripted()
-    mode, before = AloneRunner(scripted.settings, 1, scripted.pair), copy.deepcopy(scripted.state())
+    mode, before = AloneRunner(program_of(scripted.settings), 1, scripted.pair), copy.deepcopy(scripted.state())
     assert mode.synchronise(1)
     mode.finish()
     mode.leave(True)
@@ -214,7 +215,7 @@ def test_a_step_draws_one_batch(updates):
         drawn.append(next(data))
         return drawn[-1]
 
-    mode = AloneRunner(scripted.settings, 0, scripted.pair)
+    mode = AloneRunner(program_of(scripted.settings), 0, scripted.pair)
     scripted.script = [""] * 6
     for step in range(1, 4):
         mode.step(step, next_batch, is_sync_point=False)

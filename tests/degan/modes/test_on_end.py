@@ -13,7 +13,7 @@ import config
 from config import UsageError
 from degan import user_code
 from degan.algorithms import OnEnd, Weight
-from degan.assemble import build_setup, needs
+from degan.assemble import build_setup, needs, program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.final_model import StopRequestedError
 from degan.features.privacy.gossip.releases import noise_of
@@ -57,7 +57,7 @@ def trained_alone(workers, learner):
     settings, found, samples = experiment(workers, {"name": "local"}, learner), [], []
     for worker in range(workers):
         setup = build_setup(settings, worker)
-        runner = AloneRunner(settings, worker, setup.learner)
+        runner = AloneRunner(program_of(settings), worker, setup.learner)
         for step in range(1, 7):
             runner.step(step, setup.shard.next_batch, is_sync_point=False)
         found.append(networks(setup.learner))

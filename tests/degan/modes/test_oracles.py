@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import config
+from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import in_threads, memory_buses, redis_buses
@@ -99,7 +100,7 @@ def test_one_worker_is_the_local_mode(updates, block):
         }
     )
     alone = GanPair(local_settings, SHAPE, 0, torch.device("cpu"))
-    mode = AloneRunner(local_settings, 0, alone)
+    mode = AloneRunner(program_of(local_settings), 0, alone)
     for step, real in enumerate(batches(0, 6), start=1):
         mode.step(step, lambda real=real: real, is_sync_point=False)
     assert_equal(final(exchanged), final(alone))

@@ -7,8 +7,7 @@ import numpy as np
 import pytest
 
 from degan.algorithms import OnRounds, Weight
-from degan.core.runtime.on_rounds.runner import message_kinds
-from degan.core.runtime.rehearsal import rehearse
+from degan.assemble import program_of
 from degan.errors import UsageError
 from tests.support.algorithms import experiment_of
 from tests.support.fleets import close, in_threads, memory_buses
@@ -93,4 +92,4 @@ def test_a_swapped_network_that_does_not_exist_is_named():
     settings = own(Misspelt)
     pair = new_pair(settings, 0)
     with pytest.raises(UsageError, match="there is no network 'discriminater'; this run has generator, discriminator"):
-        message_kinds(settings, pair, rehearse(settings, pair))
+        program_of(settings).message_kinds(pair, program_of(settings).rehearse(pair))

@@ -8,11 +8,11 @@ import threading
 import numpy as np
 import pytest
 
-from degan.core.runtime.on_rounds.layout import message_kinds, state_kinds
+from degan.assemble import program_of
+from degan.core.runtime.on_rounds.layout import state_kinds
 from degan.core.runtime.on_rounds.link import Link, Traffic
 from degan.core.runtime.on_rounds.runner import deadline_of
 from degan.core.runtime.on_rounds.swaps import WANT, Swaps
-from degan.core.runtime.rehearsal import rehearse
 from peers.options import Options
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
@@ -33,8 +33,8 @@ class Receiver:
     def __init__(self, deadline_s=LONG_S):
         settings, self.lines = experiment(3, swap_every=1), []
         self.pair = new_pair(settings, 1)
-        found = rehearse(settings, self.pair)
-        kinds, states = message_kinds(settings, self.pair, found), state_kinds(settings, self.pair, found)
+        found = program_of(settings).rehearse(self.pair)
+        kinds, states = program_of(settings).message_kinds(self.pair, found), state_kinds(settings, self.pair, found)
         self.layout = RoundLayout(bytes(8), kinds, frozenset({WANT}), states)
         leadership, log = Leadership([0, 1, 2]), self.lines.append
         self.rounds = LeaderRounds(memory_buses(3)[1], self.layout, leadership, deadline_of(settings), Options(), log)

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import config
+from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.data.base import Batch
 from degan.training import build
@@ -37,7 +38,7 @@ ADAM, SGD = {"algorithm": "adam"}, {"algorithm": "sgd", "lr": 0.3}
 def test_training_is_that_of_plain_torch(kind, optimiser):
     settings = experiment(kind, optimiser=optimiser)
     learner, plain, next_batch = new_classifier(settings), Plain(settings), stream(0)
-    began, mode = tensors_of(learner), AloneRunner(settings, 0, learner)
+    began, mode = tensors_of(learner), AloneRunner(program_of(settings), 0, learner)
     for step in range(1, 4):
         batch = next_batch()
         found = mode.step(step, lambda batch=batch: batch, is_sync_point=False)
@@ -74,7 +75,7 @@ def test_the_state_is_named_and_takes_its_place(algorithm):
     moments = ["classifier.exp_avg", "classifier.exp_avg_sq"] if algorithm == "adam" else []
     assert list(learner.sizes) == ["classifier", "classifier.buffers", *moments]
     assert learner.sizes["classifier.buffers"] == learner.statistics().size > 0
-    mode, next_batch = AloneRunner(settings, 0, learner), stream(1)
+    mode, next_batch = AloneRunner(program_of(settings), 0, learner), stream(1)
     for step in range(2):
         mode.step(step, next_batch, is_sync_point=False)
     taker.load(*learner.state())
@@ -85,7 +86,7 @@ def test_the_state_is_named_and_takes_its_place(algorithm):
     # The next step of both is the same.
     batch = next_batch()
     for one in (learner, taker):
-        AloneRunner(settings, 0, one).step(3, lambda: batch, is_sync_point=False)
+        AloneRunner(program_of(settings), 0, one).step(3, lambda: batch, is_sync_point=False)
     np.testing.assert_array_equal(model_of(learner), model_of(taker))
 
 
@@ -101,7 +102,7 @@ def test_there_is_one_local_step_a_round_and_no_average():
 def test_a_batch_that_is_not_finite_is_skipped_and_leaves_everything_as_it_was():
     settings = experiment("resnet-batch")
     learner, lines = new_classifier(settings), []
-    mode, next_batch = AloneRunner(settings, 0, learner, lines.append), stream(0)
+    mode, next_batch = AloneRunner(program_of(settings), 0, learner, lines.append), stream(0)
     mode.step(1, next_batch, is_sync_point=False)
     before, batch = vectors_of(learner), next_batch()
     batch.samples[0, 0, 0, 0] = float("inf")
@@ -125,7 +126,7 @@ def test_statistics_that_are_not_finite_are_seen_whatever_the_gradient_is():
 def test_logits_are_of_the_evaluation_mode_and_training_goes_on():
     settings = experiment("resnet-batch")
     learner, next_batch = new_classifier(settings), stream(0)
-    AloneRunner(settings, 0, learner).step(1, next_batch, is_sync_point=False)
+    AloneRunner(program_of(settings), 0, learner).step(1, next_batch, is_sync_point=False)
     module, batch, before = learner.modules["classifier"], next_batch(), learner.statistics()
     found = learner.logits(batch.samples)
     assert module.training and found.shape == (BATCH, CLASSES) and not found.requires_grad

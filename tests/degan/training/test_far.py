@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from degan.assemble import program_of
 from degan.core.runtime import training
 from degan.core.runtime.alone import AloneRunner
 from degan.training import flat
@@ -38,7 +39,7 @@ def move_away(monkeypatch):
 
 
 def trained(learner, settings, next_batch, steps=4):
-    mode = AloneRunner(settings, 0, learner)
+    mode = AloneRunner(program_of(settings), 0, learner)
     found = [mode.step(step, next_batch, is_sync_point=False) for step in range(1, steps + 1)]
     return found, vectors_of(learner), mode.stats()["dropped"]
 
@@ -83,7 +84,7 @@ def test_statistics_that_overflow_far_away_are_set_back(move_away):
         return step
 
     pair.gradients = gradients
-    mode = AloneRunner(settings, 0, pair)
+    mode = AloneRunner(program_of(settings), 0, pair)
     mode.step(1, lambda: real, is_sync_point=False)
     assert mode.stats()["dropped"] == {"own_not_finite": 1}
     np.testing.assert_array_equal(pair.statistics(), before)
@@ -120,7 +121,7 @@ def test_a_step_waits_for_nothing_but_its_figures(move_away, monkeypatch, loss):
     move_away()
     settings = experiment(loss, model="dcgan", r1=1.0, clip=0.5, **DESCENT)
     pair, data, copies = new_pair(settings), reals(settings), []
-    mode, tolist = AloneRunner(settings, 0, pair), torch.Tensor.tolist
+    mode, tolist = AloneRunner(program_of(settings), 0, pair), torch.Tensor.tolist
     mode.step(1, lambda: next(data), is_sync_point=False)
     monkeypatch.setattr(torch.Tensor, "tolist", lambda tensor: copies.append(tensor.shape) or tolist(tensor))
     monkeypatch.setattr(base, "to_numpy", lambda tensor: pytest.fail("a vector was copied"))

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from degan.core.runtime.driver import Driver
+from degan.assemble import program_of
 from degan.core.runtime.stand_in import StandIn
 from degan.core.runtime.training import Training
 from degan.core.worker.faults import FaultInjector
@@ -21,7 +21,7 @@ FAST = {"generator_lr": 0.001, "discriminator_lr": 0.002, "betas": (0.6, 0.9), "
 
 
 def algorithm_of(settings, learner):
-    return Driver(settings, 0, Training(settings, learner, lambda line: None)).algorithm
+    return program_of(settings).driver(0, Training(settings, learner, lambda line: None)).algorithm
 
 
 def spoilt(batch):

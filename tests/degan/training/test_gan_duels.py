@@ -5,17 +5,17 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from degan.core.runtime.driver import Driver
+from degan.assemble import program_of
+from degan.core.runtime.rivals import Rivals
 from degan.core.runtime.stand_in import StandIn
 from degan.core.runtime.training import Training
-from degan.features.cellular.opponents import Rivals
 from tests.support.cells import BATCH, Stream, experiment, new_pair
 
 SETTINGS = experiment(2)
 
 
 def algorithm_of(learner):
-    return Driver(SETTINGS, 0, Training(SETTINGS, learner, lambda line: None)).algorithm
+    return program_of(SETTINGS).driver(0, Training(SETTINGS, learner, lambda line: None)).algorithm
 
 
 @pytest.fixture

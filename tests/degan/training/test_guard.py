@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import config
+from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.connect import injected_attack
 from degan.core.runtime.on_all.runner import AllRunner
@@ -72,7 +73,7 @@ def test_a_usable_value_is_finite_and_so_is_its_square(values, found):
 def test_a_step_whose_gradient_is_not_finite_leaves_everything_as_it_was(value):
     settings, pair = local()
     lines = []
-    mode = AloneRunner(settings, 0, pair, lines.append)
+    mode = AloneRunner(program_of(settings), 0, pair, lines.append)
     for step, real in enumerate(batches(0, 4), start=1):
         mode.step(step, lambda real=real: real, is_sync_point=False)
     before = {**vectors_of(pair), **{name: count for name, count in counters_of(pair).items() if "num_" not in name}}
@@ -106,7 +107,7 @@ def test_a_training_that_has_diverged_stops_with_a_line():
 @pytest.mark.parametrize("algorithm", ["sgd", "adam"])
 def test_weights_stay_finite_at_any_rate(algorithm):
     settings, pair = local(algorithm=algorithm, generator_lr=1e6, discriminator_lr=1e6)
-    mode = AloneRunner(settings, 0, pair)
+    mode = AloneRunner(program_of(settings), 0, pair)
     for step, real in enumerate(batches(0, 30), start=1):
         mode.step(step, lambda real=real: real, is_sync_point=False)
     assert all(np.isfinite(array).all() for array in final(pair).values())

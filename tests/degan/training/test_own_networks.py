@@ -13,13 +13,14 @@ from torch.nn.utils import prune, spectral_norm, weight_norm
 
 import config
 from degan import user_code
+from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.context import Context
 from degan.core.runtime.on_end.bundle import Bundle
 from degan.core.runtime.on_end.bundles import run_digest
+from degan.core.runtime.rivals import Rivals
 from degan.data.base import Batch
 from degan.errors import SettingsError, UsageError
-from degan.features.cellular.opponents import Rivals
 from degan.features.one_shot.teachers import Teacher
 from degan.models.evaluating import evaluating
 from degan.storage.artifacts import learner_state
@@ -81,7 +82,7 @@ def new_learner(**more) -> Learner:
 
 
 def train(learner, steps=3, seed=1):
-    mode, generator = AloneRunner(learner.settings, 0, learner), torch.Generator().manual_seed(seed)
+    mode, generator = AloneRunner(program_of(learner.settings), 0, learner), torch.Generator().manual_seed(seed)
     for step in range(steps):
         mode.step(step + 1, lambda: unlabelled(torch.rand(4, *SHAPE, generator=generator)), False)
     return learner
@@ -294,7 +295,7 @@ def test_a_teacher_is_what_its_worker_has_trained():
     learner = new_learner(model=None, classifier={"name": "own"})
     generator = torch.Generator().manual_seed(1)
     samples = torch.rand(6, *SHAPE, generator=generator)
-    AloneRunner(settings_of(), 0, learner).step(1, lambda: Batch(samples, torch.arange(6) % 2), False)
+    AloneRunner(program_of(settings_of()), 0, learner).step(1, lambda: Batch(samples, torch.arange(6) % 2), False)
     vectors = learner.state(["classifier", "classifier.buffers"])[0]
     settings = settings_of(
         model=None, classifier={"name": "own"}, mode={"name": "one_shot", "by": {"kind": "generators"}}

@@ -15,9 +15,10 @@ import pytest
 import torch
 
 import config
+from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
+from degan.core.runtime.rivals import Rivals
 from degan.core.runtime.split_step import SplitStep
-from degan.features.cellular.opponents import Rivals
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import in_threads, memory_buses
 from tests.support.learner_views import counters_of, unlabelled, vectors_of
@@ -114,7 +115,7 @@ def test_training_is_that_of_plain_torch(loss, updates, model, algorithm, r1, gp
     settings = experiment(loss, model, r1, gp, mode={"updates": updates}, **(DESCENT if algorithm == "sgd" else {}))
     pair = new_pair(settings, worker=2)
     plain, began, data = PlainGan(settings, pair, worker=2), of_pair(pair), reals(settings)
-    mode = AloneRunner(settings, 2, pair)
+    mode = AloneRunner(program_of(settings), 2, pair)
     for step in range(1, STEPS + 1):
         real = next(data)
         found = mode.step(step, lambda real=real: unlabelled(real.samples.clone()), is_sync_point=False)
@@ -168,7 +169,7 @@ def test_a_step_leaves_no_graph_behind(updates):
     settings, made = experiment(mode={"updates": updates}), []
     pair = new_pair(settings)
     pair.generator.module.register_forward_hook(lambda module, given, fakes: made.append(weakref.ref(fakes)))
-    AloneRunner(settings, 0, pair).step(1, lambda: next(reals(settings)), is_sync_point=False)
+    AloneRunner(program_of(settings), 0, pair).step(1, lambda: next(reals(settings)), is_sync_point=False)
     gc.collect()
     assert len(made) == 1 and made[0]() is None
 

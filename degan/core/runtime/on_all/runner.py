@@ -24,13 +24,13 @@ import numpy as np
 from degan.algorithms import AllExchange
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
-from degan.core.runtime.driver import Driver
 from degan.core.runtime.meeting import Meeting, peers_met
 from degan.core.runtime.mode import Arrays, Load
 from degan.core.runtime.on_all import exchange_options
 from degan.core.runtime.on_all.exchange_options import layout_of, options_of
 from degan.core.runtime.peer_runner import PeerRunner, connect
-from degan.core.runtime.rehearsal import Rehearsal, rehearse
+from degan.core.runtime.program import Program
+from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
@@ -74,7 +74,7 @@ def _overwrite_head(vector: np.ndarray, head: np.ndarray) -> np.ndarray:
 class AllRunner(PeerRunner[Exchange], AllExchange):
     """See `degan.core.runtime.mode.Mode`."""
 
-    def __init__(self, context: Context, bus: Bus):
+    def __init__(self, program: Program, context: Context, bus: Bus):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
         mode = self._mode = settings.mode_as(PartialExchange)
@@ -87,7 +87,7 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
             f"the outbox keeps {self._options.keep_rounds} rounds; {exchange_options.needs(settings, learner)}"
         )
         self._training = Training(settings, learner, log)
-        self.driver = Driver(settings, bus.worker, self._training, self)
+        self.driver = program.driver(bus.worker, self._training, self)
         self._steps = 0
         # The weights before this step; kept only for an attack, which corrupts the step's update.
         self._weights_before = np.zeros(0, np.float32)
@@ -98,13 +98,13 @@ class AllRunner(PeerRunner[Exchange], AllExchange):
         self.meeting = Meeting(context, bus, agreed, self._options, follows_all=True, may_replay=True)
 
     @classmethod
-    def open(cls, context: Context) -> AllRunner:
-        return cls(context, connect(context))
+    def open(cls, program: Program, context: Context) -> AllRunner:
+        return cls(program, context, connect(context))
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
-        check_exchange(settings, learner, rehearse(settings, learner))
-        return exchange_options.needs(settings, learner)
+    def needs(cls, program: Program, learner: Learner) -> Requirements:
+        check_exchange(program.settings, learner, program.rehearse(learner))
+        return exchange_options.needs(program.settings, learner)
 
     @property
     def _exchange(self) -> Exchange:

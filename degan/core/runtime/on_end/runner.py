@@ -21,7 +21,8 @@ from degan.core.runtime.meeting import Meeting
 from degan.core.runtime.mode import Arrays, Load
 from degan.core.runtime.on_end.bundles import BundleLayout, Bundles, read_record
 from degan.core.runtime.peer_runner import connect
-from degan.core.runtime.rehearsal import Rehearsal, rehearse, returned_sizes
+from degan.core.runtime.program import Program
+from degan.core.runtime.rehearsal import Rehearsal, returned_sizes
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
@@ -47,13 +48,20 @@ class EndRunner(AloneRunner):
         bundles: the bundles in this worker's folder.
     """
 
-    def __init__(self, context: Context, bus: Bus | None, record: dict[str, Any], rehearsal: Rehearsal | None = None):
+    def __init__(
+        self,
+        program: Program,
+        context: Context,
+        bus: Bus | None,
+        record: dict[str, Any],
+        rehearsal: Rehearsal | None = None,
+    ):
         settings, learner = context.settings, context.learner
         self.context, self.bus, self._settings, self._log = context, bus, settings, context.log
         self._gathers = settings.mode_as(AtTheEnd).gathers(context.worker)
-        self.rehearsal = rehearsal or rehearse(settings, learner)
+        self.rehearsal = rehearsal or program.rehearse(learner)
         self.bundles = Bundles(context, self.layout_of(settings, learner, self.rehearsal), record)
-        super().__init__(settings, context.worker, learner, context.log)
+        super().__init__(program, context.worker, learner, context.log)
 
         self._has_exchanged = False
         self._incarnations: dict[int, str] = {}
@@ -61,12 +69,12 @@ class EndRunner(AloneRunner):
         if bus is not None:
             agreed = agreed_values(settings, learner, context.facts)
             self._meeting = Meeting(context, bus, agreed, Options(**limits(settings)), is_awaited=False)
-        size_bytes = self.needs(settings, learner, self.rehearsal).state_bytes
+        size_bytes = self.needs(program, learner, self.rehearsal).state_bytes
         self._log(f"a bundle of {size_bytes / 1e6:,.2f} MB is sent once to each worker")
 
     @classmethod
-    def open(cls, context: Context) -> EndRunner:
-        rehearsal = rehearse(context.settings, context.learner)
+    def open(cls, program: Program, context: Context) -> EndRunner:
+        rehearsal = program.rehearse(context.learner)
         record = read_record(context)
         try:
             bus = connect(context)
@@ -75,13 +83,13 @@ class EndRunner(AloneRunner):
                 raise
             context.log(f"{error}; continuing alone, because all bundles are here")
             bus = None
-        return cls(context, bus, record, rehearsal)
+        return cls(program, context, bus, record, rehearsal)
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner, rehearsal: Rehearsal | None = None) -> Requirements:
+    def needs(cls, program: Program, learner: Learner, rehearsal: Rehearsal | None = None) -> Requirements:
         """The requirements of a worker: room for its bundle, which stays readable at its node."""
-        layout = cls.layout_of(settings, learner, rehearsal or rehearse(settings, learner))
-        codec = build_codec(settings.mode_as(AtTheEnd).codec)
+        layout = cls.layout_of(program.settings, learner, rehearsal or program.rehearse(learner))
+        codec = build_codec(program.settings.mode_as(AtTheEnd).codec)
         size_bytes = sum(sum(payload_sizes(one, codec)) for one in layout.weights.values()) + float_bytes(layout.rest)
         return Requirements(state_bytes=size_bytes, vector_bytes=4 * learner.size)
 

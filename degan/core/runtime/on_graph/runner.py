@@ -22,14 +22,14 @@ import numpy as np
 from degan.algorithms import GraphExchange, Received, Vectors
 from degan.core.runtime.connect import agreed_values, fingerprint, limits
 from degan.core.runtime.context import Context
-from degan.core.runtime.driver import Driver
 from degan.core.runtime.meeting import Meeting, peers_met, step_to_load
 from degan.core.runtime.mode import Arrays, Load
 from degan.core.runtime.on_graph import averages, offers
 from degan.core.runtime.on_graph.averages import Averages
 from degan.core.runtime.on_graph.offers import Offers, graph_mode
 from degan.core.runtime.peer_runner import PeerRunner, connect
-from degan.core.runtime.rehearsal import Rehearsal, copy_vectors, rehearse, sizes_of
+from degan.core.runtime.program import Program
+from degan.core.runtime.rehearsal import Rehearsal, copy_vectors, sizes_of
 from degan.core.runtime.requirements import Requirements
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
@@ -119,6 +119,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
 
     def __init__(
         self,
+        program: Program,
         context: Context,
         bus: Bus,
         graph: Graph,
@@ -128,7 +129,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         super().__init__(context, bus)
         settings, learner = context.settings, context.learner
         self.graph, self._me = graph, bus.worker
-        self.rehearsal = rehearsal or rehearse(settings, learner)
+        self.rehearsal = rehearsal or program.rehearse(learner)
         agreed = agreed_values(settings, learner, context.facts) | {f"{self.graph_setting} (edges)": graph.digest}
         if settings.mode.is_own:
             agreed["mode (vectors)"] = str(self.rehearsal)
@@ -138,7 +139,7 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         self.way = self.new_transport(recorder)
         self._layout = self.way.layout(fingerprint(agreed))
         self._training = Training(settings, learner, context.log)
-        self.driver = Driver(settings, bus.worker, self._training, self)
+        self.driver = program.driver(bus.worker, self._training, self)
         self._exchanges = 0
         self._exchange_s = 0.0
 
@@ -149,10 +150,10 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         context.log(f"{self.describe()}; {_needs(settings, learner, graph, self.rehearsal)}")
 
     @classmethod
-    def open(cls, context: Context) -> GraphRunner:
+    def open(cls, program: Program, context: Context) -> GraphRunner:
         settings, worker = context.settings, context.worker
         graph = graph_of(settings)
-        rehearsal = rehearse(settings, context.learner)
+        rehearsal = program.rehearse(context.learner)
         received_bytes = 4 * sum(rehearsal.given.values()) * len(graph.neighbours(worker, 1))
         recorder = create_recorder(settings, worker, context.home, received_bytes, context.log, rehearsal.exchanges)
         if recorder is not None and MODEL not in rehearsal.given:
@@ -161,13 +162,12 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
 
         near = graph.rendezvous_peers(worker)
         later = [peer for peer in graph.all_neighbours(worker) if peer not in near]
-        return cls(context, connect(context, near, later), graph, rehearsal, recorder)
+        return cls(program, context, connect(context, near, later), graph, rehearsal, recorder)
 
     @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
+    def needs(cls, program: Program, learner: Learner) -> Requirements:
         """The rounds that a worker's boards keep, and the state for one joiner."""
-        rehearsal = rehearse(settings, learner)
-        return _needs(settings, learner, graph_of(settings), rehearsal)
+        return _needs(program.settings, learner, graph_of(program.settings), program.rehearse(learner))
 
     @classmethod
     def check(cls, settings: Experiment) -> None:

@@ -6,7 +6,8 @@
 | --- | --- |
 | `PlainAggregator` | each answer that has passed the update filter, and their weighted mean |
 | `RobustAggregator` | the same, with the rule of `mode.reduce` in place of the mean |
-| `degan.features.secure_sum.aggregator.SecureAggregator` | the weighted mean of masked answers, and nothing else |
+
+A `RoundProtocol` whose answers are masked has its own aggregator, which yields their weighted mean and nothing else.
 """
 
 from __future__ import annotations

@@ -3,25 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from degan.algorithms import Vectors
-from degan.core.runtime.driver import Driver
 from degan.core.runtime.mode import DesertedError
 from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
-from degan.core.runtime.on_rounds.announcements import Announcements
-from degan.core.runtime.on_rounds.leader_state import LeaderState
-from degan.core.runtime.on_rounds.link import Link
-from degan.core.runtime.on_rounds.member import Member
+from degan.core.runtime.on_rounds.member import Member, RoundParts
 from degan.core.runtime.on_rounds.peer_fields import mean_losses
 from degan.core.runtime.on_rounds.reminders import DECLINE
-from degan.core.runtime.on_rounds.selection import Cohort
-from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
-from degan.core.runtime.on_rounds.swaps import Swaps
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.features.privacy import private_members
 from degan.settings.script import holds_rounds_open
 from peers.rounds.rounds import AwaitedAnswers, term_of
 from peers.types import PeerMessage
@@ -66,23 +58,19 @@ class Leader:
 
     Args:
         member: computes this worker's own answer if it is in the cohort.
+
+    Attributes:
+        are_too_few: tells any thread whether no leader can begin a round; None if members need not check that.
     """
 
-    def __init__(
-        self,
-        link: Link,
-        state: LeaderState,
-        driver: Driver,
-        shared: SharedVectors,
-        swaps: Swaps,
-        announcements: Announcements,
-        cohort: Cohort,
-        member: Member,
-    ):
-        self._link, self._driver, self._shared, self._swaps = link, driver, shared, swaps
-        self._announcements, self._cohort, self._member = announcements, cohort, member
+    are_too_few: Callable[[], bool] | None = None
+
+    def __init__(self, parts: RoundParts, member: Member):
+        link, shared, cohort = parts.link, parts.shared, parts.cohort
+        self._link, self._driver, self._shared, self._swaps = link, parts.driver, shared, parts.swaps
+        self._announcements, self._cohort, self._member = parts.announcements, cohort, member
         self._rounds, self._mode, self._me, self._log = link.rounds, link.mode, link.me, link.log
-        self._state = state
+        self._state, self._has_quorum = parts.state, parts.has_quorum
         self._needs_a_peer = link.settings.bus.waits_when_alone(link.settings.workers)
         rounds = link.rounds
         self._aggregation = Aggregation(link.settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log)
@@ -91,6 +79,19 @@ class Leader:
         self._may_recall = not (is_replicated or shared.is_separate)
         # The incarnation of each worker that can be asked.
         self._incarnations: dict[int, str] = {}
+
+    def meet(self, incarnations: Mapping[int, str]) -> None:
+        """Called with the peers of the rendezvous. Raises UsageError: no round can take place with them."""
+
+    def can_continue(self, step: int) -> bool:
+        """Whether the round after this one can take place."""
+        # Only a leader is sure to follow all workers.
+        if not self._is_deposed() and not self._has_quorum({self._me, *self._rounds.roster.members()}, self._shared):
+            return False
+        return self._has_peers(step)
+
+    def _has_peers(self, step: int) -> bool:
+        return bool(self._rounds.roster.members())
 
     def lead(self, step: int, next_batch: Callable[[], Batch]) -> dict[str, float]:
         """Lead a round; returns this worker's losses, or the members' mean if it does not train.
@@ -132,10 +133,7 @@ class Leader:
         return gathered.losses or mean_losses(answered, self._driver.training.learner.losses)
 
     def _are_too_few(self, live: list[int]) -> bool:
-        settings = self._link.settings
-        if settings.has_epsilon and not private_members.are_enough(settings, self._shared.by_name(), live):
-            return True
-        return self._needs_a_peer and set(live) <= {self._me}
+        return not self._has_quorum(live, self._shared) or self._needs_a_peer and set(live) <= {self._me}
 
     def _open_round(self, step: int) -> None:
         self._rounds.messages.open_round("result", step)
@@ -185,7 +183,7 @@ class Leader:
 
     def _choose(self, live: list[int]) -> list[int]:
         """Let the algorithm choose the cohort from the live workers."""
-        chosen = set(self._driver.choose(live, self._cohort))
+        chosen = set(self._driver.choose(live, self._cohort.sample))
         cohort = [worker for worker in live if worker in chosen]
         if not cohort:
             raise UsageError(

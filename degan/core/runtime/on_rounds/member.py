@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from typing import NamedTuple
 
 import numpy as np
 
 from degan.algorithms import Vectors
 from degan.core.runtime.driver import Driver
+from degan.core.runtime.on_rounds.announcements import Announcements
 from degan.core.runtime.on_rounds.layout import scales_answers
 from degan.core.runtime.on_rounds.leader_state import LeaderState
 from degan.core.runtime.on_rounds.link import Link
 from degan.core.runtime.on_rounds.peer_fields import answer_extras
 from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS
+from degan.core.runtime.on_rounds.selection import Cohort
 from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.on_rounds.swaps import Swaps
 from degan.data.base import Batch
@@ -23,28 +26,36 @@ from peers.errors import LeaseExpiredError
 from peers.types import PeerMessage
 
 
-class Member:
-    """A member's side of a round; main thread only.
+class RoundParts(NamedTuple):
+    """What one worker's `Member` and `Leader` work with.
 
-    Args:
+    Attributes:
         attack: the function with which a byzantine worker corrupts its answers; None for an honest worker.
+        has_quorum: see `degan.core.runtime.on_rounds.protocol.RoundProtocol`.
     """
 
-    def __init__(
-        self,
-        link: Link,
-        state: LeaderState,
-        driver: Driver,
-        shared: SharedVectors,
-        swaps: Swaps,
-        attack: Attack | None,
-    ):
-        self._link, self._driver, self._training = link, driver, driver.training
-        self._shared, self._swaps, self._state = shared, swaps, state
+    link: Link
+    state: LeaderState
+    driver: Driver
+    shared: SharedVectors
+    swaps: Swaps
+    announcements: Announcements
+    cohort: Cohort
+    attack: Attack | None
+    has_quorum: Callable[[Collection[int], SharedVectors], bool]
+
+
+class Member:
+    """A member's side of a round; main thread only."""
+
+    def __init__(self, parts: RoundParts):
+        link = parts.link
+        self._link, self._driver, self._training = link, parts.driver, parts.driver.training
+        self._shared, self._swaps, self._state = parts.shared, parts.swaps, parts.state
         self._rounds, self._me, self._log = link.rounds, link.me, link.log
         self._sends_losses = outgoing.is_sent(link.settings, "losses")
         self._has_scale = scales_answers(link.settings, link.rehearsal)
-        self._attack = attack
+        self._attack = parts.attack
 
     def follow(self, sender: int, received: PeerMessage, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
         """Do this worker's part in a round that another worker has announced; returns the losses."""

@@ -7,7 +7,7 @@
 This module assembles `degan.core.runtime.on_rounds`: `leader` and `member` implement the two sides of a round,
 `aggregator` prepares the answers for `merge`, and `leader_state` holds what a leader knows and hands over.
 
-With `privacy.secure_sum` both sides come from `degan.features.secure_sum`.
+The run's `protocol` decides how answers travel, and supplies both sides.
 
 A step is a round. At a sync point (an evaluation, a snapshot, a checkpoint, the end) the leader posts the shared
 vectors (`round_end`). All live workers fetch them, and then hold the same model.
@@ -33,7 +33,6 @@ something other than the shared vectors, the rounds since their newest state are
 from __future__ import annotations
 
 import contextlib
-import functools
 import time
 from collections.abc import Callable
 from typing import Any
@@ -42,49 +41,32 @@ import numpy as np
 
 from degan.core.runtime.connect import agreed_values, fingerprint, limits
 from degan.core.runtime.context import Context
-from degan.core.runtime.driver import Driver
 from degan.core.runtime.meeting import Meeting, peers_met, step_to_load
 from degan.core.runtime.mode import Arrays, Load
 from degan.core.runtime.on_rounds import swaps
 from degan.core.runtime.on_rounds.announcements import Announcements
 from degan.core.runtime.on_rounds.layout import (
-    answer_kind,
-    fixed_point_of,
-    followed_peers,
-    message_kinds,
     state_kinds,
-    swapped_network,
-    worker_requirements,
 )
-from degan.core.runtime.on_rounds.leader import Leader
 from degan.core.runtime.on_rounds.leader_state import LeaderState
 from degan.core.runtime.on_rounds.link import Link
-from degan.core.runtime.on_rounds.member import Member
+from degan.core.runtime.on_rounds.member import RoundParts
+from degan.core.runtime.on_rounds.protocol import RoundProtocol, Side
 from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS, WANT, join
 from degan.core.runtime.on_rounds.reminders import DECLINE
 from degan.core.runtime.on_rounds.selection import Cohort
-from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.peer_runner import PeerRunner, connect
-from degan.core.runtime.rehearsal import Rehearsal, rehearse
+from degan.core.runtime.program import Program
+from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements, leaders_of
-from degan.core.runtime.sums import SumOverSites
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.features.privacy import private_members
-from degan.features.secure_sum import sites
-from degan.features.secure_sum.aggregator import SEED
-from degan.features.secure_sum.before_training import MaskedSumOverSites
-from degan.features.secure_sum.leader import SecureLeader
-from degan.features.secure_sum.member import ATTEMPT, SecureMember
-from degan.features.secure_sum.vectors import SecureVectors
-from degan.features.study.records import contributors
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.script import holds_rounds_open
 from degan.storage.runs import outgoing
-from degan.storage.runs.provenance import training_seats
 from degan.training import names
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
@@ -102,70 +84,54 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     """See `degan.core.runtime.mode.Mode`.
 
     Args:
+        protocol: the algorithm, and how its answers travel.
         found: the vectors that the algorithm sends; None to rehearse here.
     """
 
     # At a sync point all workers hold the same model.
     is_shared = True
 
-    def __init__(self, context: Context, bus: Bus, found: Rehearsal | None = None):
+    def __init__(self, protocol: RoundProtocol, context: Context, bus: Bus, found: Rehearsal | None = None):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
         mode = as_round_settings(settings.mode)
-        found = found or rehearse(settings, learner)
+        self._protocol = protocol
+        found = found or protocol.rehearse(learner)
         sent = [name for name in ("samples", "histogram") if outgoing.is_sent(settings, name)]
         peer_info = {name: fact for name, fact in context.peer_info.items() if name in sent}
-        keyring = None
-        if settings.privacy.has_secure_sum:
-            run = None if context.home is None else context.home.parent
-            samples = context.peer_info["samples"]
-            keyring = sites.create_keyring(settings, bus.worker, samples, run, log, context.before_mask)
-        link = self._link = self._new_link(found, peer_info | (sites.peer_info_of(keyring) if keyring else {}))
-        # None without a secure sum.
-        self._sites = sites.Sites(settings, keyring, link.rendezvous, link.rounds.roster, log) if keyring else None
+        side = protocol.side(context)
+        link = self._link = self._new_link(found, peer_info | side.peer_info, side)
         self._rounds, self._me = link.rounds, bus.worker
 
         weak = stragglers(settings)
         steps = weak.get(self._me, mode.local_steps)
         model = names.model_vectors(learner.sizes, has_moments=mode.optimiser_state == "average")
         self._training = Training(settings, learner, log, model, steps, link.rounds.buffers.take)
-        self.driver = Driver(settings, self._me, self._training)
-        if context.site is not None:
-            self.driver.provide(site=context.site, begin_with=settings.bus.begin_with)
+        self.driver = protocol.driver(self._me, self._training)
 
         self._cohort = Cohort(link, peer_info)
-        self._shared = (SecureVectors if keyring else SharedVectors)(link, self._training)
-        self._swaps = swaps.Swaps(link, learner, swapped_network(settings, learner))
+        self._shared = side.vectors(protocol, link, self._training)
+        self._swaps = swaps.Swaps(link, learner, protocol.swapped_network(learner))
         state = self._state = LeaderState(self._me, link.rounds.leadership, link.rounds.deadline, self._cohort)
         self._announcements = Announcements(link, state, self._shared)
-        self._member, self._leader = self._new_roles()
+        held = self.driver, self._shared, self._swaps, self._announcements, self._cohort
+        self._member, self._leader = side.roles(RoundParts(link, state, *held, self.attack, protocol.has_quorum))
         # Whether this worker needs the vectors of each round, so that it can prefetch them before their announcement.
         self._reads_all = self._cohort.has_all or mode.standby == 1 and link.may_lead
         # A round that a new leader repeats at a sync point needs data, too.
         self._next_batch: Callable[[], Batch] | None = None
         # The round and the term of the newest announcement of `serve`.
         self._last_served: tuple[int, int] | None = None
-        needed = worker_requirements(settings, learner, found)
+        needed = protocol.requirements(learner, found)
         time_s = optional_settings(settings.mode).local_time_s
-        work = f"trains for {time_s:g} s" if time_s else f"takes {steps} local steps"
-        work = "sends its noised sums once" if settings.has_epsilon else work
+        work = protocol.work or (f"trains for {time_s:g} s" if time_s else f"takes {steps} local steps")
         log(
             f"per round a worker receives {needed.step_bytes / 1e6:,.3f} MB and sends "
-            f"{link.layout.payload_bytes(answer_kind(settings)) / 1e6:,.3f} MB; {needed}; this worker {work} per round"
+            f"{link.layout.payload_bytes(protocol.answer_kind) / 1e6:,.3f} MB; {needed}; this worker {work} per round"
             + (" (a weak worker)" if self._me in weak else "")
         )
 
-    def _new_roles(self) -> tuple[Member, Leader]:
-        """Create this worker's `Member` and `Leader`."""
-        common = self._link, self._state, self.driver, self._shared, self._swaps
-        if self._sites is None:
-            member = Member(*common, self.attack)
-            return member, Leader(*common, self._announcements, self._cohort, member)
-        encoding = fixed_point_of(self._settings, self._learner, self._link.rehearsal)
-        member = SecureMember(self._sites.keyring, encoding, *common, self.attack)
-        return member, SecureLeader(self._sites, encoding, *common, self._announcements, self._cohort, member)
-
-    def _new_link(self, rehearsal: Rehearsal, peer_info: dict[str, Any]) -> Link:
+    def _new_link(self, rehearsal: Rehearsal, peer_info: dict[str, Any], side: Side) -> Link:
         """Create the `LeaderRounds` and the `Meeting`."""
         settings, learner, bus, facts = self._settings, self._learner, self.bus, self.context.facts
         if settings.mode.is_own:
@@ -173,34 +139,30 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         agreed = agreed_values(settings, learner, facts)
         leaders = leaders_of(settings)
         options = Options(**limits(settings))
-        kinds = message_kinds(settings, learner, rehearsal)
+        kinds = self._protocol.message_kinds(learner, rehearsal)
         states = state_kinds(settings, learner, rehearsal)
-        is_secure = settings.privacy.has_secure_sum
-        maps = frozenset({"stop", WANT, swaps.WANT, DECLINE, *((ATTEMPT, SEED) if is_secure else ())})
+        maps = frozenset({"stop", WANT, swaps.WANT, DECLINE, *self._protocol.control_kinds})
         layout = RoundLayout(fingerprint(agreed), kinds, maps, states)
         rounds = LeaderRounds(bus, layout, Leadership(leaders), deadline_of(settings), options, self._log)
 
         # A worker that may lead follows all others.
         follows_all = len(leaders) == settings.workers
-        sum_of = functools.partial(MaskedSumOverSites, self._secure_sites) if is_secure else SumOverSites
         self.meeting = Meeting(
-            self.context, bus, agreed, options, follows_all=follows_all, peer_info=peer_info, sum_of=sum_of
+            self.context, bus, agreed, options, follows_all=follows_all, peer_info=peer_info, sum_of=side.sum_of
         )
         self.meeting.pattern = rounds
         return Link(settings, bus.worker, rehearsal, layout, rounds, self.meeting.rendezvous, self._log)
 
-    def _secure_sites(self) -> sites.Sites:
-        assert self._sites is not None, "the run has a secure sum"
-        return self._sites
+    @classmethod
+    def open(cls, program: Program, context: Context) -> RoundsRunner:
+        assert isinstance(program, RoundProtocol), "rounds have no default protocol"
+        rehearsal = program.rehearse(context.learner)
+        return cls(program, context, connect(context, program.followed_peers(context.worker)), rehearsal)
 
     @classmethod
-    def open(cls, context: Context) -> RoundsRunner:
-        rehearsal = rehearse(context.settings, context.learner)
-        return cls(context, connect(context, followed_peers(context.settings, context.worker)), rehearsal)
-
-    @classmethod
-    def needs(cls, settings: Experiment, learner: Learner) -> Requirements:
-        return worker_requirements(settings, learner, rehearse(settings, learner))
+    def needs(cls, program: Program, learner: Learner) -> Requirements:
+        assert isinstance(program, RoundProtocol), "rounds have no default protocol"
+        return program.requirements(learner, program.rehearse(learner))
 
     # --- beginning ----------------------------------------------------------------------------
 
@@ -209,8 +171,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         # These initial shared vectors are replaced if a checkpoint or a leader has newer ones.
         self._shared.start(self.driver)
         self._cohort.note(start)
-        if self._sites is not None:
-            self._sites.cards(start.incarnations)
+        self._leader.meet(start.incarnations)
         self._state.move_to(step_to_load(start, checkpoints))
         if self._state.step:
             arrays, values = load(self._state.step)
@@ -272,7 +233,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._next_batch = next_batch
         self.meeting.lease.progress(step)
         self._swaps.give(step)
-        announced = self._announcements.await_start(step, None if self._sites is None else self._are_too_few)
+        announced = self._announcements.await_start(step, self._leader.are_too_few)
         self._swaps.take()
         if announced is None:
             return self._leader.lead(step, next_batch)
@@ -289,8 +250,8 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         roster.check()
         self.meeting.lease.progress(step + 1)
         self._swaps.give(step + 1)
-        self._record_members()
-        if self._can_run_next_round(step):
+        self._protocol.record(self._shared)
+        if self._leader.can_continue(step):
             return True
 
         if roster.live() and self._rounds.leader() == self._me and self._last_served != (step, leadership.term):
@@ -299,31 +260,6 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
             self._announcements.publish_end(step, step + 1)
             self._last_served = step, leadership.term
         return False
-
-    def _can_run_next_round(self, step: int) -> bool:
-        """Whether the round after this one can take place."""
-        # A stage of a private recipe needs all its members, and only a leader is sure to follow all.
-        if self._settings.has_epsilon and self._rounds.leader() == self._me:
-            live = {self._me, *self._rounds.roster.members()}
-            if not private_members.are_enough(self._settings, self._shared.by_name(), live):
-                return False
-        if self._sites is None:
-            return bool(self._rounds.roster.members())
-        # The leader may see a site that this worker does not.
-        newest = self._rounds.newest()
-        return self._sites.are_enough() or newest is not None and newest[0] != self._me and newest[1].round > step
-
-    def _record_members(self) -> None:
-        """Record the sites of a private recipe that may begin without some, for the reports and the site's service."""
-        settings, home = self._settings, self.context.home
-        if settings.has_epsilon and settings.bus.begin_with and home is not None:
-            seats = training_seats(settings)
-            members = tuple(seats[one] for one in private_members.members_of(self._shared.by_name(), settings.workers))
-            if members and members != contributors.read(home):
-                contributors.write(home, members)
-
-    def _are_too_few(self) -> bool:
-        return self._secure_sites().are_too_few() and not self.company().has_finished
 
     # --- sync points --------------------------------------------------------------------------
 
@@ -360,20 +296,11 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
     # --- the end ------------------------------------------------------------------------------
 
-    def _hide_update(self) -> None:
-        """In a secure sum, replace this site's own update by the shared model before the networks are saved or sent."""
-        if self._sites is not None and self._shared.model.size:
-            self._shared.hold()
-
     def finish(self) -> None:
-        self._hide_update()
+        self._shared.before_save()
         self.meeting.lease.leaving()
         self._rounds.finish(self._state.step)
-        if self._settings.has_epsilon:
-            from degan.features.privacy.private_rounds import check_complete
-
-            self._record_members()
-            check_complete(self.driver.algorithm, self._shared.by_name())
+        self._protocol.finish(self.driver, self._shared)
 
     def leave(self, is_together: bool) -> None:
         # The checkpoint must hold the global model of this version, not the result of this worker's last local steps.
@@ -389,7 +316,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         try:
             # A script's next incarnation begins with these networks, and may send them as the initial weights.
             with contextlib.suppress(UsageError):
-                self._hide_update()
+                self._shared.before_save()
         finally:
             super().close()
 
@@ -427,7 +354,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         }
 
     def state(self) -> tuple[Arrays, dict[str, Any]]:
-        self._hide_update()
+        self._shared.before_save()
         arrays = self._shared.non_network_state() | self._shared.own_networks() | self.driver.state()
         return arrays, self._shared.to_plain() | self._state.to_plain() | self._swaps.to_plain()
 

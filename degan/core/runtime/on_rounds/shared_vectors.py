@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from degan.core.runtime.driver import Driver, algorithm_class
+from degan.core.runtime.driver import Driver
 from degan.core.runtime.on_rounds.aggregator import Aggregator
 from degan.core.runtime.on_rounds.layout import (
     ASKED,
@@ -34,10 +34,10 @@ from degan.core.runtime.on_rounds.link import Link
 from degan.core.runtime.on_rounds.peer_fields import read_count, read_counters
 from degan.core.runtime.on_rounds.receipts import Receipts
 from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS, ModelRecovery, Version, digest_of, version_of
+from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal, Sizes, copy_vectors, returned_sizes
 from degan.core.runtime.training import Training
 from degan.errors import UsageError
-from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.training import names
 from peers.codecs.base import round_trip
@@ -52,7 +52,7 @@ class HeldVectors:
     """The shared vectors that one worker holds.
 
     Args:
-        settings, found: the experiment, and the vectors that its algorithm sends.
+        program, found: the algorithm, and the vectors that it sends.
         training: this worker's networks.
 
     Attributes:
@@ -62,7 +62,8 @@ class HeldVectors:
         trains_in_place: whether the leader's networks have the result of `merge` already.
     """
 
-    def __init__(self, settings: Experiment, found: Rehearsal, training: Training):
+    def __init__(self, program: Program, found: Rehearsal, training: Training):
+        settings = program.settings
         self._mode = as_round_settings(settings.mode)
         self._name = settings.mode.algorithm
         self._found, self._training, self._learner = found, training, training.learner
@@ -70,7 +71,7 @@ class HeldVectors:
         self._codec = state_kinds(settings, self._learner, found)[MODEL][1]
         self._model_size = names.size_of(sizes, names.model_vectors(sizes, self._mode.optimiser_state == "average"))
         self.model: np.ndarray = np.zeros(0, np.float32)
-        self.receipts = Receipts(algorithm_class(settings), settings.workers)
+        self.receipts = Receipts(program.algorithm, settings.workers)
         self.is_separate = found.asked is not None
         # A `zero_copy` algorithm returns the networks that it has trained; any other algorithm may return something
         # else.
@@ -124,6 +125,9 @@ class HeldVectors:
         if self._own:
             self._learner.load(self._own, {})
             self._own = {}
+
+    def before_save(self) -> None:
+        """Called before the networks are saved or sent, which may hold this worker's own update. Raises as `hold`."""
 
     def own_networks(self) -> Vectors:
         """The networks that `release` would load, by their names in a checkpoint."""
@@ -189,8 +193,8 @@ class SharedVectors(HeldVectors):
         steps: the number of sequential local steps that produced the model.
     """
 
-    def __init__(self, link: Link, training: Training):
-        super().__init__(link.settings, link.rehearsal, training)
+    def __init__(self, program: Program, link: Link, training: Training):
+        super().__init__(program, link.rehearsal, training)
         self._standby, self._may_lead = link.mode.standby, link.may_lead
         self._rounds = link.rounds
         self._recovery = ModelRecovery(link.rounds, link.log)

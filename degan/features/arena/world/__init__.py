@@ -10,7 +10,6 @@ thread, wherever a real run is reproducible.
 from __future__ import annotations
 
 from degan.algorithms import OnAll, OnEnd, OnGraph, OnRounds
-from degan.core.runtime.driver import algorithm_class
 from degan.features.arena.world import all, alone, graph, rounds
 from degan.features.arena.world.workers import World
 
@@ -19,6 +18,6 @@ SIMULATIONS = {OnAll: all.play, OnGraph: graph.play, OnRounds: rounds.play, OnEn
 
 def play(world: World) -> None:
     """Train all workers to the end. Raises UsageError: the algorithm fails; DivergedError; OverBudget."""
-    algorithm = algorithm_class(world.settings)
+    algorithm = world.program.algorithm
     next((play for base, play in SIMULATIONS.items() if issubclass(algorithm, base)), alone.play)(world)
     world.check_budget()

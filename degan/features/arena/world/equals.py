@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from degan.algorithms import AllExchange, GraphExchange
-from degan.core.runtime.driver import Driver
 from degan.features.arena.world.workers import SimulatedWorker, World
 
 
@@ -17,7 +16,7 @@ class LeaderlessWorker:
     def __init__(self, world: World, worker: SimulatedWorker, exchange: AllExchange | GraphExchange | None = None):
         self.world, self.worker = world, worker
         self.training = world.training_of(worker)
-        self.driver = Driver(world.settings, worker.number, self.training, exchange)
+        self.driver = world.program.driver(worker.number, self.training, exchange)
 
     def begin(self, step: int, helper: Any) -> None:
         """Start after `step`. A worker that rejoins gets its state from `helper`, which has just done that step."""

@@ -12,19 +12,16 @@ from collections import Counter
 import numpy as np
 
 from degan.core.runtime.connect import begin_with, norm_gate
-from degan.core.runtime.driver import Driver
 from degan.core.runtime.on_rounds import swaps
 from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
 from degan.core.runtime.on_rounds.layout import (
     ASKED,
     MODEL,
-    answer_kind,
-    message_kinds,
     moment_names,
     scales_answers,
     state_kinds,
-    swapped_network,
 )
+from degan.core.runtime.on_rounds.protocol import RoundProtocol
 from degan.core.runtime.on_rounds.runner import deadline_of, stragglers
 from degan.core.runtime.on_rounds.selection import CohortPolicy
 from degan.core.runtime.on_rounds.shared_vectors import HeldVectors
@@ -33,6 +30,7 @@ from degan.core.runtime.requirements import leaders_of
 from degan.errors import UsageError
 from degan.features.arena.world.secure_sums import SecureSums
 from degan.features.arena.world.workers import SimulatedWorker, World
+from degan.features.secure_sum.protocol import SecureProtocol
 from degan.settings.schema.modes import as_round_settings
 from degan.training import names, scaling
 from peers.codecs.base import round_trip
@@ -65,8 +63,8 @@ class SimulatedMember:
         # The simulated clock decides how many steps fit into the time.
         self._time_s = self.training.time_s
         self.training.time_s = None
-        self.driver = Driver(settings, worker.number, self.training)
-        self.shared = HeldVectors(settings, world.rehearsed, self.training)
+        self.driver = world.program.driver(worker.number, self.training)
+        self.shared = HeldVectors(world.program, world.rehearsed, self.training)
         self.shared.model = self.shared.join_and_round("start", self.driver.start({}))
 
     def hold(self, model: np.ndarray) -> None:
@@ -104,7 +102,8 @@ class SimulatedRounds:
     """All rounds of a run."""
 
     def __init__(self, world: World):
-        settings, learner = world.settings, world.learner
+        settings, learner, protocol = world.settings, world.learner, world.program
+        assert isinstance(protocol, RoundProtocol), "the algorithm is an OnRounds"
         self._world = world
         self._mode = as_round_settings(settings.mode)
         straggler_steps = stragglers(settings)
@@ -128,10 +127,10 @@ class SimulatedRounds:
         world.left_out += [update_filter.counts, self._unmerged]
         states = state_kinds(settings, learner, world.rehearsed)
         self._question_codec = states.get(ASKED, states[MODEL])[1]
-        size, self._answer_codec = message_kinds(settings, learner, world.rehearsed)[answer_kind(settings)]
+        size, self._answer_codec = protocol.message_kinds(learner, world.rehearsed)[protocol.answer_kind]
         self._answer_bytes = sum(payload_sizes(size, self._answer_codec))
-        self._secure = SecureSums(world, self._aggregation) if settings.privacy.has_secure_sum else None
-        swapped = swapped_network(settings, learner)
+        self._secure = SecureSums(world, protocol, self._aggregation) if isinstance(protocol, SecureProtocol) else None
+        swapped = protocol.swapped_network(learner)
         self._swapped_names = swaps.vector_names(learner, settings, swapped) if swapped else []
 
     def run(self) -> None:
@@ -223,7 +222,7 @@ class SimulatedRounds:
         ]
         if not live:
             return []
-        cohort = sorted(set(live).intersection(leader.driver.choose(live, self._cohort_policy)))
+        cohort = sorted(set(live).intersection(leader.driver.choose(live, self._cohort_policy.sample)))
         if not cohort:
             raise UsageError(f"{self._mode.algorithm}.choose returns no live worker; choose among `live`")
         leader.driver.set_cohort(cohort)

@@ -11,12 +11,11 @@ from collections.abc import Iterable
 import numpy as np
 
 from degan.core.runtime.on_rounds.aggregator import Aggregation
-from degan.core.runtime.on_rounds.layout import MASKED, fixed_point_of
-from degan.features.arena.world.workers import SimulatedWorker, World
-from degan.features.secure_sum.aggregator import SEED, SecureAggregator
+from degan.features.arena.world.workers import SimulatedWorker, World, null_log
+from degan.features.secure_sum.aggregator import MASKED, SEED, SecureAggregator
 from degan.features.secure_sum.fixed_point import RangeError
 from degan.features.secure_sum.masks import SEED_BYTES, Attempt, Masker
-from degan.features.secure_sum.sites import create_keyring
+from degan.features.secure_sum.protocol import SecureProtocol
 from degan.training import names
 from peers.types import PeerMessage
 
@@ -24,14 +23,11 @@ from peers.types import PeerMessage
 class SecureSums:
     """The keys and the updates of all workers."""
 
-    def __init__(self, world: World, aggregation: Aggregation):
-        settings = world.settings
+    def __init__(self, world: World, protocol: SecureProtocol, aggregation: Aggregation):
         self._world, self._aggregation = world, aggregation
-        self._encoding = fixed_point_of(settings, world.learner, world.rehearsed)
+        self._encoding = protocol.encoding(world.learner, world.rehearsed)
         samples = world.counts.sum(axis=1).tolist()
-        self._keyrings = [
-            create_keyring(settings, number, one, None, lambda line: None) for number, one in enumerate(samples)
-        ]
+        self._keyrings = [protocol.create_keyring(number, one, None, null_log) for number, one in enumerate(samples)]
         self._maskers = [Masker(keyring, self._encoding) for keyring in self._keyrings]
 
     def take(

@@ -12,8 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from degan import user_code
-from degan.core.runtime.rehearsal import rehearse
+from degan import assemble, user_code
 from degan.core.runtime.training import Training
 from degan.core.runtime.unshared import effective_settings
 from degan.data.base import Batch, Source
@@ -150,10 +149,12 @@ class World:
         device = pick_device(settings.device, 0)
         self.learner = build.of_source(settings, source, 0, device)
         self.settings = effective_settings(settings, self.learner)
+        # Simulated sums leave no site, so no record guards them.
+        self.program = assemble.program_of(self.settings, before_mask=lambda cohort: None)
         self._custom = CustomState(files, self.learner.modules.values())
         with self._custom.isolated():
             before = self._custom.checksums()
-            self.rehearsed = rehearse(self.settings, self.learner)
+            self.rehearsed = self.program.rehearse(self.learner)
             self._rehearsed_state = [name for name, now in self._custom.checksums().items() if before.get(name) != now]
 
         self.parts = parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from degan.core.runtime.rehearsal import rehearse
+from degan.core.runtime.program import Program
 from degan.data.sources import load
 from degan.features.privacy.gossip.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
-from degan.settings.schema.experiment import Experiment
 from degan.training import build
 from degan.training.protocol import Learner
 
 
-def count_releases(settings: Experiment, learner: Learner) -> Releases:
+def count_releases(program: Program, learner: Learner) -> Releases:
     """Count the noisy releases of one step. Raises UsageError: the algorithm fails."""
-    if noise_of(settings) is None or is_gossip(settings):
+    if noise_of(program.settings) is None or is_gossip(program.settings):
         return GOSSIP_RELEASES
-    rehearsal = rehearse(settings, learner)
+    rehearsal = program.rehearse(learner)
     return Releases(rehearsal.exchanges, len(rehearsal.given))
 
 
-def rehearsed_releases(settings: Experiment) -> Releases:
+def rehearsed_releases(program: Program) -> Releases:
     """As `count_releases`, before there is a worker. Raises UsageError: the data is missing."""
-    return count_releases(settings, build.on_cpu(settings, load(settings.data, settings.image_size, "train")))
+    settings = program.settings
+    return count_releases(program, build.on_cpu(settings, load(settings.data, settings.image_size, "train")))

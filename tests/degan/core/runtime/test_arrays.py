@@ -11,7 +11,7 @@ from safetensors.torch import load, save
 
 from config import UsageError
 from degan.algorithms import Algorithm, OnRounds
-from degan.core.runtime.driver import Driver
+from degan.assemble import program_of
 from degan.core.runtime.training import Training
 from degan.library.fedavg import FedAvg
 from degan.modes.partial_exchange import PartialExchange
@@ -23,7 +23,7 @@ BATCH_NORM = {"classifier": KINDS["resnet-batch"]}
 
 
 def driver_of(settings, log=print):
-    return Driver(settings, 0, Training(settings, new_classifier(settings), log))
+    return program_of(settings).driver(0, Training(settings, new_classifier(settings), log))
 
 
 class Idle(Algorithm):

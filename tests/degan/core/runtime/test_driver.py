@@ -7,7 +7,7 @@ import os
 import pytest
 
 from degan.algorithms import OnGraph
-from degan.core.runtime.driver import Driver
+from degan.assemble import program_of
 from degan.core.runtime.training import Training
 from peers.errors import LeaseExpiredError
 from tests.support.algorithms import experiment_of
@@ -44,7 +44,7 @@ def step_without_a_lease(algorithm):
             raise LeaseExpiredError("the lease has expired")
 
     with pytest.raises(LeaseExpiredError):
-        Driver(settings, 0, Training(settings, new_classifier(settings), print), Expired()).step(1, None)
+        program_of(settings).driver(0, Training(settings, new_classifier(settings), print), Expired()).step(1, None)
 
 
 @pytest.mark.parametrize("algorithm", [Careless, Patient])

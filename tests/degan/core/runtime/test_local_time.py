@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import config
+from degan.assemble import program_of
 from degan.core.runtime.connect import limits
-from degan.core.runtime.rehearsal import rehearse
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.training.task_learner import TaskLearner
@@ -62,7 +62,7 @@ def test_a_worker_waits_for_longer_than_a_round_takes():
 
 def test_the_rehearsal_does_not_take_the_time_of_a_round():
     settings = settings_of(name="fednova", local_time_s=1800)
-    assert rehearse(settings, TaskLearner(settings, (1, 4, 4), 2, torch.device("cpu"))).answer["work"] == 1
+    assert program_of(settings).rehearse(TaskLearner(settings, (1, 4, 4), 2, torch.device("cpu"))).answer["work"] == 1
 
 
 @pytest.mark.parametrize("name", ["fednova", "fedavg"])

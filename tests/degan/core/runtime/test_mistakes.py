@@ -108,5 +108,5 @@ def test_a_person_is_told_where_an_algorithm_hangs(monkeypatch):
     monkeypatch.setattr(threading, "Timer", lambda seconds, tell: timer(seconds, lambda: HANGS.wait(30) and tell()))
     monkeypatch.setattr("degan.core.worker.rehearse.print", show, raising=False)
     settings = experiment_of(Hanging)
-    rehearse(settings, new_classifier(settings), assemble.needs, slow_s=0.01)
+    rehearse(settings, new_classifier(settings), assemble.dry_run, slow_s=0.01)
     assert re.fullmatch(r"Hanging has not .*; it is in test_mistakes.py, line \d+: assert HANGS.*wait\(30\)", lines[1])

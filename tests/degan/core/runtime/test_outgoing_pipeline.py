@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from degan.algorithms import OnGraph
+from degan.assemble import program_of
 from degan.core.runtime.on_graph.channel import Channel
 from degan.core.runtime.on_graph.outgoing_pipeline import Release
 from degan.features.privacy.gossip.accounting import account
@@ -58,7 +59,7 @@ def noisy(algorithm, workers=2, **noise):
 def test_the_account_is_that_of_the_best_attacker_on_what_leaves(kind, monkeypatch):
     """The releases themselves tell the noise in each of them, and the worst change is the longest one every time."""
     settings = noisy(Twice, kind=kind)
-    releases = count_releases(settings, new_classifier(settings))
+    releases = count_releases(program_of(settings), new_classifier(settings))
     assert releases == (2, 2)
     total = STEPS * releases.exchanges
     draws = iter(np.identity(total, np.float32))

@@ -15,7 +15,7 @@ import torch
 
 import config
 from config import UsageError
-from degan.assemble import build_setup
+from degan.assemble import build_setup, program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.worker.setup import Setup
 from degan.errors import DamagedError
@@ -289,7 +289,7 @@ def build(model: str, updates: str, **settings) -> tuple[Setup, AloneRunner]:
     data = {**DIGITS, "model": MODELS[model], "mode": {"name": "local", "updates": updates}, **settings}
     experiment = config.build(data)
     setup = build_setup(experiment, 0)
-    return setup, AloneRunner(experiment, 0, setup.learner)
+    return setup, AloneRunner(program_of(experiment), 0, setup.learner)
 
 
 def train(setup: Setup, mode: AloneRunner, steps: int) -> list[dict]:

@@ -12,7 +12,7 @@ from PIL import Image
 from torch import nn
 
 import config
-from degan.assemble import build_setup
+from degan.assemble import build_setup, program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.split_step import SplitStep
 from degan.metrics.metric import Metric
@@ -46,7 +46,7 @@ def latents_of(purpose: str, *counts: int) -> torch.Tensor:
 def trained(model="dcgan", steps=2):
     settings = experiment(model=model, ema_decay=0.5)
     pair, data = new_pair(settings), reals(settings)
-    mode = AloneRunner(settings, 0, pair)
+    mode = AloneRunner(program_of(settings), 0, pair)
     for step in range(1, steps + 1):
         mode.step(step, lambda: next(data), is_sync_point=False)
     return pair

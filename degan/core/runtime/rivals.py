@@ -1,4 +1,4 @@
-"""Trains and evaluates a GAN pair against other individuals, for cellular coevolution.
+"""Trains and evaluates a GAN pair against other workers' networks, for `degan.core.runtime.gan`.
 
 The opponents are plain vectors. They are loaded into a second pair of networks, the rivals, for training and for
 computing all pairwise losses. Conditional pairs generate samples of all classes in turn.

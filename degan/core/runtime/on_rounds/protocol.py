@@ -1,0 +1,163 @@
+"""The interface between the rounds runner and the features that change a round, and its plain form.
+
+`degan.assemble` selects a run's protocol. What decides which values leave a worker is abstract, so that no protocol
+sends a plain answer by omission.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection
+from typing import Any, NamedTuple
+
+from degan.algorithms import OnRounds
+from degan.core.runtime.context import Context
+from degan.core.runtime.driver import Driver
+from degan.core.runtime.on_rounds import swaps
+from degan.core.runtime.on_rounds.layout import (
+    ASKED,
+    KEPT_ROUNDS,
+    KEPT_STATES,
+    MODEL,
+    RESULT,
+    Kinds,
+    answer_codec,
+    state_kinds,
+)
+from degan.core.runtime.on_rounds.leader import Leader
+from degan.core.runtime.on_rounds.member import Member, RoundParts
+from degan.core.runtime.on_rounds.recovery import GIVEN
+from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
+from degan.core.runtime.program import Program
+from degan.core.runtime.rehearsal import Rehearsal
+from degan.core.runtime.requirements import Requirements, leader_outbox_bytes, leaders_of
+from degan.core.runtime.sums import SumOverSites
+from degan.errors import UsageError
+from degan.settings.schema.modes import as_round_settings
+from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
+from degan.training import names
+from degan.training.codecs import build_codec, codec_for
+from degan.training.protocol import Learner
+from degan.training.summed import Summed
+from peers.bus.interface import Bus
+from peers.codecs.base import Codec
+from peers.rounds.layout import RoundLayout
+
+
+class Side(NamedTuple):
+    """One worker's side of a protocol.
+
+    Attributes:
+        peer_info: what the protocol adds to this worker's rendezvous message.
+        sum_of: see `degan.core.runtime.meeting.Meeting`.
+    """
+
+    peer_info: dict[str, Any]
+    sum_of: Callable[[Context, Bus, dict[str, Any], Summed], SumOverSites]
+    vectors: type[SharedVectors]
+    roles: Callable[[RoundParts], tuple[Member, Leader]]
+
+
+class RoundProtocol(Program, ABC):
+    """An `OnRounds` algorithm, and how its answers reach the leader.
+
+    Attributes:
+        answer_kind: the message kind of an answer; a run has only one.
+        control_kinds: the kinds of the protocol's messages without vectors.
+        follows_all: whether each worker must follow all others.
+        work: what a worker does per round, for the log; empty if it trains.
+    """
+
+    answer_kind: str
+    control_kinds: tuple[str, ...]
+    follows_all: bool
+    work = ""
+
+    @abstractmethod
+    def answer_layout(self, learner: Learner, rehearsal: Rehearsal) -> tuple[int, Codec]:
+        """The size and codec of an answer."""
+
+    @abstractmethod
+    def side(self, context: Context) -> Side:
+        """Create a worker's side, before the rendezvous. Raises UsageError."""
+
+    def has_quorum(self, live: Collection[int], shared: SharedVectors) -> bool:
+        """Whether the algorithm can take its next round with these workers."""
+        return True
+
+    def record(self, shared: SharedVectors) -> None:
+        """Write down what the shared vectors say about the run; called while a worker waits for peers."""
+
+    def finish(self, driver: Driver, shared: SharedVectors) -> None:
+        """Called after the last round. Raises UsageError: the model is not complete."""
+
+    # --- what follows from the above ----------------------------------------------------------
+
+    def swapped_network(self, learner: Learner) -> str:
+        """The name of the network that the workers pass on to each other; "" if there is none, or it is kept local."""
+        name = self._configured_swap()
+        return "" if name in learner.local_networks else name
+
+    def _configured_swap(self) -> str:
+        mode = self.settings.mode
+        if isinstance(mode, MultiDiscriminator) and mode.own_classes:
+            return ""
+        return self.algorithm.swapped if issubclass(self.algorithm, OnRounds) else ""
+
+    def message_kinds(self, learner: Learner, rehearsal: Rehearsal) -> Kinds:
+        """The size and codec of each message kind. Raises UsageError: `swapped` is not the name of a network."""
+        mode = as_round_settings(self.settings.mode)
+        swapped = self.swapped_network(learner)
+        kinds = {self.answer_kind: self.answer_layout(learner, rehearsal)}
+        if rehearsal.asked is None:
+            kinds[GIVEN] = sum(rehearsal.given.values()), codec_for(mode.codec, rehearsal.given)
+        if swapped and not names.network_vectors(learner.sizes, swapped):
+            known = ", ".join(dict.fromkeys(map(names.network_of, learner.sizes)))
+            raise UsageError(f"{mode.algorithm}.swapped: there is no network {swapped!r}; this run has {known}")
+        if swapped:
+            kinds[swaps.SWAP] = swaps.size(learner, self.settings, swapped), build_codec("raw")
+        return kinds
+
+    def followed_peers(self, worker: int) -> tuple[int, ...]:
+        """The workers that a worker follows: all others if it may lead or they swap, else the potential leaders."""
+        leaders = leaders_of(self.settings)
+        # Any two workers may swap.
+        follows_all = worker in leaders or bool(self._configured_swap()) or self.follows_all
+        others = (peer for peer in range(self.settings.workers) if peer != worker)
+        return tuple(peer for peer in others if follows_all or peer in leaders)
+
+    def requirements(self, learner: Learner, rehearsal: Rehearsal) -> Requirements:
+        """What a worker needs: its answers for each leader, networks for each peer, and as a leader its boards."""
+        settings = self.settings
+        kinds = self.message_kinds(learner, rehearsal)
+        layout = RoundLayout(bytes(8), kinds, states=state_kinds(settings, learner, rehearsal))
+        sizes = {name: layout.board_layout.payload_bytes(name) for name in layout.states}
+        streams: list[tuple[str, ...]] = [(self.answer_kind,)] * min(len(leaders_of(settings)), settings.workers - 1)
+        if swaps.SWAP in kinds:
+            streams = [(RESULT, swaps.SWAP)] * (settings.workers - 1)
+        round_bytes = sizes.pop(ASKED, sizes[MODEL])
+        states = KEPT_ROUNDS["round_end"] + (KEPT_STATES if rehearsal.asked else 0)
+        boards_bytes = KEPT_ROUNDS["round_start"] * round_bytes + states * sum(sizes.values())
+        return Requirements(
+            outbox_bytes=leader_outbox_bytes(layout, streams) + boards_bytes,
+            step_bytes=round_bytes,
+            vector_bytes=4 * learner.size,
+        )
+
+
+class PlainProtocol(RoundProtocol):
+    """Each member sends its answer as it is."""
+
+    answer_kind = RESULT
+    control_kinds = ()
+    follows_all = False
+
+    def answer_layout(self, learner: Learner, rehearsal: Rehearsal) -> tuple[int, Codec]:
+        return sum(rehearsal.answer.values()), codec_for(answer_codec(self.settings), rehearsal.answer)
+
+    def side(self, context: Context) -> Side:
+        return Side({}, SumOverSites, SharedVectors, self._roles)
+
+    def _roles(self, parts: RoundParts) -> tuple[Member, Leader]:
+        member = Member(parts)
+        return member, Leader(parts, member)
