@@ -18,6 +18,9 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 
+from degan import assemble
+from degan.assemble_outgoing import outgoing_of
+
 os.environ["OMP_NUM_THREADS"] = "1"
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -27,7 +30,6 @@ import zstandard
 
 import config
 from benchmarks.table import show
-from degan import assemble
 from degan.assemble import build_setup
 from degan.core.runtime.context import Context
 from degan.training import names
@@ -51,7 +53,9 @@ def payloads(data: str | None, steps: int) -> list[bytes]:
     settings = config.load("mnist-degan" if data else "demo", [*words, *([f"data.root={data}"] if data else [])])
     setup = build_setup(settings, 0)
     learner = setup.learner
-    mode = assemble.build(Context(settings, 0, learner, setup.facts, setup.peer_info, lambda line: None))
+    mode = assemble.build(
+        Context(settings, 0, learner, setup.facts, setup.peer_info, lambda line: None, outgoing_of(settings))
+    )
     mode.begin([], {}, None)
     sent = names.concatenate(learner.state()[0])
     schedule, codec, found = Schedule(sent.size, PARTS), build_codec("int8"), list[bytes]()

@@ -24,6 +24,8 @@ import sys
 import time
 from pathlib import Path
 
+from degan.assemble_outgoing import outgoing_of
+
 # A worker takes the packages of the checkout that is measured, which PYTHONPATH names, and not `peers.py` from here.
 if "--worker" in sys.argv:
     del sys.path[0]
@@ -114,7 +116,9 @@ def worker(options: argparse.Namespace) -> None:
             "run": {"steps": WARM + options.rounds},
         }
     )
-    mode = build(Context(settings, options.worker, Still(options.values), {}, {"samples": 1}, print))
+    mode = build(
+        Context(settings, options.worker, Still(options.values), {}, {"samples": 1}, print, outgoing_of(settings))
+    )
     try:
         mode.begin([], {}, None)
         times = []

@@ -17,6 +17,8 @@ import sys
 import time
 from pathlib import Path
 
+from degan.assemble_outgoing import outgoing_of
+
 HERE = Path(__file__).resolve().parent
 # In the place of this folder, whose `peers.py` would hide the package.
 sys.path[0] = str(HERE.parent)
@@ -55,7 +57,9 @@ def worker(options: argparse.Namespace) -> None:
         settings = config.build(values | ({"privacy": {"secure_sum": "all"}} if kind == "secure" else {}))
         peer_info = {"samples": 100 + options.worker}
         runners[kind] = build(
-            Context(settings, options.worker, Still(options.values), {}, peer_info, lambda line: None),
+            Context(
+                settings, options.worker, Still(options.values), {}, peer_info, lambda line: None, outgoing_of(settings)
+            ),
             before_mask=lambda cohort: None,
         )
         runners[kind].begin([], {}, None)

@@ -15,6 +15,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from degan import assemble
+from degan.assemble_outgoing import outgoing_of
+
 os.environ["OMP_NUM_THREADS"] = "1"
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -23,7 +26,6 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import config
-from degan import assemble
 from degan.assemble import build_setup
 from degan.core.runtime.context import Context
 from degan.core.worker.setup import Setup
@@ -64,7 +66,15 @@ def by_ddp(setup: Setup, address: str) -> tuple[Callable[[int], None], Callable[
 
 def by_degan(setup: Setup, address: str) -> tuple[Callable[[int], None], Callable[[], None]]:
     """A step of the mode in the settings, and the end."""
-    context = Context(setup.settings, setup.worker, setup.learner, setup.facts, setup.peer_info, lambda line: None)
+    context = Context(
+        setup.settings,
+        setup.worker,
+        setup.learner,
+        setup.facts,
+        setup.peer_info,
+        lambda line: None,
+        outgoing_of(setup.settings),
+    )
     mode = assemble.build(context)
     mode.begin([], {}, None)
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from degan.assemble_outgoing import outgoing_of
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.settings.graph import kind_of
 from degan.settings.schema.experiment import Experiment
@@ -77,6 +78,7 @@ def assemble(settings: Experiment) -> Plan:
         quorum=_quorum(settings),
         may_stop_others=settings.security.study is None,
         hides_best=settings.has_epsilon or settings.mode.traits.has_noise or settings.privacy.has_secure_sum,
+        outgoing=outgoing_of(settings),
     )
 
 
@@ -87,7 +89,7 @@ def _workload(settings: Experiment, worker: int, origin: ProcessContext) -> Work
     if settings.is_script:
         from degan.features.script.workload import ScriptWorkload
 
-        return ScriptWorkload(settings, worker)
+        return ScriptWorkload(settings, worker, outgoing_of(settings))
     if not settings.data.is_test_only:
         return build_setup(settings, worker, origin)
 
@@ -108,7 +110,9 @@ def build_setup(
 
     # With a reproducible batch order, a resume would repeat this site's update in a sum with different sites.
     order_seed = secrets.randbits(128) if settings.privacy.has_secure_sum else settings.seed
-    return Setup.build(settings, worker, origin, order_seed, learner_builder(settings), inception)
+    return Setup.build(
+        settings, worker, outgoing_of(settings), origin, order_seed, learner_builder(settings), inception
+    )
 
 
 def learner_builder(settings: Experiment) -> BuildLearner:

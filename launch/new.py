@@ -19,6 +19,7 @@ import yaml
 from msgspec.inspect import Field, LiteralType, Metadata, StructType, Type, UnionType, type_info
 
 import degan.settings
+from degan.assemble_outgoing import outgoing_of
 from degan.cli.examples import EXAMPLES_DIR
 from degan.errors import UsageError
 from degan.features.privacy import protection
@@ -248,7 +249,7 @@ def _dp_experiment_text(
     elif is_folder and not (on_hosts and {"classes", "channels"} <= data.keys()):
         fix = ", or declare them with --set data.classes=[A,B] --set data.channels=3" * on_hosts
         raise UsageError(f"--root {data['root']}: there is no such folder; name the folder with the images{fix}")
-    for line in protection.statement(degan.settings.build(values | {"data": data})):
+    for line in protection.statement(outgoing_of(degan.settings.build(values | {"data": data}))):
         log.show(line)
 
     (top,) = _structs(type_info(Experiment))

@@ -13,7 +13,8 @@ from degan.settings import parse, relative_paths
 from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import SENT, SETTINGS, WITHOUT_PEERS
 from degan.storage.runs.model_names import PER_WORKER
-from degan.storage.runs.outgoing import BY_NAME, kind_of_file
+from degan.storage.runs.outgoing import kind_of_file
+from degan.storage.runs.outgoing_kinds import BY_NAME
 
 
 def choose(folder: Path, real_images: bool) -> tuple[list[Path], list[Path]]:

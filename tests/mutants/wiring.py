@@ -230,15 +230,15 @@ MUTANTS = (
     Mutant(
         "the gate shows the start of a private worker",
         "degan/core/runtime/gate.py",
-        "bool(settings.seats), settings.has_epsilon",
+        "bool(settings.seats), not outgoing.terms.has_start_time",
         "bool(settings.seats), False",
         EPSILON,
     ),
     Mutant(
         "a report has the samples under a uniform secure sum",
         "degan/features/study/site/site_report.py",
-        'if any(outgoing.is_sent(settings, kind) for kind in ("samples", "histogram"))',
-        'if outgoing.is_sent(settings, "report")',
+        'if any(workload.outgoing.sends(kind) for kind in ("samples", "histogram"))',
+        'if workload.outgoing.sends("report")',
         SECURE_SUM,
     ),
     Mutant(

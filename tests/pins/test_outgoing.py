@@ -15,13 +15,15 @@ import random
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import PurePath
-from types import SimpleNamespace
 
 import pytest
 
 import degan.settings
+from degan.assemble_outgoing import message_kinds, outgoing_of
 from degan.errors import SettingsError
 from degan.features.privacy import protection
+from degan.features.study.disclosure import approver_page, disclosure
+from degan.features.study.outgoing import of_statistics
 from degan.features.study.site import policy
 from degan.storage.runs import outgoing
 from tests.pins.golden_text import assert_pinned
@@ -156,13 +158,19 @@ def cases() -> Iterator[tuple[str, dict, degan.settings.Experiment]]:
 
 
 def described(settings) -> dict:
+    sent = outgoing_of(settings)
     return {
-        "kinds": {" ".join(kind.names): kind.words(settings) for kind in outgoing.allowed_kinds(settings)},
-        "disclosure": outgoing.disclosure(settings),
-        "unnoised": outgoing.describe_unnoised(settings),
-        "retention_s": outgoing.retention_s(settings),
-        "page": protection.page(settings),
-        "own unit": protection.statement(settings, is_group_by_own=True),
+        "kinds": {" ".join(kind.names): sent.words(kind) for kind in sent.kinds},
+        "disclosure": disclosure(sent),
+        "unnoised": [
+            phrase
+            for kind in sent.kinds
+            if kind.with_noise is outgoing.WithNoise.EXACT
+            for phrase in sent.phrases(kind)
+        ],
+        "retention_s": sent.terms.retention_s,
+        "page": approver_page(sent),
+        "own unit": protection.statement(sent, is_group_by_own=True),
         "policy": list(policy.data_sent(settings)),
     }
 
@@ -194,20 +202,12 @@ def test_the_descriptions_of_each_kind(groups):
 
 
 def test_the_table_for_auditors():
-    assert hashlib.sha256(outgoing.as_table().encode()).hexdigest()[:12] == "d33a673335d2"
+    assert hashlib.sha256(outgoing.as_table(message_kinds().values()).encode()).hexdigest()[:12] == "d33a673335d2"
 
 
 def test_the_kinds_outside_of_training():
     for share, name in (("site", "stats"), ("sum", "masked_stats")):
-        assert [kind.names for kind in outgoing.of_statistics(share)] == [(name,), ("stats_offer",)]
-    for field, name in (
-        ("summary", "stats"),
-        ("masked", "masked_stats"),
-        ("total", "masked_stats"),
-        ("", "stats_offer"),
-    ):
-        answer = SimpleNamespace(**{one: one == field for one in ("summary", "masked", "total")})
-        assert outgoing.kind_of_answer(answer) == name
+        assert [kind.names for kind in of_statistics(share)] == [(name,), ("stats_offer",)]
     files = {"reals.png": "real_images", ".reals.png.1.ab": "real_images", "w0/log.txt": "run_folder"}
     files["wandb/run/files/media/images/a.png"] = "run_folder"
     assert {name: outgoing.kind_of_file(PurePath(name)) for name in files} == files

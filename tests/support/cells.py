@@ -10,6 +10,7 @@ import torch
 
 import config
 from degan.assemble import program_of
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.features.cellular.runner import CellsRunner, grid_of
 from degan.training.gan_pair import GanPair
@@ -77,7 +78,15 @@ class Grid:
 
     def mode(self, worker: int) -> CellsRunner:
         peer_info = {"samples": SAMPLES}
-        context = Context(self.settings, worker, self.pairs[worker], {}, peer_info, self.lines[worker].append)
+        context = Context(
+            self.settings,
+            worker,
+            self.pairs[worker],
+            {},
+            peer_info,
+            self.lines[worker].append,
+            outgoing_of(self.settings),
+        )
         return CellsRunner(program_of(self.settings), context._replace(evaluator=self.evaluator), self.bus(worker))
 
     def live(self, worker: int, steps: int, checkpoint: tuple[int, Callable] | None = None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from degan import assemble
 from degan.assemble import build_setup
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.core.runtime.on_end.bundle import FOLDER
 from degan.core.runtime.on_end.bundles import RECORD_FILE
@@ -28,6 +29,7 @@ def live(settings, out, workers=None, change=lambda worker, mode: None, tell=lam
         home.mkdir(parents=True, exist_ok=True)
         context = Context(
             *(settings, worker, setup.learner, setup.facts, setup.peer_info, lambda line: None),
+            outgoing_of(settings),
             home=home,
             evaluator=setup.evaluator,
             shard=setup.shard,

@@ -18,6 +18,7 @@ import torch
 from PIL import Image
 
 import config
+from degan.assemble_outgoing import outgoing_of
 from degan.core.worker import loop, sample_grids
 from degan.core.worker.process.signals import Signals
 from degan.core.worker.progress import StepReport
@@ -169,6 +170,7 @@ class StandInSetup(Setup):
 
     def __init__(self, settings: config.Experiment, worker: int, clock: Clock):
         self.settings, self.worker, self._clock = settings, worker, clock
+        self.outgoing = outgoing_of(settings)
         self.shard, self.learner, self.evaluator = StandInShard(), StandInPair(), self
         self.classes, self.counts = ("cat", "dog"), [[3, 4], [5, 6]]
         self.found = DatasetSummary(data="digits", classes=self.classes, train=(8, 10), test=(1, 2), digest="0123")

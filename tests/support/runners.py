@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 
 from degan import assemble
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.context import Context
 from degan.core.runtime.on_graph.runner import GraphRunner
@@ -28,7 +29,7 @@ def new_runner(settings, learner, bus, peer_info=None, log=silent, facts=None, g
     program = assemble.program_of(settings, unguarded)
     if kind is AloneRunner:
         return AloneRunner(program, bus.worker, learner, log)
-    made = Context(settings, bus.worker, learner, facts or {}, peer_info or {}, log, **context)
+    made = Context(settings, bus.worker, learner, facts or {}, peer_info or {}, log, outgoing_of(settings), **context)
     return (
         GraphRunner(program, made, bus, graph or graph_of(settings))
         if kind is GraphRunner

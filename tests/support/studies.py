@@ -23,8 +23,8 @@ from safetensors.numpy import load_file
 
 import config
 from degan.assemble import build_setup
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import connect, final_model
-from degan.core.runtime.gate import Gate
 from degan.core.worker.setup import Setup
 from degan.errors import UsageError
 from degan.features.study import invitation
@@ -39,6 +39,7 @@ from launch.status import remote
 from peers.bus.redis.client import disconnect, make_client
 from peers.bus.redis.observer import NodeStatus
 from peers.types import Lease
+from tests.support.gates import open_gate
 from tests.support.memory_bus import MemoryBus, MemoryHub
 from tests.support.servers import free_port
 from tests.support.workers import read_text, wait_for
@@ -110,7 +111,7 @@ class Study:
         bus = _Bus(self.hub, worker, peers, f"life{self.lives}")
         # A worker asks only for the slots of its own list of seats.
         bus.finished = lambda: {k: note for k, note in self.hub.marks.items() if note and k < settings.workers}
-        return contextlib.closing(Gate(bus, settings))
+        return contextlib.closing(open_gate(bus, settings))
 
     def restart(self) -> None:
         self.hub.boards.clear()
@@ -208,7 +209,7 @@ class RealStudy(Study):
         return config.build(config.parse(invited.settings) | {"security": security})
 
     def bus(self, settings, worker: int):
-        return contextlib.closing(connect.open_briefly(settings, worker))
+        return contextlib.closing(connect.open_briefly(settings, worker, outgoing=outgoing_of(settings)))
 
     def look(self):
         (look,) = remote.looks(self.file)
@@ -232,7 +233,9 @@ class Site:
     def __init__(self, study: Study, name: str):
         self.study, self.name, self.settings = study, name, study.invite(name)
         self.worker = self.settings.seats.index(name)
-        self.setup = dataclasses.replace(_setup(), settings=self.settings, worker=self.worker)
+        self.setup = dataclasses.replace(
+            _setup(), settings=self.settings, worker=self.worker, outgoing=outgoing_of(self.settings)
+        )
 
     def bus(self):
         return self.study.bus(self.settings, self.worker)
@@ -282,7 +285,15 @@ class Site:
 
     def _post(self, bus, models, gives: bool, is_taken: bool = False) -> None:
         if gives:
-            final_model.give(bus, self.settings, self.setup.learner, self.setup.facts, {}, classes=10)
+            final_model.give(
+                bus,
+                self.settings,
+                self.setup.learner,
+                self.setup.facts,
+                {},
+                classes=10,
+                outgoing=outgoing_of(self.settings),
+            )
         final_model.mark(bus, self.settings, self.setup.facts, models, is_taken)
 
     def _journal(self, training: int, step: int) -> Journal:

@@ -17,7 +17,6 @@ from scipy.stats import norm
 
 import degan
 import degan.settings
-from degan.core.runtime.gate import Gate
 from degan.features.privacy import noisy_sum
 from degan.features.privacy.classifier_recipe import CLIP, LR
 from degan.features.privacy.private_classifier import BIAS_FEATURE, FEATURES
@@ -26,6 +25,7 @@ from degan.settings.private_defaults import ROUNDS
 from degan.storage.runs.lines import read_lines
 from peers.types import Lease
 from tests.support import clinics
+from tests.support.gates import open_gate
 from tests.support.pretrained import RANDOM, random_resnet
 
 EPSILON, DELTA = 7, 1e-3
@@ -195,5 +195,5 @@ def test_no_lease_shows_when_its_worker_has_started(trained):
     """The time from the start to the first lease grows with the number of images."""
     bus = mock.Mock()
     lease = Lease(0, "first", "host", 1, "the start time", "training")
-    Gate(bus, degan.settings.build(trained.settings | {"name": "private"})).renew(lease, 1)
+    open_gate(bus, degan.settings.build(trained.settings | {"name": "private"})).renew(lease, 1)
     assert "the start time" not in repr(bus.renew.call_args)

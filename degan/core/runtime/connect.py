@@ -17,7 +17,8 @@ from degan.settings.credentials import access_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.optional import optional_settings
-from degan.storage.runs import outgoing, outgoing_fields
+from degan.storage.runs import outgoing_fields
+from degan.storage.runs.outgoing import Outgoing, has_noise
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus
@@ -50,6 +51,8 @@ def open_bus(
     peers: Sequence[int] | None = None,
     later: Sequence[int] = (),
     home: Path | None = None,
+    *,
+    outgoing: Outgoing,
 ) -> Bus:
     """Connect to this worker's Redis and to its peers'; every outgoing message is checked by `Gate`.
 
@@ -59,6 +62,7 @@ def open_bus(
         peers: the workers whose streams this worker follows (reads); None for all others.
         later: further workers that it may follow in later rounds.
         home: this worker's folder, where outgoing messages are recorded.
+        outgoing: what the gate lets out.
 
     Raises:
         degan.settings.UsageError: `peers` is only a number, so there are no addresses; or a secret cannot be used.
@@ -93,15 +97,13 @@ def open_bus(
         admit=check,
         needs_all=begin_with(settings) is None,
     )
-    if outgoing.has_noise(settings) and settings.splits_one_dataset:
+    if has_noise(settings) and settings.splits_one_dataset:
         log("with noise, workers send no digest of their dataset, so they cannot check that they use the same data")
-    gate: Bus = Gate(bus, settings, home)
+    gate: Bus = Gate(bus, settings, home, outgoing=outgoing)
     return _with_faults(gate, settings) if ENV_VARIABLE in os.environ else gate
 
 
-def open_briefly(
-    settings: Experiment, worker: int, home: Path | None = None, kinds: Sequence[outgoing.MessageKind] = ()
-) -> Gate:
+def open_briefly(settings: Experiment, worker: int, home: Path | None = None, *, outgoing: Outgoing) -> Gate:
     """Connect to this worker's Redis for a few commands outside of training, without following any peer.
 
     Raises:
@@ -120,7 +122,7 @@ def open_briefly(
         access=access,
         run_key=run_key,
     )
-    return Gate(bus, settings, home, kinds)
+    return Gate(bus, settings, home, outgoing=outgoing)
 
 
 def _new_incarnation(settings: Experiment) -> str:

@@ -11,6 +11,7 @@ from degan.data.shard import Shard
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.outgoing import Outgoing
 from degan.training.protocol import Learner
 from peers.chaos.attacks import Attack
 
@@ -23,6 +24,7 @@ class Context(NamedTuple):
         facts: values other than settings on which all workers must agree (the classes of the data).
         peer_info: metadata about this worker that its peers need: `samples`, and their `histogram` over the classes.
         log: called with each log line.
+        outgoing: what this worker may send.
         may_take_over: whether to replace a live worker with this worker's number.
         checks_nodes: whether to check that each node can serve the run; a later incarnation waits for its node instead.
         needs: the requirements of one worker, for these checks; filled in by `degan.assemble.build`.
@@ -41,6 +43,7 @@ class Context(NamedTuple):
     facts: dict[str, Any]
     peer_info: dict[str, Any]
     log: Callable[[str], None]
+    outgoing: Outgoing
     may_take_over: bool = False
     checks_nodes: bool = False
     needs: Requirements | None = None

@@ -23,6 +23,7 @@ from degan.core.runtime.mode import Arrays
 from degan.core.runtime.on_graph.outgoing_pipeline import state_to_send
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance, provenance
+from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Unit, Vote
 from degan.training import names
 from degan.training.protocol import Learner
@@ -186,6 +187,8 @@ def give(
     alone_steps: int = 0,
     classes: int = 1,
     board: str = BOARD,
+    *,
+    outgoing: Outgoing,
 ) -> None:
     """Publish this worker's networks at its node, before `mark`. Raises BusError.
 
@@ -200,6 +203,9 @@ def give(
         return
 
     vectors, counters = state
+    if not outgoing.terms.has_step_counts:
+        # An optimiser's counter has its network's name.
+        counters = {name: 0 if name in learner.sizes else count for name, count in counters.items()}
     shape: dict[str, Any] = {"sample_shape": list(learner.sample_shape), "classes": classes}
     shape |= {"blueprint": learner.blueprint} if learner.blueprint else {}
     fields = {"counters": counters, "alone": alone_steps, **shape}

@@ -2,17 +2,13 @@
 
     message -> its kind (`degan.storage.runs.outgoing`) -> allowed in this run? -> record -> the bus, which encrypts
 
-A message kind that the table in `outgoing` does not list for the run is refused. A structured message may contain only
+A message kind that the run's `Outgoing` does not list is refused. A structured message may contain only
 the fields listed in `degan.storage.runs.outgoing_fields`. With `run.record`, a message is recorded before it is sent,
 and is not sent if it cannot be recorded. The gate forwards only the bus attributes that read or delete, so any new
 method that writes must be added here.
 
-With `mode.noise` the vectors are clipped and noised before they are encoded
-(`degan.core.runtime.on_graph.outgoing_pipeline`), because the worker continues training from the noised ones. The gate
-blocks everything else that depends on the data, except the kinds for which the accountant reports no privacy guarantee.
-With `privacy.epsilon` the same holds without exception, and the answers are the noised sums of a recipe.
-
-With `privacy.secure_sum` the table lists no unmasked answer, loss or metric, so the gate refuses these.
+The gate knows no feature: `degan.assemble_outgoing` has applied their restrictions to the run's kinds. It does not
+change vectors. Noise and masks are added before they are encoded, because a worker continues from the noised ones.
 """
 
 from __future__ import annotations
@@ -30,11 +26,10 @@ import msgspec
 
 from degan.settings import between_workers
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.cellular import Cellular
-from degan.settings.schema.modes.gossip import Gossip
-from degan.storage.runs import outgoing, outgoing_fields, provenance
+from degan.storage.runs import outgoing_fields, provenance
 from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.folder import SENT
+from degan.storage.runs.outgoing import Outgoing, Parts
 from peers.bus.interface import Bus
 from peers.errors import SetupError
 from peers.session.processes import pseudonym
@@ -70,8 +65,6 @@ INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")
 PROTOCOL_FIELDS = {"result": ("term", "exponent"), "masked": ("term", "attempt")}
 
 Entries = Iterable[tuple[bytes, Buffer]]
-# A message has one kind, and may carry small parts of other kinds, which are recorded as well.
-Parts = Iterable[tuple[str, Any]]
 
 
 class RecordError(SetupError):
@@ -88,24 +81,21 @@ class Gate:
     Args:
         bus: the wrapped bus; closed by `close`.
         home: the worker's folder, where messages are recorded; None to record nothing.
-        kinds: the message kinds that may be sent; by default, the kinds that training sends.
+        outgoing: what may be sent.
 
     Raises:
         RecordError, UnlistedError: from each method that sends, except for `leave_notice`.
     """
 
-    def __init__(
-        self, bus: Bus, settings: Experiment, home: Path | None = None, kinds: Iterable[outgoing.MessageKind] = ()
-    ):
+    def __init__(self, bus: Bus, settings: Experiment, home: Path | None = None, *, outgoing: Outgoing):
         self._bus, self._mode = bus, settings.mode
-        kinds = kinds or outgoing.allowed_kinds(settings)
-        self._allowed = {name: kind.words(settings) for kind in kinds for name in kind.names}
+        self._kinds = {name: kind for kind in outgoing.kinds for name in kind.names}
+        self._allowed = {name: outgoing.words(kind) for name, kind in self._kinds.items()}
         self._agreed_settings = frozenset(between_workers(settings))
-        self._has_secure_sum = settings.privacy.has_secure_sum
-        self._hides_host, self._hides_start = bool(settings.seats), settings.has_epsilon
+        self._hides_host, self._hides_start = bool(settings.seats), not outgoing.terms.has_start_time
         self._record = AuditLog(home / SENT, bus.incarnation) if settings.run.record and home is not None else None
         self._status = b""
-        self._provenance = provenance.of(settings, bus.worker) if settings.security.study else None
+        self._provenance = provenance.of(settings, bus.worker) if outgoing.terms.has_provenance else None
 
     def __getattr__(self, name: str) -> Any:
         if name not in FORWARDED_ATTRIBUTES:
@@ -176,14 +166,14 @@ class Gate:
             return board
         if board.partition(".")[0] == "sums":
             # A site's own term of the sum is on the board `sums.NUMBER`.
-            return "total" if board == "sums" and self._has_secure_sum else "sums"
+            return "total" if board == "sums" and "total" in self._allowed else "sums"
         if INCARNATION.fullmatch(board):
             return "joiner"
         if mode.traits.exchanges_at_end and board == "bundle":
             return "summary" if name == METADATA_KIND and mode.traits.distils else "bundle"
         if mode.traits.has_rounds:
             return name
-        if not isinstance(mode, Gossip | Cellular):
+        if not (mode.traits.gossips or mode.traits.evolves):
             return f"{name} on the board {board}"
         if board and not board.isdecimal():
             return "offer"
@@ -231,7 +221,6 @@ class Gate:
         if self._hides_host:
             lease = msgspec.structs.replace(lease, host=pseudonym(lease.host))
         if self._hides_start:
-            # The time from the start of the process to its first lease grows with the number of images.
             lease = msgspec.structs.replace(lease, birth="")
         unlisted = [name for name in lease.__struct_fields__ if name not in outgoing_fields.LEASE_FIELDS]
         self._admit_parts([(f"{name} in a lease", getattr(lease, name)) for name in unlisted], EVERYBODY, "lease")
@@ -257,7 +246,8 @@ class Gate:
         fields = json.loads(report)
         metrics = fields.get("metrics", {}) if "metrics" in self._allowed else {}
         fields["metrics"] = outgoing_fields.filter_metrics(metrics, self._allowed)
-        self._admit_parts(outgoing_fields.classify_report(fields), EVERYBODY, "report")
+        if kind := self._kinds.get("report"):
+            self._admit_parts(kind.parts(fields), EVERYBODY, "report")
         report = msgspec.json.encode(fields)
         self._admit("report", EVERYBODY, report)
         self._bus.leave_report(report, seconds)

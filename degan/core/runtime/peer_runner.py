@@ -17,7 +17,15 @@ from peers.types import MembershipView
 def connect(context: Context, peers: Sequence[int] | None = None, later: Sequence[int] = ()) -> Bus:
     """Open a worker's bus. Arguments and errors as for `degan.core.runtime.connect.open_bus`."""
     return open_bus(
-        context.settings, context.worker, context.log, context.may_take_over, context.needs, peers, later, context.home
+        context.settings,
+        context.worker,
+        context.log,
+        context.may_take_over,
+        context.needs,
+        peers,
+        later,
+        context.home,
+        outgoing=context.outgoing,
     )
 
 

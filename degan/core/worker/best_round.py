@@ -21,7 +21,6 @@ from degan.core.runtime.validation_board import ValidationBoard
 from degan.core.worker.workload import Workload
 from degan.metrics.metric import Metric
 from degan.storage.runs import choice as choices
-from degan.storage.runs import outgoing
 from degan.storage.runs.choice import BestRoundChoice, ValidationRecord, ValidationScore
 from degan.storage.runs.metrics import kind_of
 from degan.storage.runs.provenance import BEST
@@ -52,7 +51,7 @@ class BestRound:
         self._settings = workload.settings
         self._home = home
         self._log = log
-        is_shared = mode.bus is not None and outgoing.is_sent(self._settings, "validation")
+        is_shared = mode.bus is not None and workload.outgoing.sends("validation")
         self._board = ValidationBoard(mode.bus, self._settings, log, is_stopped) if is_shared and mode.bus else None
         self._curve: dict[int, float] = {}
         self.choice = BestRoundChoice()

@@ -23,7 +23,7 @@ from degan.core.worker.hooks import Site
 from degan.errors import UsageError
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.storage.runs import attendance, outgoing
+from degan.storage.runs import attendance
 from degan.storage.runs.provenance import BEST, RESULT, Model, Unit
 from degan.training import build
 from degan.training.protocol import Learner
@@ -64,7 +64,7 @@ class HandOver:
         if mode.ends_alike:
             saved = mode.state()[0] if settings.mode.traits.has_noise else {}
             self._publish_final(step, saved, is_needed=mode.is_first() or not mode.is_shared)
-        elif mode.bus is not None and outgoing.is_sent(settings, "final"):
+        elif mode.bus is not None and self._workload.outgoing.sends("final"):
             with self._logging_bus_errors(
                 "the organiser did not receive this site's model; repeat the command to send it"
             ):
@@ -110,7 +110,17 @@ class HandOver:
 
     def _publish(self, bus: Bus, learner: Learner, saved: Arrays, board: str, alone_steps: int = 0) -> None:
         workload = self._workload
-        final_model.give(bus, self._settings, learner, workload.facts, saved, alone_steps, len(workload.classes), board)
+        final_model.give(
+            bus,
+            self._settings,
+            learner,
+            workload.facts,
+            saved,
+            alone_steps,
+            len(workload.classes),
+            board,
+            outgoing=workload.outgoing,
+        )
 
     @contextlib.contextmanager
     def _logging_bus_errors(self, consequence: str) -> Iterator[None]:
@@ -178,7 +188,7 @@ class HandOver:
     def fetch_best(self, bus: Bus, last_step: int) -> None:
         """Fetch and save the best round's model if this worker lacks it. Its final checkpoint must exist."""
         best = self._best.choice.best
-        if best is None or best in self._checkpoints.steps() or not outgoing.is_sent(self._settings, BEST):
+        if best is None or best in self._checkpoints.steps() or not self._workload.outgoing.sends(BEST):
             return
         # Local tensors stay as this worker has trained them.
         learner = self._learner_at(last_step)
@@ -205,7 +215,7 @@ class HandOver:
 
     def _best_learner(self, last_step: int) -> Learner | None:
         best = self._best.choice.best
-        if best is None or not outgoing.is_sent(self._settings, BEST):
+        if best is None or not self._workload.outgoing.sends(BEST):
             return None
         return self._workload.learner if best == last_step else self._learner_at(best)
 

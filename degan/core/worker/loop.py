@@ -72,7 +72,7 @@ class Loop:
         self._before_step = before_step
         self._stop = Stop(workload.settings, mode, signals, log, plan.may_stop_others)
         self._best = BestRound(workload, mode, site.home, log, lambda: signals.is_leaving)
-        status = plan.status(workload.settings, workload.worker, site.run)
+        status = plan.status(workload.outgoing, workload.worker, site.run)
         self._monitor = Monitor(site, mode, self._best, status, report, evaluating)
         workload.watch(self._monitor.record)
         self._membership = Membership(workload.settings, mode, plan.quorum, site.home, log)

@@ -24,13 +24,13 @@ from degan.core.worker.hooks import Site
 from degan.core.worker.progress import StepReport
 from degan.core.worker.trackers import Trackers
 from degan.metrics.metric import Metric, score
-from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.folder import CONFUSION, NEAREST
 from degan.storage.runs.folds import POOLED_CASES_KEY
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, is_custom, kind_of, plain
+from degan.storage.runs.outgoing import Outgoing
 from degan.training.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_atomically
 from degan.utils.seeds import spawn_seed
@@ -49,7 +49,7 @@ MODE_TIMERS = ("wait_s", "exchange_s")
 class Status:
     """What a worker publishes at its node while it trains; by default its newest records."""
 
-    def __init__(self, settings: Experiment, worker: int, run: Path):
+    def __init__(self, outgoing: Outgoing, worker: int, run: Path):
         pass
 
     def extend(self, news: bytes, step: int) -> bytes:

@@ -14,6 +14,7 @@ from degan.core.worker.monitor import Status
 from degan.core.worker.process.origin import ProcessContext
 from degan.core.worker.workload import Workload
 from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.outgoing import Outgoing
 from degan.training.protocol import Learner
 
 
@@ -49,6 +50,7 @@ class Plan(NamedTuple):
         quorum: what a worker without enough peers waits for.
         may_stop_others: whether a stop request ends the run for all workers; otherwise only this worker leaves.
         hides_best: see `degan.storage.artifacts.checkpoints.Checkpoints`.
+        outgoing: what the worker may send, also if it fails before it has a workload.
     """
 
     workload: Callable[[Experiment, int, ProcessContext], Workload]
@@ -61,3 +63,4 @@ class Plan(NamedTuple):
     quorum: Quorum
     may_stop_others: bool
     hides_best: bool
+    outgoing: Outgoing

@@ -44,6 +44,7 @@ from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, WORKER_COUNT_KEY, Checkpoint, data_identity
 from degan.storage.artifacts.image_grids import grid, is_drawable
 from degan.storage.runs.named_classes import CLASS_NAMES
+from degan.storage.runs.outgoing import Outgoing
 from degan.training import class_digest, class_weights, initial_weights
 from degan.training.device import pick_device
 from degan.training.learner import GradientLearner
@@ -105,6 +106,7 @@ class Setup(Workload):
 
     settings: Experiment
     worker: int
+    outgoing: Outgoing
     shard: Shard
     learner: GradientLearner
     evaluator: Evaluator | TaskEvaluator
@@ -123,6 +125,7 @@ class Setup(Workload):
         cls,
         settings: Experiment,
         worker: int,
+        outgoing: Outgoing,
         origin: ProcessContext,
         order_seed: int,
         build_learner: BuildLearner,
@@ -198,6 +201,7 @@ class Setup(Workload):
         return cls(
             settings=settings,
             worker=worker,
+            outgoing=outgoing,
             shard=shard,
             learner=learner,
             evaluator=evaluator,

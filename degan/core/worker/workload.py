@@ -19,6 +19,7 @@ from degan.metrics import held_out
 from degan.metrics.metric import Metric
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.checkpoints import Checkpoint
+from degan.storage.runs.outgoing import Outgoing
 from degan.training.protocol import Learner
 
 # A mode's arrays and values in a checkpoint.
@@ -44,6 +45,7 @@ class Workload(ABC):
     """A learner, with its data and its checkpoints.
 
     Attributes:
+        outgoing: what the worker may send of it.
         found: the dataset's summary.
         counts: each worker's samples per class; empty for a worker whose data is on another host.
         facts: values other than settings on which all workers must agree.
@@ -56,6 +58,7 @@ class Workload(ABC):
 
     settings: Experiment
     worker: int
+    outgoing: Outgoing
     learner: Learner
     found: DatasetSummary
     classes: tuple[str, ...]
@@ -102,7 +105,7 @@ class Workload(ABC):
 
     def context(self, log: Callable[[str], None]) -> Context:
         """The workload's part of a runner's arguments."""
-        return Context(self.settings, self.worker, self.learner, self.facts, self.peer_info, log)
+        return Context(self.settings, self.worker, self.learner, self.facts, self.peer_info, log, self.outgoing)
 
     @abstractmethod
     def begin_step(self, step: int) -> None:

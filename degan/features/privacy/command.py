@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 
 import degan.settings
+from degan.assemble_outgoing import outgoing_of
 from degan.errors import UsageError
 from degan.features.privacy import protection, run_units
 from degan.features.privacy.gaussian import mu_of
@@ -92,7 +93,7 @@ def _print_epsilon(settings: Experiment, file: Path, arguments: argparse.Namespa
             "--delta, --every and --coalition apply only to gossip, not to privacy.epsilon; leave them out"
         )
     privacy = settings.privacy
-    lines = protection.statement(settings, run_units.read(file, settings) if file.is_dir() else None)
+    lines = protection.statement(outgoing_of(settings), run_units.read(file, settings) if file.is_dir() else None)
     assert privacy.epsilon is not None, "the caller has seen it"
     mu = mu_of(privacy.epsilon, privacy.delta)
     record = {"epsilon": privacy.epsilon, "delta": privacy.delta, "mu": mu, "statement": lines}

@@ -11,10 +11,9 @@ import math
 from degan.features.privacy.privacy_record import RunUnit
 from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum import statement as secure_sum_text
-from degan.features.study.records import absence
 from degan.settings.schema.data import NONE
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs import outgoing
+from degan.storage.runs.outgoing import Audience, Outgoing, has_noise
 
 NOT_REVIEWED = "No cryptographer has reviewed the protocol."
 FALSE_POSITIVE_RATE = 0.01
@@ -26,19 +25,20 @@ _UNITS: dict[RunUnit, str] = {
 }
 
 
-def statement(settings: Experiment, units: RunUnits | None = None, is_group_by_own: bool | None = None) -> list[str]:
+def statement(outgoing: Outgoing, units: RunUnits | None = None, is_group_by_own: bool | None = None) -> list[str]:
     """The privacy statement, as a list of paragraphs.
 
     Args:
         units: those of the run or its dry run; None before either.
         is_group_by_own: whether the site has set `data.group_by` itself; by default, outside of a study.
     """
+    settings = outgoing.settings
     if settings.has_epsilon or settings.privacy.has_secure_sum:
         dp_paragraphs = _dp_paragraphs(settings, units, is_group_by_own) if settings.has_epsilon else []
-        return [*dp_paragraphs, *secure_sum_text.statement(settings), NOT_REVIEWED]
-    if outgoing.has_noise(settings):
+        return [*dp_paragraphs, *secure_sum_text.statement(outgoing), NOT_REVIEWED]
+    if has_noise(settings):
         return ["The vectors have noise, which protects a worker's data as a whole; `degan privacy` says how much."]
-    if not outgoing.allowed_kinds(settings):
+    if not outgoing.kinds:
         return ["Nothing leaves a worker, but the model can reveal something about single samples."]
     return [
         "Nothing is hidden from those who can read the messages: no noise is added, and each site's update can be read "
@@ -120,31 +120,14 @@ def _dp_paragraphs(settings: Experiment, units: RunUnits | None, is_group_by_own
     ]
 
 
-def rows(settings: Experiment) -> list[tuple[str, str, str]]:
+def rows(outgoing: Outgoing) -> list[tuple[str, str, str]]:
     """One row per message kind that this experiment may send: its names in the audit log, content and readers."""
-    organiser = " and the organiser" * (settings.security.study is not None)
+    organiser = " and the organiser" * (outgoing.settings.security.study is not None)
     return [
         (
             ", ".join(kind.names),
-            kind.words(settings),
-            kind.reader.value + organiser * (kind.reader is outgoing.Audience.WORKERS),
+            outgoing.words(kind),
+            kind.reader.value + organiser * (kind.reader is Audience.WORKERS),
         )
-        for kind in outgoing.allowed_kinds(settings)
+        for kind in outgoing.kinds
     ]
-
-
-def page(settings: Experiment, units: RunUnits | None = None, is_group_by_own: bool | None = None) -> str:
-    """The page for whoever approves a site's participation in this experiment, in Markdown; see `statement`."""
-    table = [("in the record", "content", "who can read it"), ("---",) * 3, *rows(settings)]
-    blocks = [
-        f"# Data protection: {settings.name}",
-        "## What is hidden, and what is not",
-        *statement(settings, units, is_group_by_own),
-        "## What leaves the site",
-        "The list is complete: every message passes one gate, which refuses any other kind.",
-        "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in table),
-        *outgoing.closing_lines(settings),
-        "## If the site stops",
-        f"A site can stop at any time. If it trains, {absence.others_without(settings)}.",
-    ]
-    return "\n\n".join(blocks) + "\n"

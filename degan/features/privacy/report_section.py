@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from degan.features.privacy import protection, run_units
 from degan.features.privacy.gossip.resumes import RESUMES
@@ -13,7 +13,9 @@ from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_position
 from degan.reports.sections.tolerant import as_list, as_map
 from degan.reports.text import or_dash, short
+from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.folder import Run
+from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.records import as_count, as_finite
 
 DEFECT_WARNING = (
@@ -21,11 +23,11 @@ DEFECT_WARNING = (
 )
 
 
-def section(run: Run) -> list[Block]:
+def section(run: Run, outgoing_of: Callable[[Experiment], Outgoing]) -> list[Block]:
     """Show the content of privacy.json; unreadable values are skipped."""
     record = run.privacy
     if not record:
-        return hidden(run)
+        return hidden(run, outgoing_of)
     gaps = [str(gap) for gap in as_list(record.get("gaps"))]
     resumes = [str(step) for step in map(as_count, as_list(record.get(RESUMES))) if step is not None]
     lower_bound = _proven_epsilon(run)
@@ -45,15 +47,16 @@ def section(run: Run) -> list[Block]:
     ]
 
 
-def hidden(run: Run) -> list[Block]:
+def hidden(run: Run, outgoing_of: Callable[[Experiment], Outgoing]) -> list[Block]:
     """Describe what differential privacy or a secure sum protects, and what a site sends; empty without either."""
     settings = run.experiment
     if settings is None or not (settings.has_epsilon or settings.privacy.has_secure_sum):
         return []
-    sent: list[Row] = [list(row) for row in protection.rows(settings)]
+    outgoing = outgoing_of(settings)
+    sent: list[Row] = [list(row) for row in protection.rows(outgoing)]
     sites = identities.summaries(run.folder, settings) if settings.privacy.has_secure_sum else []
     table = Table(["what leaves a site", "content", "who can read it"], sent)
-    return [Heading("Privacy"), *protection.statement(settings, run_units.read(run.folder, settings)), *sites, table]
+    return [Heading("Privacy"), *protection.statement(outgoing, run_units.read(run.folder, settings)), *sites, table]
 
 
 def _guarantee_sentences(record: Mapping[str, object], resumes: list[str]) -> Iterator[str]:

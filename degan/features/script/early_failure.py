@@ -11,9 +11,7 @@ from degan.errors import UsageError
 from degan.features.script import environment
 from degan.features.script.site import ScriptSite
 from degan.features.study.site import site_report
-from degan.settings import Experiment
 from degan.settings.script import MAX_PASS_S
-from degan.storage.runs import outgoing
 from degan.utils.pid_files import holder
 from peers.errors import PeersError
 
@@ -22,30 +20,30 @@ def announce(site: ScriptSite) -> None:
     """Leave the notice and the report; neither has the error's text. An unreachable Redis gets none."""
     settings = site.settings
     # A second start may fail only because the first one is training.
-    if not _has_peers(settings) or holder(site.home / "pid") is not None:
+    if not _has_peers(site) or holder(site.home / "pid") is not None:
         return
     with contextlib.suppress(PeersError, UsageError, OSError):
         # For the record of what is sent.
         site.home.mkdir(parents=True, exist_ok=True)
-        with contextlib.closing(connect.open_briefly(settings, site.worker, site.home)) as bus:
-            if outgoing.is_sent(settings, "report"):
+        with contextlib.closing(connect.open_briefly(settings, site.worker, site.home, outgoing=site.outgoing)) as bus:
+            if site.outgoing.sends("report"):
                 site_report.send_failure(bus, settings, site.home)
             bus.leave_notice(failure_notice.of(settings, site.worker), _lifetime_s(site))
 
 
 def withdraw(site: ScriptSite) -> None:
     """Delete a site's notice of an earlier start, so that the others wait while the script reads its data."""
-    if site.settings.security.study is None or not _has_peers(site.settings):
+    if site.settings.security.study is None or not _has_peers(site):
         return
     with (
         contextlib.suppress(PeersError, UsageError),
-        contextlib.closing(connect.open_briefly(site.settings, site.worker)) as bus,
+        contextlib.closing(connect.open_briefly(site.settings, site.worker, outgoing=site.outgoing)) as bus,
     ):
         bus.withdraw_notice()
 
 
-def _has_peers(settings: Experiment) -> bool:
-    return isinstance(settings.peers, list) and outgoing.is_sent(settings, "notice")
+def _has_peers(site: ScriptSite) -> bool:
+    return isinstance(site.settings.peers, list) and site.outgoing.sends("notice")
 
 
 def _lifetime_s(site: ScriptSite) -> int | None:

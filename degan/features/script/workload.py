@@ -21,6 +21,7 @@ from degan.metrics.metric import Metric
 from degan.settings import Experiment
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint
 from degan.storage.artifacts.learner_state import strip_prefix
+from degan.storage.runs.outgoing import Outgoing
 
 KEEP_PREFIX, EXACT_PREFIX, MODE_PREFIX = "keep.", "exact.", "mode."
 # The script may read anything, so its checkpoints do not identify its data.
@@ -43,11 +44,12 @@ class ScriptWorkload(Workload):
     learner: ScriptLearner
     classes = (UNLABELLED,)
 
-    def __init__(self, settings: Experiment, worker: int):
+    def __init__(self, settings: Experiment, worker: int, outgoing: Outgoing):
         script = site.current()
         assert script is not None, "the script has started this worker"
         self.settings = settings
         self.worker = worker
+        self.outgoing = outgoing
         self.script = script
         self.learner = script.learner
         self.counts = [[self.samples] if number == worker else [] for number in range(settings.workers)]

@@ -26,7 +26,6 @@ from typing import Literal, Protocol
 import msgspec
 
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs import outgoing
 from degan.storage.runs.provenance import seats_of, training_seats
 
 Kind = Literal["sums", "updates", "statistics"]
@@ -138,7 +137,7 @@ def is_guarded(settings: Experiment) -> bool:
 
 def masks_over_all_seats(settings: Experiment) -> bool:
     """Whether the rounds of a site's training are masked sums without noise, which each need all training seats."""
-    is_masked = outgoing.is_sent(settings, "masked") and not settings.has_epsilon
+    is_masked = settings.privacy.has_secure_sum and not (settings.has_epsilon or settings.only_tests)
     return is_masked and settings.privacy.min_sites(settings.workers) == settings.workers
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import is_sent
+from degan.storage.runs.outgoing import Outgoing
 
 
-def statement(settings: Experiment) -> list[str]:
+def statement(outgoing: Outgoing) -> list[str]:
     """The statement as a list of paragraphs; empty without a secure sum."""
+    settings = outgoing.settings
     if not settings.privacy.has_secure_sum:
         return []
     min_sites = settings.privacy.min_sites(settings.workers)
@@ -22,8 +22,8 @@ def statement(settings: Experiment) -> list[str]:
         "dishonest leader or relay can arrange that (privacy.secure_sum: all prevents it)" * (not is_all),
         "the difference between two experiments' exact sums over other sites or samples, which is why a site holds "
         "such an experiment for its operator" * (settings.security.study is not None and not settings.has_epsilon),
-        "each site's number of samples" * is_sent(settings, "samples"),
-        "the weights with which one site's script begins" * is_sent(settings, "initial"),
+        "each site's number of samples" * outgoing.sends("samples"),
+        "the weights with which one site's script begins" * outgoing.sends("initial"),
         "what a run folder has, from whoever collects it, as degan hosts does" * (settings.security.study is None),
         "who takes part in a round, and when",
     ]

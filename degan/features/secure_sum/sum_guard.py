@@ -18,7 +18,6 @@ from degan.features.secure_sum import differences
 from degan.features.secure_sum.differences import UNKNOWN, Contribution, labelled_contents, samples_of
 from degan.features.secure_sum.masks import BeforeMask
 from degan.features.secure_sum.sum_record import HeldError, SumRecord
-from degan.storage.runs import outgoing
 from degan.storage.runs.provenance import seats_of
 from degan.training.summed import digest_of
 from degan.utils import service_terms
@@ -126,9 +125,9 @@ def contribution_of(setup: Workload, has_trained: bool = False) -> Contribution 
         return None
     summed = setup.learner.summed
     term = None if summed is None or has_trained else summed.term
-    is_masked = outgoing.is_sent(settings, "masked_sums")
+    is_masked = setup.outgoing.sends("masked_sums")
 
-    if term is not None and (is_masked or outgoing.is_sent(settings, "sums")):
+    if term is not None and (is_masked or setup.outgoing.sends("sums")):
         contribution = Contribution.of(settings, setup.worker, "sums", is_masked)
         is_exact = True
     elif differences.masks_over_all_seats(settings):

@@ -17,6 +17,7 @@ from typing import Any
 from degan.core.runtime import final_model
 from degan.core.runtime.connect import BRIEF_TIMEOUT_S, agreed_values, fingerprint
 from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.provenance import LONE_MODEL, LONE_STATE
 from degan.training.protocol import Learner
 from peers.board import Board, Wait, live_leases
@@ -73,9 +74,18 @@ class LoneBoard:
             done.set()
             thread.join()
 
-    def share(self, classes: int) -> None:
+    def share(self, classes: int, outgoing: Outgoing) -> None:
         """Post the learner's weights as this site's lone model. Raises PeersError."""
-        final_model.give(self._bus, self._settings, self._learner, self._facts, {}, classes=classes, board=LONE_MODEL)
+        final_model.give(
+            self._bus,
+            self._settings,
+            self._learner,
+            self._facts,
+            {},
+            classes=classes,
+            board=LONE_MODEL,
+            outgoing=outgoing,
+        )
         self._post(SHARED)
 
     def withhold(self) -> None:

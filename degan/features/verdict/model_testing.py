@@ -24,7 +24,7 @@ from degan.metrics import intervals
 from degan.metrics.task_evaluator import Model, TaskEvaluator
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.storage.runs import metrics, outgoing, provenance
+from degan.storage.runs import metrics, provenance
 from degan.storage.runs.values import MAX_MAGNITUDE
 from degan.training import build
 from degan.training.names import CLASSIFIER
@@ -99,8 +99,8 @@ class CrossTest:
             self.board.withhold()
             return []
         load(self._learner, lone)
-        if outgoing.is_sent(setup.settings, provenance.LONE_MODEL):
-            self.board.share(len(setup.classes))
+        if setup.outgoing.sends(provenance.LONE_MODEL):
+            self.board.share(len(setup.classes), setup.outgoing)
         else:
             self.board.withhold()
         return self._test_lone_model(setup.worker)
@@ -156,7 +156,9 @@ def open_bus(setup: Setup, home: Path, console: Console, may_take_over: bool = F
     """Open a bus that reads from the training workers. Raises as `degan.core.runtime.connect.open_bus`."""
     workers = 0 if setup.settings.run.evaluate_only else setup.settings.workers
     peers = [worker for worker in range(workers) if worker != setup.worker]
-    return connect.open_bus(setup.settings, setup.worker, console.log, may_take_over, peers=peers, home=home)
+    return connect.open_bus(
+        setup.settings, setup.worker, console.log, may_take_over, peers=peers, home=home, outgoing=setup.outgoing
+    )
 
 
 def save(setup: Setup, home: Path, tests: list[ModelTest], console: Console) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from markupsafe import Markup
 
+from degan.assemble_outgoing import outgoing_of
 from degan.features.attack import report_section as attacks
 from degan.features.cellular import report_section as cells
 from degan.features.one_shot import report_section as students
@@ -54,7 +55,7 @@ SECTIONS: dict[str, Callable[[Run], list[Block]]] = {
     "cells": cells.section,
     "students": students.section,
     "attacks": attacks.section,
-    "privacy": privacy.section,
+    "privacy": lambda run: privacy.section(run, outgoing_of),
     "data": data.section,
     "settings": settings.section,
     "log": status.log,

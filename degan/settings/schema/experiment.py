@@ -136,6 +136,11 @@ class Experiment(Settings, frozen=True, kw_only=True):
         return isinstance(self.classifier, OwnScript)
 
     @property
+    def only_tests(self) -> bool:
+        """Whether the worker does not train; a test site's settings must come from `at_site`."""
+        return self.run.evaluate_only or self.data.is_test_only
+
+    @property
     def splits_one_dataset(self) -> bool:
         """Whether one dataset is split among the workers, so that the shards depend on their number."""
         return self.data.split.__struct_config__.tag != "own"

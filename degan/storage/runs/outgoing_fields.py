@@ -3,11 +3,11 @@
 | message | a field that is not listed here |
 | --- | --- |
 | `metrics`, and the metrics in a `report` | stays in the run folder, which has more than the peers need |
-| `hello`, `lease`, `report`, the metadata of a `bundle` | is a bug: the message is refused |
+| `hello`, `lease`, a kind with its own `parts`, the metadata of a `bundle` | is a bug: the message is refused |
 
 A `notice` quotes only the `hello` and the `lease` of two workers.
 
-To send a new field, add it here, and name it in the description of its kind in `degan.storage.runs.outgoing`.
+To send a new field, add it here, and name it in the description of its kind (`degan.storage.runs.outgoing`).
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import has_noise
+from degan.storage.runs.outgoing import Parts, has_noise
 
 # --- metrics --------------------------------------------------------------------------------------------
 
@@ -61,20 +61,20 @@ def filter_metrics(lines: Mapping[str, Mapping[str, Any]], kinds: Collection[str
     return {name: _select(line, METRIC_FIELDS) for name, line in lines.items() if _is_number(line.get("value"))}
 
 
-def classify_status(news: bytes) -> Iterator[tuple[str, Any]]:
-    """Like `classify_report`, for the result of `filter_status`."""
+def classify_status(news: bytes) -> Parts:
+    """Yield (message kind, value) for the parts of a result of `filter_status`."""
     fields = json.loads(news)
     yield from (("by_class", line) for line in fields["metrics"].values() if not _is_number(line.get("value")))
-    yield from _unlisted_details(fields)
+    yield from unlisted_details(fields)
     yield from ((kind, fields.get(name)) for name, kind in DETAIL_KINDS.items())
 
 
-def _unlisted_details(fields: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+def unlisted_details(fields: Mapping[str, Any]) -> Parts:
     history = fields.get("history") or {}
-    yield from _unlisted(history, HISTORY_FIELDS, "history")
-    yield from _unlisted(history.get("versions"), VERSION_FIELDS, "history")
+    yield from unlisted(history, HISTORY_FIELDS, "history")
+    yield from unlisted(history.get("versions"), VERSION_FIELDS, "history")
     by_class = fields.get("by_class") or {}
-    yield from _unlisted(by_class, BY_CLASS_FIELDS, "report by class")
+    yield from unlisted(by_class, BY_CLASS_FIELDS, "report by class")
     yield from (("more values of a class", row[len(CLASS_FIELDS) :]) for row in by_class.get("classes", []))
 
 
@@ -87,56 +87,16 @@ def _select(fields: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]
     return {name: value for name, value in fields.items() if name in names}
 
 
-# --- lease and report -----------------------------------------------------------------------------------
+# --- lease ----------------------------------------------------------------------------------------------
 
 LEASE_FIELDS = (
     *("worker", "incarnation", "host", "pid", "birth"),
     *("phase", "step", "since", "beat", "seen", "term", "heard", "common", "helper"),
 )
-# Maps each field to its message kind.
-REPORT_KINDS = {
-    "step": "report",
-    "took_part": "report",
-    "metrics": "report",
-    "provenance": "report",
-    "has_failed": "report",
-    "samples": "samples",
-    "verdict": "verdict",
-    **DETAIL_KINDS,
-    "tests": "tests",
-    # The tags qualify the metrics, and stay at the site whenever these do: with noise, or with a secure sum.
-    "data": "metrics",
-}
-DATA_FIELDS = ("method", "classes", "parts", "is_partial", "has_changed")
-PROVENANCE_FIELDS = ("experiment", "terms", "seat", "classes", "models", "is_taken", "unit")
-VERDICT_FIELDS = ("step", "why_not", "overall", "own", "batches", "best_batches", "seeds", "unseen", "personal")
-PERSONAL_FIELDS = ("chosen", "why_not", "gain", "joint", "decision")
-COMPARISON_FIELDS = ("samples", "alone", "together", "low", "high", "metric", "better", "patients", "left_out", "doubt")
-TEST_FIELDS = ("model", "owner", "weights", "step", "cases", "patients", "seen", "metrics")
-ESTIMATE_FIELDS = ("value", "low", "high", "better", "doubt")
 
 
-def classify_report(report: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield (message kind, value) for each field of a report. An unlisted field gets a kind that no run may send."""
-    for name, value in report.items():
-        yield REPORT_KINDS.get(name, f"{name} in a report"), value
-
-    yield from _unlisted_details(report)
-    verdict = report.get("verdict") or {}
-    yield from _unlisted(report.get("provenance"), PROVENANCE_FIELDS, "provenance")
-    yield from _unlisted(report.get("data"), DATA_FIELDS, "data tag")
-    yield from _unlisted(verdict, VERDICT_FIELDS, "verdict")
-    personal = verdict.get("personal") or {}
-    yield from _unlisted(personal, PERSONAL_FIELDS, "verdict")
-    for comparison in (*(verdict.get(name) for name in ("overall", "own", "unseen")), personal.get("gain")):
-        yield from _unlisted(comparison, COMPARISON_FIELDS, "verdict")
-    for test in report.get("tests") or ():
-        yield from _unlisted(test, TEST_FIELDS, "test")
-        for estimate in test.get("metrics", {}).values():
-            yield from _unlisted(estimate, ESTIMATE_FIELDS, "test")
-
-
-def _unlisted(fields: Mapping[str, Any] | None, allowed: Collection[str], message: str) -> Iterator[tuple[str, Any]]:
+def unlisted(fields: Mapping[str, Any] | None, allowed: Collection[str], message: str) -> Parts:
+    """Give each field that is not allowed a kind that no run may send."""
     return ((f"{name} in a {message}", value) for name, value in (fields or {}).items() if name not in allowed)
 
 
@@ -154,8 +114,8 @@ def without_summary(facts: Mapping[str, Any], has_samples: bool = True) -> dict[
     return {"counts": total, "accuracy": None, "mean": [0.0] * channels, "std": [1.0] * channels}
 
 
-def classify_bundle(facts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Like `classify_report`, for a bundle's metadata. A count of 1 says only that a worker has the class."""
+def classify_bundle(facts: Mapping[str, Any]) -> Parts:
+    """Like `classify_status`, for a bundle's metadata. A count of 1 says only that a worker has the class."""
     counts = facts["counts"]
     summary = {name: facts[name] for name in ("counts", "accuracy", "mean", "std")}
     if summary != without_summary(facts):
@@ -163,7 +123,7 @@ def classify_bundle(facts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     if max(counts) > 1:
         yield "samples", sum(counts)
         yield "histogram", counts if any(counts[1:]) else None
-    yield from _unlisted(facts, (*summary, *DATA_FORMAT_FIELDS), "bundle")
+    yield from unlisted(facts, (*summary, *DATA_FORMAT_FIELDS), "bundle")
 
 
 # --- hello ----------------------------------------------------------------------------------------------
@@ -188,9 +148,9 @@ STANDARD_RANGES = ("none", "0 to 1", "-1 to 1", "0 to 255", "0 to 4095", "0 to 6
 INFERRED, DECLARE = "the range of its own images", "(declare data.window)"
 
 
-def classify_hello(hello: Mapping[str, Any], settings: Collection[str]) -> Iterator[tuple[str, Any]]:
-    """Like `classify_report`, for a hello; `settings` names the settings that workers compare."""
-    yield from _unlisted(hello, HELLO_FIELDS, "hello")
+def classify_hello(hello: Mapping[str, Any], settings: Collection[str]) -> Parts:
+    """Like `classify_status`, for a hello; `settings` names the settings that workers compare."""
+    yield from unlisted(hello, HELLO_FIELDS, "hello")
     for name, value in hello["peer_info"].items():
         yield name if name in PEER_INFO_FIELDS else f"{name} in a hello", value
     for name, value in hello["agreed"].items():

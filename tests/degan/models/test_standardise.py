@@ -9,6 +9,7 @@ from torch.utils.data import TensorDataset
 
 import degan
 from degan import user_code
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import final_model
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.errors import UsageError
@@ -68,7 +69,7 @@ def test_a_worker_has_its_own_statistics_and_then_those_of_the_total_which_train
 
     # A worker that is away at the end gets them with the final model.
     hub, settings = MemoryHub(), first.settings
-    final_model.give(hub.bus(0, (1,)), settings, first.learner, first.facts, {})
+    final_model.give(hub.bus(0, (1,)), settings, first.learner, first.facts, {}, outgoing=outgoing_of(settings))
     digest = fingerprint(agreed_values(settings, first.learner, first.facts))
     assert final_model.take_from(hub.bus(1, (0,)), settings, {0: "1"}, digest, second.learner, None)
     assert_scales_as(layer_of(second), inputs)

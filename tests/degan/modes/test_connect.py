@@ -11,6 +11,7 @@ import torch
 import config
 from config import UsageError
 from degan import assemble
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import connect as wire
 from degan.core.runtime.context import Context
 from degan.core.runtime.requirements import Requirements
@@ -23,6 +24,10 @@ from tests.support.leaves import plain
 
 TINY = {"name": "mlp", "latent": 2, "hidden": 3, "image_size": 4}
 PEERS = ["redis://a", "redis://b", "redis://c"]
+
+
+def open_bus(settings, worker):
+    return wire.open_bus(settings, worker, print, outgoing=outgoing_of(settings))
 
 
 @pytest.fixture
@@ -50,7 +55,9 @@ def test_each_mode_opens_its_door_with_all_that_it_was_given(opened, mode, may_t
     settings = settings_of(mode, connect_timeout_s=5.0, bus={"lease_s": 3.0, "stall_timeout_s": 7.0})
     pair = GanPair(settings, (1, 4, 4), 2, torch.device("cpu"))
     peer_info = {"samples": 3, "histogram": [3]}
-    made = assemble.build(Context(settings, 2, pair, {"fact": 1}, peer_info, lines.append, may_take_over))
+    made = assemble.build(
+        Context(settings, 2, pair, {"fact": 1}, peer_info, lines.append, outgoing_of(settings), may_take_over)
+    )
     made.close()
     (found,) = opened
     found["log"]("heard")
@@ -76,7 +83,7 @@ def test_each_mode_opens_its_door_with_all_that_it_was_given(opened, mode, may_t
 
 
 def test_every_incarnation_has_a_name_of_its_own(opened):
-    names = [(wire.open_bus(settings_of(), 0, print), opened[-1]["incarnation"])[1] for _ in range(3)]
+    names = [(open_bus(settings_of(), 0), opened[-1]["incarnation"])[1] for _ in range(3)]
     assert len(set(names)) == 3 and opened[-1]["may_take_over"] is False
 
 
@@ -92,7 +99,7 @@ def test_a_node_is_that_of_all_its_workers_whatever_their_logins():
 
 def test_a_number_of_peers_has_no_addresses(opened):
     with pytest.raises(UsageError, match="peers: a number is for the local launcher"):
-        wire.open_bus(config.build(plain("seed")), 0, print)
+        open_bus(config.build(plain("seed")), 0)
     assert opened == []
 
 
@@ -101,13 +108,13 @@ def test_scripted_faults_around_publishing_are_put_before_the_door(opened, monke
     settings = settings_of(mode)
     script = "w1@step2.before_publish:kill, w0@step3.after_publish:term, w1@step3:int, w1@step4.saving:torn"
     monkeypatch.setenv("DEGAN_FAULTS", script)
-    bus = wire.open_bus(settings, 1, print)
+    bus = open_bus(settings, 1)
     assert isinstance(bus, FaultyBus)
     assert [str(fault) for fault in bus._plan.faults] == ["w1@step2.before_publish:kill"]
-    assert not isinstance(wire.open_bus(settings, 2, print), FaultyBus), "nothing is due there"
+    assert not isinstance(open_bus(settings, 2), FaultyBus), "nothing is due there"
     monkeypatch.setenv("DEGAN_FAULTS", "w3@step1:kill")
     with pytest.raises(SetupError, match="a number from 0 to 2"):
-        wire.open_bus(settings, 1, print)
+        open_bus(settings, 1)
 
 
 def test_an_attack_is_for_its_worker_and_is_logged(monkeypatch):
@@ -144,7 +151,9 @@ def test_a_name_stands_for_its_runner(opened):
     for name, runner in names.items():
         settings = settings_of(name)
         pair = GanPair(settings, (1, 4, 4), 0, torch.device("cpu"))
-        made = assemble.build(Context(settings, 0, pair, {}, {"samples": 3, "histogram": [3]}, print))
+        made = assemble.build(
+            Context(settings, 0, pair, {}, {"samples": 3, "histogram": [3]}, print, outgoing_of(settings))
+        )
         assert type(made).__name__ == runner
         made.close()
 

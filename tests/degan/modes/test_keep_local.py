@@ -11,7 +11,6 @@ import config
 from config import SettingsError
 from degan import assemble, user_code
 from degan.assemble import build_setup
-from degan.core.runtime.context import Context
 from degan.core.worker.setup import read
 from degan.data.base import Batch
 from degan.storage.artifacts.learner_state import model_tensors
@@ -181,7 +180,7 @@ def test_with_every_parameter_local_a_mode_is_the_local_mode(mode, networks):
 
     def train(settings):
         setup = build_setup(settings, 1)
-        runner = assemble.build(Context(settings, 1, setup.learner, setup.facts, setup.peer_info, silent))
+        runner = assemble.build(setup.context(silent))
         runner.begin([], {}, None)
         for step in range(1, 4):
             runner.step(step, setup.shard.next_batch, False)

@@ -10,6 +10,7 @@ import torch
 
 import config
 from degan import assemble
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.training.gan_pair import GanPair
 from tests.support.fleets import in_threads
@@ -49,7 +50,9 @@ def train(url: str, mode: dict, workers: int = 2) -> tuple[config.Experiment, Ga
 
     def live(worker: int) -> None:
         peer_info = {"samples": 40, "histogram": [4] * 10}
-        mode = assemble.build(Context(settings, worker, pairs[worker], {}, peer_info, lambda line: None))
+        mode = assemble.build(
+            Context(settings, worker, pairs[worker], {}, peer_info, lambda line: None, outgoing_of(settings))
+        )
         try:
             mode.begin([], {}, None)
             for step in range(1, STEPS + 1):

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from degan.assemble import program_of
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.on_rounds.layout import state_kinds
 from degan.core.runtime.on_rounds.link import Link, Traffic
 from degan.core.runtime.on_rounds.runner import deadline_of
@@ -38,7 +39,7 @@ class Receiver:
         self.layout = RoundLayout(bytes(8), kinds, frozenset({WANT}), states)
         leadership, log = Leadership([0, 1, 2]), self.lines.append
         self.rounds = LeaderRounds(memory_buses(3)[1], self.layout, leadership, deadline_of(settings), Options(), log)
-        self.link = Link(settings, 1, found, self.layout, self.rounds, None, log)
+        self.link = Link(settings, 1, found, self.layout, self.rounds, None, log, outgoing_of(settings))
         self.swaps, self.messages = Swaps(self.link, self.pair, "discriminator"), self.rounds.messages
         self.feed_one = Feed(self.layout, self.messages)
         self.number = 0

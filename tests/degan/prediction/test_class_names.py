@@ -13,6 +13,7 @@ import pytest
 import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
+from degan.assemble_outgoing import outgoing_of
 from degan.cli import evaluate, export
 from degan.core.runtime import final_model
 from degan.errors import UsageError
@@ -48,7 +49,9 @@ def organiser(tmp_path_factory) -> Path:
         site = studies.Site(study, name)
         site.setup = dataclasses.replace(setup, worker=site.worker)
         with site.bus() as bus:
-            final_model.give(bus, site.settings, setup.learner, setup.facts, {}, classes=3)
+            final_model.give(
+                bus, site.settings, setup.learner, setup.facts, {}, classes=3, outgoing=outgoing_of(site.settings)
+            )
             final_model.mark(bus, site.settings, setup.facts, models)
     assert study.report() == 0
     (study.out / "experiment.yaml").write_text(degan.settings.dump(study.settings))

@@ -13,10 +13,12 @@ from torch import nn
 
 from degan import user_code
 from degan.assemble import build_setup
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.gate import UnlistedMessageError
 from degan.data import contents
 from degan.data.custom import raw_contents
 from degan.data.sources import dataset
+from degan.features.study import outgoing as study_outgoing
 from degan.features.study.records.sites import SiteRecord, SiteReport
 from degan.features.study.reports.comparison import StudyComparison
 from degan.features.study.site import data_tags, site_report
@@ -26,7 +28,6 @@ from degan.reports.pages.compare_data import groups, read
 from degan.reports.pages.compare_page import compare_page
 from degan.reports.pages.compare_tables import as_json, as_markdown
 from degan.settings.schema.data import Data
-from degan.storage.runs import outgoing_fields
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.values import Comparison
 from degan.utils import content_digests
@@ -214,7 +215,7 @@ def test_a_run_without_content_digests_is_unknown_and_resumes_as_unchanged(tmp_p
 def tags_of(home, digests, seats=("berlin", "paris"), worker=0, **blocks):
     home.mkdir(exist_ok=True)
     content_digests.write(home, digests, is_resumed=False)
-    return data_tags.of(Study(home, seats, **blocks).settings, worker, home)
+    return data_tags.of(outgoing_of(Study(home, seats, **blocks).settings), worker, home)
 
 
 def move(root, old, new):
@@ -302,7 +303,7 @@ def test_tags_share_no_value_with_the_digests_or_with_another_seat(tmp_path):
     assert values(berlin).isdisjoint(values(digests) | values(paris)) and len(values(berlin)) == 9
     assert tags_of(tmp_path / "w", digests, ("oslo", "berlin"), worker=1) == berlin
     assert (tmp_path / "cache/study/data-tags.key").stat().st_mode & 0o077 == 0
-    assert ContentDigests.__struct_fields__ == outgoing_fields.DATA_FIELDS
+    assert ContentDigests.__struct_fields__ == study_outgoing.DATA_FIELDS
 
 
 def test_a_report_has_the_tags_and_not_the_digests(tmp_path):

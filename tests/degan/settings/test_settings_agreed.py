@@ -13,6 +13,7 @@ import torch
 import config
 from config import UsageError
 from degan import assemble
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
 from degan.storage.artifacts.checkpoints import Checkpoint, check_same_experiment
@@ -182,7 +183,7 @@ def test_two_workers_that_differ_in_a_codec_refuse_each_other_by_its_key(mode, m
         settings = config.build(plain(f"mode[{mode}].codec", codec, peers=2, model=TINY))
         peer_info = {"samples": 8, "histogram": [8]}
         pair = GanPair(settings, (1, 4, 4), worker, torch.device("cpu"))
-        made = assemble.build(Context(settings, worker, pair, {}, peer_info, lambda line: None))
+        made = assemble.build(Context(settings, worker, pair, {}, peer_info, lambda line: None, outgoing_of(settings)))
         try:
             with pytest.raises(DisagreementError) as caught:
                 made.begin([], {}, None)

@@ -14,6 +14,7 @@ from torch.nn.utils import prune, spectral_norm, weight_norm
 import config
 from degan import user_code
 from degan.assemble import program_of
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.context import Context
 from degan.core.runtime.on_end.bundle import Bundle
@@ -199,7 +200,8 @@ def test_a_kept_teacher_of_an_earlier_version_is_still_of_its_run():
     )
     learner = build.build(settings, (1, 32, 32), 2, 0, CPU)
     contexts = [
-        Context(settings, 0, learner, {"data": 1} | more, {}, print) for more in ({}, {"model (values of a)": 3.5})
+        Context(settings, 0, learner, {"data": 1} | more, {}, print, outgoing_of(settings))
+        for more in ({}, {"model (values of a)": 3.5})
     ]
     assert run_digest(contexts[0]) == run_digest(contexts[1])
 

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import config
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.requirements import Requirements
 from degan.core.worker.setup import Setup
 from degan.data.dataset_summary import DatasetSummary
@@ -145,7 +146,7 @@ def test_a_checkpoint_takes_the_stated_bytes(tmp_path):
     settings = config.build(plain("seed", model={"name": "dcgan", "latent": 8, "width": 8}))
     pair = GanPair(settings, (1, 32, 32), 0, torch.device("cpu"))
     shard = SimpleNamespace(state=dict)
-    made = Setup(settings, 0, shard, pair, None, (), [], {}, DatasetSummary(data="digits"), None)
+    made = Setup(settings, 0, outgoing_of(settings), shard, pair, None, (), [], {}, DatasetSummary(data="digits"), None)
     # The state of the mode is a window and the values that a codec has dropped.
     kept = {name: torch.zeros(pair.size).numpy() for name in ("window", "kept")}
     checkpoint: Checkpoint = made.checkpoint(3, (kept, {}))

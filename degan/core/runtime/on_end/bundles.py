@@ -35,7 +35,7 @@ from degan.core.runtime.on_end.bundle import FOLDER, Bundle, BundleError
 from degan.core.runtime.rehearsal import Sizes
 from degan.errors import UsageError
 from degan.settings.schema.modes.one_shot import AtTheEnd
-from degan.storage.runs import outgoing, outgoing_fields
+from degan.storage.runs import outgoing_fields
 from degan.storage.runs.lines import read_object
 from degan.training.codecs import build_codec
 from degan.training.learner import UNTRAINED_PREFIX
@@ -183,10 +183,10 @@ class Bundles:
         is_site = settings.security.study is not None
         shape = {"sample_shape": list(context.learner.sample_shape), "classes": _classes(context)} if is_site else {}
         facts = own.facts
-        if not outgoing.is_sent(settings, "summary"):
-            facts = outgoing_fields.without_summary(facts, outgoing.is_sent(settings, "samples"))
+        if not context.outgoing.sends("summary"):
+            facts = outgoing_fields.without_summary(facts, context.outgoing.sends("samples"))
         post_state(bus, self._board_layout, BOARD, 0, own.vectors, facts | shape)
-        bus.keep(BOARD, outgoing.retention_s(settings))
+        bus.keep(BOARD, context.outgoing.terms.retention_s)
         if is_site:
             final_model.mark(bus, settings)
 

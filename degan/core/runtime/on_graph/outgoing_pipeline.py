@@ -14,7 +14,6 @@ import numpy as np
 
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Anticorrelated, Gossip, NoNoise, Zip
-from degan.storage.runs.outgoing import has_noise
 from degan.training import names
 from degan.training.names import AVERAGE
 from degan.training.protocol import Counters, Learner, Vectors
@@ -48,10 +47,7 @@ def state_to_send(
         None if there is noise and the neighbours have not seen the model.
     """
     vectors, counters = learner.state(wanted)
-    if settings.privacy.has_secure_sum:
-        # An optimiser's counter has its network's name, and depends only on this site's training.
-        return vectors, {name: 0 if name in learner.sizes else count for name, count in counters.items()}
-    if settings.has_epsilon or not has_noise(settings):
+    if not settings.mode.traits.has_noise:
         return vectors, counters
     assert not any(map(names.is_moment, vectors)), "the optimiser's state is made of gradients without noise"
     mode = settings.mode_as(Gossip)

@@ -9,7 +9,7 @@ from degan.core.runtime.rehearsal import Rehearsal
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings, as_round_settings
 from degan.settings.script import MAX_PASS_S
-from degan.storage.runs import outgoing
+from degan.storage.runs.outgoing import Outgoing
 from peers.errors import LeaseExpiredError
 from peers.rounds.layout import RoundLayout
 from peers.rounds.rounds import LeaderRounds
@@ -47,6 +47,7 @@ class Link:
     rounds: LeaderRounds
     rendezvous: Rendezvous
     log: Callable[[str], None]
+    outgoing: Outgoing
     predicted: Traffic = field(default_factory=Traffic)
 
     @property
@@ -60,7 +61,7 @@ class Link:
     @property
     def has_reminders(self) -> bool:
         """Whether members send reminders; see `degan.core.runtime.on_rounds.reminders`."""
-        return not self.has_deadline and outgoing.is_sent(self.settings, "decline")
+        return not self.has_deadline and self.outgoing.sends("decline")
 
     def check_unfinished(self) -> None:
         """Before this worker leads: raise LeaseExpiredError if a peer has finished and has the final model."""

@@ -19,7 +19,6 @@ from degan.core.runtime.on_rounds.selection import Cohort
 from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.on_rounds.swaps import Swaps
 from degan.data.base import Batch
-from degan.storage.runs import outgoing
 from degan.training import scaling
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError
@@ -53,7 +52,7 @@ class Member:
         self._link, self._driver, self._training = link, parts.driver, parts.driver.training
         self._shared, self._swaps, self._state = parts.shared, parts.swaps, parts.state
         self._rounds, self._me, self._log = link.rounds, link.me, link.log
-        self._sends_losses = outgoing.is_sent(link.settings, "losses")
+        self._sends_losses = link.outgoing.sends("losses")
         self._has_scale = scales_answers(link.settings, link.rehearsal)
         self._attack = parts.attack
 

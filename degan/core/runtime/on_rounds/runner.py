@@ -66,7 +66,6 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.script import holds_rounds_open
-from degan.storage.runs import outgoing
 from degan.training import names
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
@@ -97,7 +96,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         mode = as_round_settings(settings.mode)
         self._protocol = protocol
         found = found or protocol.rehearse(learner)
-        sent = [name for name in ("samples", "histogram") if outgoing.is_sent(settings, name)]
+        sent = [name for name in ("samples", "histogram") if context.outgoing.sends(name)]
         peer_info = {name: fact for name, fact in context.peer_info.items() if name in sent}
         side = protocol.side(context)
         link = self._link = self._new_link(found, peer_info | side.peer_info, side)
@@ -151,7 +150,9 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
             self.context, bus, agreed, options, follows_all=follows_all, peer_info=peer_info, sum_of=side.sum_of
         )
         self.meeting.pattern = rounds
-        return Link(settings, bus.worker, rehearsal, layout, rounds, self.meeting.rendezvous, self._log)
+        return Link(
+            settings, bus.worker, rehearsal, layout, rounds, self.meeting.rendezvous, self._log, self.context.outgoing
+        )
 
     @classmethod
     def open(cls, program: Program, context: Context) -> RoundsRunner:

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 import degan.settings
+from degan.assemble_outgoing import outgoing_of
 from degan.errors import UsageError
 from degan.features.study import invitation
 from degan.features.study.kinds import TRAIN
@@ -27,7 +28,7 @@ from degan.settings.across_sites import check_model_given
 from degan.settings.loading import FILE
 from degan.settings.schema.models import Pretrained
 from degan.settings.script import START_TIMEOUT_S
-from degan.storage.runs import initial_weights, outgoing
+from degan.storage.runs import initial_weights
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import seats_of
 from degan.utils.logs import Log
@@ -143,9 +144,10 @@ def _check(experiment: Experiment, study: Experiment, study_site_settings: dict[
 
 def _min_training_sites(experiment: Experiment) -> int:
     """The number of training sites needed to start; see `Submission.needed`."""
-    if experiment.run.evaluate_only or not outgoing.allowed_kinds(experiment):
+    outgoing = outgoing_of(experiment)
+    if experiment.run.evaluate_only or not outgoing.kinds:
         return 0
-    has_sum = outgoing.is_sent(experiment, "sums") or outgoing.is_sent(experiment, "masked_sums")
+    has_sum = outgoing.sends("sums") or outgoing.sends("masked_sums")
     # Whether custom code has such a sum shows only at the sites; see `SiteState.needs`.
     if has_sum and isinstance(experiment.classifier, Pretrained) and not contributors.may_omit_seats(experiment):
         return experiment.workers

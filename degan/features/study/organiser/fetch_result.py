@@ -15,6 +15,7 @@ import torch
 
 import degan.settings
 from degan import user_code
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import connect
 from degan.errors import UsageError
 from degan.features.script.learner import SharedWeights
@@ -148,7 +149,7 @@ def _run(argv: list[str]) -> int:
     settings = degan.settings.load(args.run, args.set, code=args.code)
     try:
         # The worker is the seat whose credentials are in `security.folder`.
-        with contextlib.closing(connect.open_briefly(settings, args.worker)) as bus:
+        with contextlib.closing(connect.open_briefly(settings, args.worker, outgoing=outgoing_of(settings))) as bus:
             fetch(bus, settings, args.run)
     except PeersError as error:
         raise UsageError(str(error)) from None

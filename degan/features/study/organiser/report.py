@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from degan.assemble_outgoing import outgoing_of
 from degan.errors import UsageError
 from degan.features.study import invitation
 from degan.features.study.kinds import TRAIN
@@ -24,7 +25,7 @@ from degan.reports.pages.run_page import write_report
 from degan.settings import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.storage.runs import choice, outgoing, provenance
+from degan.storage.runs import choice, provenance
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.utils import console
 from degan.utils.logs import Log
@@ -183,7 +184,7 @@ def update(
                 f"the stored model is no longer the sites' result; it is in {earlier.archive_model(folder, stored)}"
             )
 
-    has_model = sites.is_mixed_by_organiser(settings) or outgoing.is_sent(settings, "final")
+    has_model = sites.is_mixed_by_organiser(settings) or outgoing_of(settings).sends("final")
     is_disputed = provenance.has_one_model(settings) and bool(votes.seats) and votes.agreed is None
     # Without a majority, fetch again: each site that finishes may change the chosen model, or extend a mixture.
     is_settled = votes.agreed is not None and _weights_digest(model) == votes.agreed[0].weights

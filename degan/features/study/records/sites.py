@@ -9,12 +9,13 @@ from typing import Any
 
 import msgspec
 
+from degan.features.cellular.outgoing import sends_final_model
 from degan.features.study.records.site_details import ByClass, History
 from degan.features.verdict.model_tests import ModelTest
 from degan.features.verdict.records import Verdict
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
-from degan.storage.runs import outgoing, provenance
+from degan.storage.runs import provenance
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.provenance import Provenance, Vote
 from degan.storage.runs.values import Count
@@ -133,7 +134,7 @@ def mark_mismatches(found: Sequence[SiteRecord], settings: Experiment) -> list[S
 def is_mixed_by_organiser(settings: Experiment) -> bool:
     """Whether the organiser mixes the final model from the sites' generators; a custom algorithm may differ."""
     if isinstance(settings.mode, Cellular):
-        return outgoing.is_sent(settings, "final")
+        return sends_final_model(settings)
     return settings.mode.algorithm == "Mixture" and not settings.mode.is_own
 
 

@@ -11,7 +11,9 @@ from typing import Any
 
 import msgspec
 
+from degan.assemble_outgoing import outgoing_of
 from degan.features.privacy import protection, run_units
+from degan.features.study.disclosure import closing_lines
 from degan.features.study.records.sites import INITIAL_WEIGHTS, SiteRecord, vote
 from degan.features.study.reports.results import Results
 from degan.features.study.reports.study_table import doubts_by_site, left_out, privacy_mechanism, whose_data
@@ -19,12 +21,12 @@ from degan.features.verdict import verdict_text
 from degan.reports.text import joined, many, printable
 from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
-from degan.storage.runs import metrics, outgoing
+from degan.storage.runs import metrics
 from degan.storage.runs.environment import version_of
-from degan.storage.runs.outgoing import MessageKind, WithNoise
+from degan.storage.runs.outgoing import MessageKind, Outgoing, WithNoise, has_noise, in_order
 from degan.storage.runs.provenance import BEST
 
-# Short descriptions of outgoing message kinds, keyed by `kind.names[0]`. Other kinds use `kind.words()`.
+# Short descriptions of outgoing message kinds, keyed by `kind.name`. Other kinds use `Outgoing.words`.
 SUMMARIES = {
     **dict.fromkeys(
         ("part", "result", "model", "initial", "final", "best"), "model weights, their updates or gradients"
@@ -216,9 +218,10 @@ def _disclosure(results: Results) -> Iterator[str]:
         "class_metrics": [site for site in results.study.sites if site.by_class],
     }
     # A seat that only tests may send different message kinds from a seat that trains.
-    allowed = [kind for site in results.study.sites for kind in outgoing.allowed_kinds(settings.at_site(site.worker))]
-    kinds = [kind for kind in outgoing.KINDS if kind in allowed and kind.names[0] not in received]
-    contents = dict.fromkeys(_summary(kind, settings) for kind in kinds if kind.with_noise is not WithNoise.PUBLIC)
+    allowed = [kind for site in results.study.sites for kind in outgoing_of(settings.at_site(site.worker)).kinds]
+    outgoing = outgoing_of(settings)
+    kinds = [kind for kind in in_order(allowed) if kind.name not in received]
+    contents = dict.fromkeys(_summary(kind, outgoing) for kind in kinds if kind.with_noise is not WithNoise.PUBLIC)
     yield "The sites exchanged encrypted messages through a relay, which saw their addresses, times and sizes."
     yield (
         "Besides control messages, the settings allowed a site to send the following to the other sites and the "
@@ -229,7 +232,7 @@ def _disclosure(results: Results) -> Iterator[str]:
         if senders:
             optional.setdefault(_subject(senders, results), []).append(SUMMARIES[name])
     yield from (f"{who} also sent {'; '.join(what)}." for who, what in optional.items())
-    yield outgoing.closing_lines(settings)[-1].replace("this site", "a site")
+    yield closing_lines(outgoing)[-1].replace("this site", "a site")
     if any(name.endswith(".py") for name in results.study.digests):
         yield "This covers what degan sends, not what the study's own code may do."
 
@@ -240,15 +243,16 @@ def _disclosure(results: Results) -> Iterator[str]:
         )
     if settings.privacy.has_secure_sum:
         yield f"Updates were masked by a secure sum. {protection.NOT_REVIEWED}"
-    elif outgoing.has_noise(settings) and not settings.has_epsilon:
+    elif has_noise(settings) and not settings.has_epsilon:
         yield "Noise was added to the exchanged vectors (mode.noise)."
     elif not settings.has_epsilon:
         yield "Neither differential privacy nor secure aggregation was used."
 
 
-def _summary(kind: MessageKind, settings: Experiment) -> str:
+def _summary(kind: MessageKind, outgoing: Outgoing) -> str:
+    settings = outgoing.settings
     can_summarise = not privacy_mechanism(settings) and not settings.mode.is_own
-    return SUMMARIES.get(kind.names[0], kind.words(settings)) if can_summarise else kind.words(settings)
+    return SUMMARIES.get(kind.name, outgoing.words(kind)) if can_summarise else outgoing.words(kind)
 
 
 def _subject(sites: list[SiteRecord], results: Results) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from degan.assemble_outgoing import outgoing_of
 from degan.features.privacy import protection
 from degan.features.study.records import sites
 from degan.features.study.reports import charts, figures, methods, study_table
@@ -47,7 +48,8 @@ def methods_text(results: Results) -> list[Block]:
     # Otherwise the privacy section has this table.
     if not (settings.has_epsilon or settings.privacy.has_secure_sum):
         kinds: list[Row] = [
-            [names, f"{content}. Readers: {readers}."] for names, content, readers in protection.rows(settings)
+            [names, f"{content}. Readers: {readers}."]
+            for names, content, readers in protection.rows(outgoing_of(settings))
         ]
         blocks.append(Fold("All kinds of message that the settings allow", [Table((), kinds, css="prose")]))
     return blocks

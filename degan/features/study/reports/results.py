@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from degan.assemble_outgoing import outgoing_of
 from degan.features.study.records.sites import OTHER_MODEL, SiteRecord, Study, final_step
 from degan.features.study.reports import study_table
 from degan.features.verdict.model_tests import ModelTest
 from degan.features.verdict.records import Verdict
 from degan.reports.text import joined
 from degan.settings import Experiment
-from degan.storage.runs import outgoing
 from degan.storage.runs.folder import Run
 
 # The setting by which a study asks for each optional message kind.
@@ -75,7 +75,7 @@ class Results:
         """
         if protection := study_table.privacy_mechanism(self.settings):
             return f"Not shared: under {protection}, these results stay at the sites."
-        if kind and not outgoing.is_sent(self.settings, kind) and not any(map(has_result, self.counted)):
+        if kind and not outgoing_of(self.settings).sends(kind) and not any(map(has_result, self.counted)):
             return f"Not shared: the study does not set {SHARE_SETTINGS[kind]}."
 
         sentences = []

@@ -13,13 +13,15 @@ from typing import NamedTuple, TypeAlias
 
 import msgspec
 
+from degan.assemble_outgoing import outgoing_of
 from degan.features.study.records import contributors
 from degan.features.study.records.sites import OTHER_MODEL, OTHER_SETTINGS, SiteRecord, Study, final_step, vote
 from degan.features.verdict import verdict_text
 from degan.reports import text
 from degan.reports.text import printable
 from degan.settings import Experiment
-from degan.storage.runs import facts, metrics, outgoing
+from degan.storage.runs import facts, metrics
+from degan.storage.runs.outgoing import has_noise
 from degan.storage.runs.provenance import BEST, training_seats
 from degan.storage.runs.records import Records, as_count
 from degan.storage.runs.values import Comparison
@@ -111,7 +113,7 @@ def build_table(study: Study, records: Records, settings: Experiment) -> StudyTa
     best = vote(study.sites, BEST).step
     unit = settings.unit
 
-    sends_report = settings.security.study is None or outgoing.is_sent(settings, "report")
+    sends_report = settings.security.study is None or outgoing_of(settings).sends("report")
     trains = {one.name: not (settings.run.evaluate_only or settings.is_test_site(one.worker)) for one in study.sites}
 
     rows = []
@@ -209,7 +211,7 @@ def privacy_mechanism(settings: Experiment) -> str:
         return "differential privacy (privacy.epsilon)"
     if settings.privacy.has_secure_sum:
         return "the secure sum (privacy.secure_sum)"
-    return "mode.noise" if outgoing.has_noise(settings) else ""
+    return "mode.noise" if has_noise(settings) else ""
 
 
 def _cautions(study: Study) -> list[str]:

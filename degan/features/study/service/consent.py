@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from degan.assemble_outgoing import outgoing_of
 from degan.features.secure_sum import differences
 from degan.features.secure_sum.differences import Contribution, Difference
 from degan.features.secure_sum.identities import read_pinned
@@ -18,7 +19,6 @@ from degan.features.study.submission import Submission
 from degan.settings import Experiment
 from degan.settings.schema.data import SITE_DATASETS
 from degan.settings.schema.models import Pretrained
-from degan.storage.runs import outgoing
 from degan.storage.runs.provenance import seats_of, training_seats
 from degan.utils import service_terms
 
@@ -95,7 +95,7 @@ class Review(NamedTuple):
     @property
     def _is_masked(self) -> bool:
         """Whether the site's values would be hidden among those of its partners."""
-        return outgoing.is_sent(self.experiment, "masked") if self._is_training else self.policy.stats_shared == "sum"
+        return outgoing_of(self.experiment).sends("masked") if self._is_training else self.policy.stats_shared == "sum"
 
     @property
     def _partners(self) -> tuple[str, ...]:
@@ -129,7 +129,7 @@ class Review(NamedTuple):
         experiment = self.experiment
         if not differences.is_guarded(experiment) or experiment.has_epsilon and self._is_training:
             return Difference()
-        has_sums = isinstance(experiment.classifier, Pretrained) and outgoing.is_sent(experiment, "masked_sums")
+        has_sums = isinstance(experiment.classifier, Pretrained) and outgoing_of(experiment).sends("masked_sums")
         kind: differences.Kind = "statistics" if not self._is_training else "sums" if has_sums else "updates"
         new = Contribution.of(experiment, self.worker, kind, is_masked=True)
         earlier = SumRecord().of_seat(new.study, new.seat)

@@ -13,10 +13,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import degan.settings
+from degan.assemble_outgoing import outgoing_of
 from degan.compat import service_folder
 from degan.errors import UsageError
 from degan.features.privacy import protection
 from degan.features.study import invitation
+from degan.features.study.disclosure import disclosure
 from degan.features.study.organiser import drafts
 from degan.features.study.relay import relay_queue
 from degan.features.study.relay.relay_queue import RelayQueue
@@ -30,7 +32,6 @@ from degan.settings.loading import FILE, PRIVATE
 from degan.settings.peers_wording import degan_wording
 from degan.settings.security import USER
 from degan.storage.runs import lock
-from degan.storage.runs.outgoing import disclosure
 from degan.utils import service_terms
 from degan.utils.command_names import INVITED
 from degan.utils.logs import LOG, Log
@@ -179,8 +180,8 @@ def init_policy(site: ServiceSite, is_check: bool, log: Log) -> None:
         settings = site.settings.at_site(site.invited.worker)
         policy.write(path, policy.initial_policy(settings))
         for line in [
-            *disclosure(settings),
-            *protection.statement(settings, is_group_by_own=seat.sets_group_by(site.own)),
+            *disclosure(outgoing_of(settings)),
+            *protection.statement(outgoing_of(settings), is_group_by_own=seat.sets_group_by(site.own)),
         ]:
             log.log(line)
     service_folder.restore_all_in_policy(site, log)

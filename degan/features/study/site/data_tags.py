@@ -13,8 +13,9 @@ import secrets
 from pathlib import Path
 
 from degan.errors import CacheError, UsageError
-from degan.settings import Experiment
-from degan.storage.runs import outgoing, outgoing_fields, provenance
+from degan.features.study.outgoing import REPORT_KINDS
+from degan.storage.runs import provenance
+from degan.storage.runs.outgoing import Outgoing
 from degan.utils import content_digests
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.cache import cache_folder, locked
@@ -24,10 +25,11 @@ KEY_BYTES = 32
 _LOCK_TIMEOUT_S = 10.0
 
 
-def of(settings: Experiment, worker: int, home: Path) -> ContentDigests | None:
+def of(outgoing: Outgoing, worker: int, home: Path) -> ContentDigests | None:
     """The tags of the data that a worker has recorded in `home`; None if they are unknown, or may not be sent."""
+    settings = outgoing.settings
     digests = content_digests.read(home)
-    if digests is None or not outgoing.is_sent(settings, outgoing_fields.REPORT_KINDS["data"]):
+    if digests is None or not outgoing.sends(REPORT_KINDS["data"]):
         return None
     try:
         key = _key()

@@ -31,7 +31,7 @@ from degan.features.verdict.model_testing import CrossTest
 from degan.features.verdict.model_tests import ModelTest, TestedModel
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_experiment
-from degan.storage.runs import attendance, choice, outgoing
+from degan.storage.runs import attendance, choice
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, plain
 from degan.storage.runs.provenance import BEST, RESULT, Model
@@ -87,7 +87,7 @@ class EvaluatingSite:
         """
         settings = self.setup.settings
         stored = self._saved_final_step()
-        if not outgoing.is_sent(settings, "lease"):
+        if not self.setup.outgoing.sends("lease"):
             return self._test_supplied_model(None)
 
         with contextlib.closing(
@@ -131,7 +131,7 @@ class EvaluatingSite:
         if setup.settings.run.cross_test:
             tests = CrossTest(setup, bus, self._home, step, self.console).test_others(tests, self._site.is_stopped)
         model_testing.save(setup, self._home, tests, self.console)
-        if not outgoing.is_sent(setup.settings, "tests") and setup.settings.security.study:
+        if not setup.outgoing.sends("tests") and setup.settings.security.study:
             self.console.log("these results stay at this site, because no metric leaves a site in this experiment")
         self._mark_finished(bus, tests[0])
         return step

@@ -13,18 +13,19 @@ from pathlib import Path
 import msgspec
 
 import degan.settings
+from degan.assemble_outgoing import outgoing_of
 from degan.errors import UsageError
 from degan.features.privacy import privacy_record, protection
 from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum.identities import Identities
 from degan.features.study import invitation, study_code
+from degan.features.study.disclosure import approver_page, disclosure
 from degan.features.study.site import check, seat
 from degan.settings import Experiment, code_option, script
 from degan.settings.loading import FILE
 from degan.settings.schema.bus import Bus
 from degan.storage.runs import events, next_command
 from degan.storage.runs.environment import version_of
-from degan.storage.runs.outgoing import disclosure
 from degan.utils.atomic import write_atomically
 from degan.utils.command_names import INVITED
 from degan.utils.logs import Log
@@ -117,17 +118,19 @@ def run(
         log.log(f"{invited.site} {verb} the study {invited.study}.")
         site = experiment.at_site(invited.worker)
         is_own = seat.sets_group_by(overrides)
-        for line in [*disclosure(site), *protection.statement(experiment, is_group_by_own=is_own)]:
+        outgoing = outgoing_of(site)
+        statement = protection.statement(outgoing_of(experiment), is_group_by_own=is_own)
+        for line in [*disclosure(outgoing), *statement]:
             log.log(line)
         if page is not None:
-            _write_page(Path(page), protection.page(site, is_group_by_own=is_own))
+            _write_page(Path(page), approver_page(outgoing, is_group_by_own=is_own))
             log.log(f"{page} has this summary, for whoever approves the study.")
 
         def complete_page(home: Path) -> None:
             """State on the page the units that the worker has found."""
             if page is not None and experiment.has_epsilon and (record := privacy_record.read(home)) and record.units:
                 name = experiment.name_of(invited.worker)
-                _write_page(Path(page), protection.page(site, RunUnits({name: record.kind}, {name: record})))
+                _write_page(Path(page), approver_page(outgoing, RunUnits({name: record.kind}, {name: record})))
 
         if is_check and experiment.privacy.has_secure_sum:
             identity = Identities(experiment, invited.worker, folder).own_fingerprint

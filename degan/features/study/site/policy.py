@@ -9,20 +9,21 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from degan.assemble_outgoing import message_kinds, outgoing_of
 from degan.errors import UsageError
 from degan.features.secure_sum.differences import approval_of
 from degan.settings import Experiment, parse
 from degan.settings.schema.base import Natural, Positive, Settings, Weight
 from degan.settings.schema.privacy import MIN_SITES, Epsilon
 from degan.settings.validation import to_struct
-from degan.storage.runs import outgoing
+from degan.storage.runs.outgoing import WithNoise, has_noise
 from degan.storage.runs.provenance import training_seats
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
 
 MAX_BYTES = 2**18
 ALL: Final = "all"
-# Contents that a message of `outgoing.KINDS` may carry besides a classifier. A site must accept each separately.
+# Contents that a message may carry besides a classifier. A site must accept each separately.
 CONTENTS = {
     "generator": "a generator, which can reproduce training images",
     "class_shares": "the share of each class in its batches",
@@ -98,7 +99,7 @@ def initial_policy(experiment: Experiment) -> Policy:
     """The policy that allows what `degan join` would do with these settings, except running code."""
     privacy = experiment.privacy
     # The privacy ledger does not track gossip noise across experiments.
-    has_gossip_noise = outgoing.has_noise(experiment) and not experiment.has_epsilon
+    has_gossip_noise = has_noise(experiment) and not experiment.has_epsilon
     # Another split would let the organiser select samples, and the privacy guarantee would not cover one site's
     # messages.
     required = ["data.split.kind"] * (not experiment.splits_one_dataset)
@@ -133,14 +134,15 @@ def min_summands(policy: Policy, experiment: Experiment) -> int:
 
 def data_sent(experiment: Experiment) -> dict[str, str]:
     """By name, a description of each kind of data that a site of this experiment sends, without control messages."""
-    kinds = [kind for kind in outgoing.allowed_kinds(experiment) if kind.with_noise is not outgoing.WithNoise.PUBLIC]
+    outgoing = outgoing_of(experiment)
+    kinds = [kind for kind in outgoing.kinds if kind.with_noise is not WithNoise.PUBLIC]
     carried = {
         "generator": experiment.model is not None,
         "class_shares": experiment.tracks_classes,
         "class_means": experiment.tracks_means,
     }
     contents = {name: CONTENTS[name] for name, is_carried in carried.items() if is_carried and kinds}
-    return {kind.names[0]: kind.words(experiment) for kind in kinds} | contents
+    return {kind.name: outgoing.words(kind) for kind in kinds} | contents
 
 
 def sites_at_start(experiment: Experiment) -> int:
@@ -192,7 +194,7 @@ def read(path: Path) -> Policy:
         policy = to_struct(data, Policy)
     except UsageError as error:
         raise UsageError(f"{path}: {error}") from None
-    if unknown := [name for name in policy.send if name not in outgoing.BY_NAME and name not in CONTENTS]:
+    if unknown := [name for name in policy.send if name not in message_kinds() | CONTENTS]:
         raise UsageError(f"{path}: send: {unknown[0]!r} is not a kind of outgoing data; correct or remove it")
     return _with_names_as_text(policy)
 

@@ -12,11 +12,11 @@ import msgspec
 from degan.core.worker.monitor import Status
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions, withheld_classes
 from degan.features.verdict.records import Verdict
-from degan.settings import Experiment
-from degan.storage.runs import attendance, facts, metrics, outgoing
+from degan.storage.runs import attendance, facts, metrics
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import Tail
+from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.records import Records, as_count
 
 # The most points per curve. The curves are sent with every renewal of the lease.
@@ -29,12 +29,12 @@ class SiteDetails(Status):
     A resumed run may have records of steps that it has not reached again, so each method takes the current step.
     """
 
-    def __init__(self, settings: Experiment, worker: int, run: Path) -> None:
+    def __init__(self, outgoing: Outgoing, worker: int, run: Path) -> None:
         self._worker = worker
         self._home = run / f"w{worker}"
-        self._log_every = settings.run.log_every
-        self._shares_curves = outgoing.is_sent(settings, "curves")
-        self._shares_classes = outgoing.is_sent(settings, "class_metrics")
+        self._log_every = outgoing.settings.run.log_every
+        self._shares_curves = outgoing.sends("curves")
+        self._shares_classes = outgoing.sends("class_metrics")
         self._tail = Tail(run / METRICS)
         self._records = Records()
 

@@ -18,7 +18,7 @@ from degan.features.study.site.site_details import SiteDetails
 from degan.features.verdict import model_tests
 from degan.features.verdict import records as verdict
 from degan.settings import Experiment
-from degan.storage.runs import attendance, choice, outgoing, provenance
+from degan.storage.runs import attendance, choice, provenance
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_count, as_finite
@@ -54,11 +54,12 @@ def publish(workload: Workload, run: Path, step: int | None, warn: Callable[[str
     Args:
         step: the step of the site's model; None if the site has failed.
     """
-    if not outgoing.is_sent(workload.settings, "report"):
+    if not workload.outgoing.sends("report"):
         return
+    home = run / f"w{workload.worker}"
     try:
         with contextlib.closing(
-            connect.open_briefly(workload.settings, workload.worker, run / f"w{workload.worker}")
+            connect.open_briefly(workload.settings, workload.worker, home, outgoing=workload.outgoing)
         ) as bus:
             send(bus, workload, run, step)
     except PeersError as error:
@@ -119,22 +120,20 @@ def _build_report(workload: Workload, run: Path, step: int) -> SiteReport:
     numeric = [line for line in reached if as_finite(line.get("value")) is not None]
     record = choice.read(home)
     at_best = [line for line in numeric if record and line.get("step") == record.choice.best != step]
-    shared_verdict = verdict.read(home) if outgoing.is_sent(settings, "verdict") else None
+    shared_verdict = verdict.read(home) if workload.outgoing.sends("verdict") else None
     shared_verdict = shared_verdict if shared_verdict and shared_verdict.step == step else None
-    details = SiteDetails(settings, workload.worker, run)
+    details = SiteDetails(workload.outgoing, workload.worker, run)
     return SiteReport(
         step=step,
         took_part=attendance.size(attendance.read(home, settings.run.log_every).took_part),
-        samples=workload.samples
-        if any(outgoing.is_sent(settings, kind) for kind in ("samples", "histogram"))
-        else None,
+        samples=workload.samples if any(workload.outgoing.sends(kind) for kind in ("samples", "histogram")) else None,
         metrics={f"{line.get('metric')} at the best step": line for line in at_best}
         | {str(line.get("metric")): line for line in numeric},
         verdict=shared_verdict.as_shared() if shared_verdict else None,
         history=details.history(step),
         by_class=details.by_class(step, shared_verdict),
-        tests=_current_tests(workload, home) if outgoing.is_sent(settings, "tests") else [],
-        data=data_tags.of(settings, workload.worker, home),
+        tests=_current_tests(workload, home) if workload.outgoing.sends("tests") else [],
+        data=data_tags.of(workload.outgoing, workload.worker, home),
     )
 
 

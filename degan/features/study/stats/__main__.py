@@ -14,6 +14,7 @@ import msgspec
 
 import degan.settings
 from degan import user_code
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import connect
 from degan.core.runtime.final_model import STUDY_MARK_TTL_S
 from degan.core.runtime.gate import Gate
@@ -25,6 +26,7 @@ from degan.features.secure_sum.identities import Identities
 from degan.features.secure_sum.masks import BeforeMask, Keyring
 from degan.features.secure_sum.sum_guard import SumGuard, present_seats
 from degan.features.secure_sum.sum_record import SumRecord
+from degan.features.study.outgoing import of_statistics
 from degan.features.study.stats import messages as statistics
 from degan.features.study.stats.contribution import accepted_cohort, contribution_of
 from degan.features.study.stats.masked_sum import Answers, MaskedSum
@@ -34,7 +36,6 @@ from degan.settings.loading import FILE
 from degan.settings.peers_wording import degan_wording
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.privacy import MIN_SITES, Fingerprint
-from degan.storage.runs import outgoing
 from degan.storage.runs.provenance import seats_of
 from degan.utils import console
 from degan.utils.atomic import write_atomically
@@ -60,7 +61,8 @@ class RelayBoard:
         self._absent = absent
 
     def post(self, answer: StatsAnswer) -> None:
-        kind = outgoing.kind_of_answer(answer)
+        # By the most that it reveals.
+        kind = "stats" if answer.summary else "masked_stats" if answer.masked or answer.total else "stats_offer"
         self._gate.leave_statistics(kind, msgspec.msgpack.encode(answer), STUDY_MARK_TTL_S)
 
     def read(self) -> Answers:
@@ -185,8 +187,8 @@ def _run(argv: Sequence[str]) -> int:
 
     with degan_wording(is_site=True):
         try:
-            kinds = outgoing.of_statistics(options.share)
-            with contextlib.closing(connect.open_briefly(settings, worker, home, kinds)) as gate:
+            outgoing = outgoing_of(settings)._replace(kinds=of_statistics(options.share))
+            with contextlib.closing(connect.open_briefly(settings, worker, home, outgoing=outgoing)) as gate:
                 answer(settings, worker, RelayBoard(gate, settings, absent_workers), options, log.log)
         except PeersError as error:
             raise UsageError(str(error)) from None

@@ -4,6 +4,7 @@ import contextlib
 import uuid
 
 import degan.settings
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import connect, failure_notice
 
 
@@ -12,8 +13,8 @@ def test_a_notice_counts_for_its_experiment_until_it_is_withdrawn(redis_url):
     plain |= {"mode": {"name": "federated"}, "classifier": {"name": "mlp"}}
     ours, later = (degan.settings.build(plain | {"security": {"study": "study-1", "inputs": one}}) for one in "ab")
     with (
-        contextlib.closing(connect.open_bus(ours, 0, print)) as reader,
-        contextlib.closing(connect.open_briefly(ours, 1)) as failed,
+        contextlib.closing(connect.open_bus(ours, 0, print, outgoing=outgoing_of(ours))) as reader,
+        contextlib.closing(connect.open_briefly(ours, 1, outgoing=outgoing_of(ours))) as failed,
     ):
 
         def seen():

@@ -13,7 +13,10 @@ import pytest
 
 import config
 import degan
+from degan.assemble_outgoing import message_kinds, outgoing_of
 from degan.core.runtime.gate import FORWARDED_ATTRIBUTES, Gate, RecordError, UnlistedMessageError
+from degan.features.privacy.outgoing import describe_unnoised
+from degan.features.study.disclosure import disclosure
 from degan.storage.runs import outgoing
 from degan.storage.runs.audit_log import AuditLog
 from degan.storage.runs.lines import read_lines
@@ -24,6 +27,7 @@ from peers.session.processes import is_dead, this_host
 from peers.types import Lease
 from peers.wire.encode import encode_fields
 from peers.wire.layout import WholeVectors
+from tests.support.gates import open_gate
 
 CLASSIFIER = {"classifier": {"name": "logistic", "image_size": 8}}
 GAN = {"model": {"name": "mlp", "latent": 2, "hidden": 4, "image_size": 8}, "regularisation": {"spectral_norm": True}}
@@ -64,7 +68,7 @@ def gate_of(tmp_path):
 
     def make(values):
         wire = Wire()
-        gates.append(Gate(wire, config.build(values), tmp_path))
+        gates.append(open_gate(wire, config.build(values), tmp_path))
         return gates[-1], wire.got
 
     yield make
@@ -164,7 +168,7 @@ def test_the_record_of_a_run_has_what_the_site_was_told(tmp_path, mode, networks
     degan.train(values, out=tmp_path, processes=False)
     lines = [line for path in tmp_path.glob("w*/sent.jsonl") for line in read_lines(path)]
     assert {line["kind"] for line in lines} >= kinds | ALWAYS
-    assert {f"  - {line['what']}" for line in lines} <= set(outgoing.disclosure(config.build(values)))
+    assert {f"  - {line['what']}" for line in lines} <= set(disclosure(outgoing_of(config.build(values))))
 
 
 @pytest.mark.parametrize(
@@ -178,14 +182,14 @@ def test_the_record_of_a_run_has_what_the_site_was_told(tmp_path, mode, networks
 )
 def test_the_list_names_the_networks_that_leave(local, networks, has_spectral_norm):
     settings = config.build(plain(NOISY, **GAN, keep_local=local))
-    assert networks in outgoing.describe_outgoing(settings)[0]
-    assert bool(outgoing.describe_unnoised(settings)) == has_spectral_norm
+    assert networks in outgoing_of(settings).describe()[0]
+    assert bool(describe_unnoised(settings)) == has_spectral_norm
 
 
 def test_class_statistics_are_named_and_void_the_guarantee():
     settings = config.build(plain(NOISY, model=GAN["model"], conditional=True, class_statistics=True))
-    (phrase,) = outgoing.describe_unnoised(settings)
-    assert "each class" in phrase and phrase in outgoing.describe_outgoing(settings)
+    (phrase,) = describe_unnoised(settings)
+    assert "each class" in phrase and phrase in outgoing_of(settings).describe()
 
 
 def test_a_worker_whose_record_fails_ends_with_the_cause(tmp_path, monkeypatch):
@@ -203,5 +207,5 @@ def test_a_worker_whose_record_fails_ends_with_the_cause(tmp_path, monkeypatch):
 
 def test_the_page_of_outgoing_messages_has_the_table():
     page = (Path(__file__).resolve().parents[4] / "docs" / "outgoing.md").read_text(encoding="utf-8")
-    table = outgoing.as_table()
+    table = outgoing.as_table(message_kinds().values())
     assert table in page, f"docs/outgoing.md should have:\n{table}"

@@ -12,13 +12,16 @@ import pytest
 from PIL import Image
 
 import config
+from degan.assemble_outgoing import message_kinds, outgoing_of
 from degan.core.runtime.gate import Gate, UnlistedMessageError
 from degan.core.runtime.on_end.bundles import BOARD
 from degan.core.worker.process.origin import ProcessContext
 from degan.core.worker.process.signals import Signals, ThreadSignals
+from degan.features.study import outgoing as study_outgoing
+from degan.features.study.disclosure import disclosure
 from degan.features.study.records.sites import SiteReport
 from degan.features.verdict.records import OfClass, Verdict
-from degan.storage.runs import outgoing, outgoing_fields
+from degan.storage.runs import outgoing_fields
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.provenance import Provenance
 from degan.storage.runs.values import Comparison
@@ -29,6 +32,7 @@ from tests.degan.core.runtime.test_gate import GAN, LEASE, NOISY, ONE_SHOT, Wire
 from tests.degan.features.privacy.test_capture import commands, tap
 from tests.support.ends import live
 from tests.support.fleets import in_threads
+from tests.support.gates import open_gate
 from tests.support.memory_bus import still_hub
 
 STUDY = {"security": {"study": "study-0123"}}
@@ -119,7 +123,7 @@ def test_with_noise_nothing_depends_on_an_inferred_range():
 
 def gate_of(**more):
     wire = Wire()
-    return Gate(wire, config.changed(config.build(plain({"name": "federated"})), **more)), wire.got
+    return open_gate(wire, config.changed(config.build(plain({"name": "federated"})), **more)), wire.got
 
 
 @pytest.mark.parametrize(
@@ -171,12 +175,12 @@ def test_a_report_has_only_listed_fields():
 
 def test_every_field_of_the_structs_that_leave_is_listed():
     assert set(Lease.__struct_fields__) == set(outgoing_fields.LEASE_FIELDS)
-    assert set(SiteReport.__struct_fields__) == set(outgoing_fields.REPORT_KINDS)
-    assert set(Provenance.__struct_fields__) == set(outgoing_fields.PROVENANCE_FIELDS)
-    assert set(Verdict.__struct_fields__) == {*outgoing_fields.VERDICT_FIELDS, "classes", "sites", "elsewhere"}
-    assert set(Comparison.__struct_fields__) == set(outgoing_fields.COMPARISON_FIELDS)
-    assert set(outgoing_fields.REPORT_KINDS.values()) | set(outgoing_fields.METADATA_KINDS.values()) <= set(
-        outgoing.BY_NAME
+    assert set(SiteReport.__struct_fields__) == set(study_outgoing.REPORT_KINDS)
+    assert set(Provenance.__struct_fields__) == set(study_outgoing.PROVENANCE_FIELDS)
+    assert set(Verdict.__struct_fields__) == {*study_outgoing.VERDICT_FIELDS, "classes", "sites", "elsewhere"}
+    assert set(Comparison.__struct_fields__) == set(study_outgoing.COMPARISON_FIELDS)
+    assert set(study_outgoing.REPORT_KINDS.values()) | set(outgoing_fields.METADATA_KINDS.values()) <= set(
+        message_kinds()
     )
 
 
@@ -193,7 +197,7 @@ def test_every_field_of_the_structs_that_leave_is_listed():
     ],
 )
 def test_class_counts_leave_only_where_they_are_read(mode, is_sent):
-    assert outgoing.is_sent(config.build(plain(mode)), "histogram") == is_sent
+    assert outgoing_of(config.build(plain(mode))).sends("histogram") == is_sent
 
 
 @pytest.mark.parametrize("shares", [True, False])
@@ -214,4 +218,4 @@ def test_the_relay_keeps_a_generator_for_as_long_as_the_site_is_told(tmp_path, h
     settings, hub = config.changed(settings, **STUDY, bus={"keep_result_h": hours}), still_hub()
     live(settings, tmp_path, hub=hub)
     assert {seconds for (*_, board), seconds in hub.kept.items() if board == BOARD} == {3600 * hours}
-    assert words in "\n".join(outgoing.disclosure(settings))
+    assert words in "\n".join(disclosure(outgoing_of(settings)))

@@ -7,19 +7,20 @@ import numpy as np
 import pytest
 
 import config
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.core.runtime.final_model import StopRequestedError
-from degan.core.runtime.gate import Gate
 from degan.core.runtime.sums import SumOverSites
 from degan.errors import UsageError
+from degan.features.study.disclosure import disclosure
 from degan.features.study.records import contributors
-from degan.storage.runs import outgoing
 from degan.training.summed import Summed
 from degan.utils import service_terms
 from peers.errors import AbsentError
 from peers.session.rendezvous import Start
 from peers.types import Lease
 from tests.support.fleets import in_threads
+from tests.support.gates import open_gate
 from tests.support.memory_bus import MemoryHub
 
 WORKERS = 5
@@ -56,9 +57,22 @@ class Site:
         self.summed, self.bus = Term(TERMS[worker] if term is None else term), hub.bus(worker, self.peers, life)
         (home := folder / f"w{worker}").mkdir(exist_ok=True)
         context = Context(
-            settings, worker, None, {}, {}, self.lines.append, home=home, is_leaving=lambda: self.is_leaving
+            settings,
+            worker,
+            None,
+            {},
+            {},
+            self.lines.append,
+            outgoing_of(settings),
+            home=home,
+            is_leaving=lambda: self.is_leaving,
         )
-        self.sum = SumOverSites(context, Gate(self.bus, settings), {"seed": settings.seed}, self.summed)
+        self.sum = SumOverSites(
+            context,
+            open_gate(self.bus, settings),
+            {"seed": settings.seed},
+            self.summed,
+        )
         self.sum.offer(is_resumed)
 
     def gather(self, kind="together", life="1", peers=None, check=lambda: None):
@@ -192,7 +206,7 @@ def test_a_site_is_told_of_the_sums_where_they_may_leave():
         settings = config.build(
             {"name": "a", "peers": 2, "data": {"name": "digits"}, "classifier": {"name": classifier}} | more
         )
-        return outgoing.is_sent(settings, "sums") and "\n".join(outgoing.disclosure(settings))
+        return outgoing_of(settings).sends("sums") and "\n".join(disclosure(outgoing_of(settings)))
 
     assert "a class with one image gives away" in told("pretrained") and "No sample and no label" not in told(
         "pretrained"

@@ -16,6 +16,7 @@ import yaml
 
 import config
 import degan
+from degan.assemble_outgoing import outgoing_of
 from degan.cli import export, generate, record
 from degan.core.runtime import connect
 from degan.core.runtime.gate import Gate
@@ -26,15 +27,16 @@ from degan.features.privacy import command as privacy
 from degan.features.privacy import noisy_sum, protection
 from degan.features.privacy.gaussian import mu_of
 from degan.features.privacy.generator_recipe import SHARES
+from degan.features.privacy.outgoing import describe_unnoised
 from degan.features.privacy.private_rounds import SUMS, PrivateRounds
 from degan.features.privacy.site import PrivateSite
+from degan.features.study.disclosure import approver_page
 from degan.features.study.records import contributors
 from degan.features.study.records.sites import FILE as STUDY_FILE
 from degan.features.study.records.sites import SiteRecord, Study
 from degan.metrics import utility
 from degan.settings.loading import for_sites
 from degan.settings.private_defaults import ROUNDS
-from degan.storage.runs import outgoing
 from tests.support.pictures import make, save
 from tests.support.pretrained import RANDOM, random_resnet
 
@@ -108,11 +110,11 @@ def test_what_cannot_be_accounted_for_is_refused_by_name(change, named):
 def test_a_site_is_told_the_few_kinds_that_leave_and_keeps_its_own_budget():
     settings = config.build(experiment(budget=8))
     assert for_sites(settings).privacy.budget is None
-    assert not outgoing.describe_unnoised(settings)
-    assert {kind.names[0] for kind in outgoing.allowed_kinds(settings)} == {
+    assert not describe_unnoised(settings)
+    assert {kind.names[0] for kind in outgoing_of(settings).kinds} == {
         *("result", "model", "final", "progress", "hello", "lease", "round_start", "goodbye", "notice", "connection")
     }
-    page = protection.page(settings)
+    page = approver_page(outgoing_of(settings))
     assert page.count("\n|") == 12
     for words in ("epsilon 3 and delta 1e-05", "21%", "cohorts", "class that one site holds", "No cryptographer"):
         assert words in page

@@ -7,6 +7,7 @@ import pytest
 
 import config
 import degan
+from degan.assemble_outgoing import outgoing_of
 from degan.cli import export, generate, record
 from degan.data.sources import dataset
 from degan.features.privacy import command as privacy
@@ -69,7 +70,7 @@ def test_the_organiser_states_the_units_that_the_sites_report(tmp_path, reported
     sites.write(tmp_path, Study([SiteRecord(n, str(n), "finished", 5, None, one) for n, one in enumerate(marks)]))
     units = run_units.read(tmp_path, settings)
     assert units.unit == unit
-    assert (PER_PATIENT in protection.statement(settings, units)[0]) == (unit == "patient")
+    assert (PER_PATIENT in protection.statement(outgoing_of(settings), units)[0]) == (unit == "patient")
 
 
 @pytest.mark.slow

@@ -8,9 +8,9 @@ from torch import nn
 
 import degan
 import degan.settings
+from degan.assemble_outgoing import outgoing_of
 from degan.cli import export
 from degan.core.runtime import final_model
-from degan.core.runtime.gate import Gate
 from degan.errors import UsageError
 from degan.features.script.learner import ScriptLearner
 from degan.features.script.tensors import ScriptTensors
@@ -19,6 +19,7 @@ from degan.settings import code_option
 from degan.storage.artifacts.saved import Saved
 from degan.storage.runs.provenance import RESULT
 from tests.support.fleets import memory_buses
+from tests.support.gates import open_gate
 
 
 def networks(seed: int) -> dict[str, nn.Module]:
@@ -37,8 +38,8 @@ def led(tmp_path, monkeypatch):
     given = ["run.steps=3", "keep_local=[discriminator]", "security.study=study-1", "peers=[redis://a, redis://a]"]
     settings = degan.settings.load(None, given, code=code_option.as_script(str(tmp_path / "train.py")))
     learner = ScriptLearner(ScriptTensors(networks(1), settings.keep_local), 5, dict)
-    site, organiser = (Gate(bus, settings) for bus in memory_buses(2))
-    final_model.give(site, settings, learner, {}, {})
+    site, organiser = (open_gate(bus, settings) for bus in memory_buses(2))
+    final_model.give(site, settings, learner, {}, {}, outgoing=outgoing_of(settings))
     final_model.mark(site, settings, {}, final_model.models_of(settings, learner, {}, 3))
 
     run = tmp_path / "led"

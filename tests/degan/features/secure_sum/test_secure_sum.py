@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 
 import config
-from degan.core.runtime.gate import Gate, UnlistedMessageError
+from degan.assemble_outgoing import outgoing_of
+from degan.core.runtime.gate import UnlistedMessageError
 from degan.core.runtime.on_rounds.aggregator import Aggregation
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.errors import SettingsError, UsageError
@@ -21,12 +22,12 @@ from degan.features.secure_sum.aggregator import SecureAggregator
 from degan.features.secure_sum.fixed_point import FixedPoint, RangeError
 from degan.features.secure_sum.identities import Identities, UntrustedError
 from degan.features.secure_sum.masks import Attempt, Keyring, Masker, RefusedError
-from degan.storage.runs import outgoing
 from degan.utils.integer_vectors import pack_integers
 from launch.hosts import export
 from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
 from tests.degan.core.runtime.test_gate import Wire, message
+from tests.support.gates import open_gate
 from tests.support.runners import silent
 
 LEARNER = {"classifier": 40_000, "classifier.buffers": 7}
@@ -296,19 +297,21 @@ def test_too_few_sites_wait_whatever_begin_with_says():
 def test_the_gate_lets_nothing_of_one_site_out(write):
     wire = Wire()
     with pytest.raises(UnlistedMessageError):
-        write(Gate(wire, settings_of(classifier={"name": "pretrained"})))
+        write(open_gate(wire, settings_of(classifier={"name": "pretrained"})))
     assert wire.got == []
 
 
 def test_a_report_has_no_metrics_and_uniform_weights_need_no_samples():
     wire, settings = Wire(), settings_of({"weighting": "uniform"}, security={"study": "s"})
-    Gate(wire, settings).leave_report(json.dumps({"step": 3, "metrics": {"loss": {"value": 0.5}}}).encode(), 1.0)
+    open_gate(wire, settings).leave_report(json.dumps({"step": 3, "metrics": {"loss": {"value": 0.5}}}).encode(), 1.0)
     assert json.loads(wire.got[0][1]) == {"step": 3, "metrics": {}}
-    assert not outgoing.is_sent(settings, "samples") and outgoing.is_sent(settings_of(), "samples")
+    assert not outgoing_of(settings).sends("samples") and outgoing_of(settings_of()).sends("samples")
 
 
 def test_the_statement_fits_the_experiment():
-    some, every = (" ".join(protection.statement(settings_of(privacy={"secure_sum": n}))) for n in (3, "all"))
+    some, every = (
+        " ".join(protection.statement(outgoing_of(settings_of(privacy={"secure_sum": n})))) for n in (3, "all")
+    )
     assert "at least 3 of the 4" in some and "any one other site" in some and "differences between cohorts" in some
     assert "all 4 sites" in every and "up to 2 other" in every and "differences between cohorts" not in every
     assert all("No cryptographer" in text and "only one site holds" in text for text in (some, every))

@@ -8,9 +8,9 @@ import time
 import pytest
 
 from config import UsageError
+from degan.assemble_outgoing import outgoing_of
 from degan.features.study.invitation import BEGIN, Invitation, read
 from degan.features.study.site.join import _run_worker
-from degan.storage.runs.outgoing import describe_outgoing
 from launch.__main__ import main
 from tests.support.leaves import plain
 
@@ -107,7 +107,7 @@ def test_a_wrong_word_is_one_line(tmp_path, monkeypatch, capsys, words, said):
 def test_a_site_hears_what_will_leave_it(mode, words):
     import config
 
-    first, *rest = describe_outgoing(config.build(plain("seed", mode=mode)))
+    first, *rest = outgoing_of(config.build(plain("seed", mode=mode))).describe()
     assert words.lower() in first.lower()
     assert any("how many samples" in line for line in rest)
 

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 import config
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.gate import UnlistedMessageError
 from degan.errors import UsageError
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions, withheld_classes
@@ -16,7 +17,7 @@ from degan.features.study.records.sites import SiteReport
 from degan.features.study.site.site_details import MAX_POINTS, SiteDetails
 from degan.features.verdict.records import OfClass, Verdict
 from degan.settings.schema.bus import Security
-from degan.storage.runs import outgoing, outgoing_fields
+from degan.storage.runs import outgoing_fields
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.journal import Journal
 from peers.types import Lease
@@ -115,9 +116,9 @@ def test_nothing_leaves_by_default_with_noise_or_outside_a_study(tmp_path):
     outside = msgspec.structs.replace(study_with(tmp_path, **BOTH).settings, security=Security())
     journal_of(tmp_path).metric(1, 1, "accuracy_by_class", [0.5], 0.0, classes=["ill"], counts=[9])
     for settings in (study_with(tmp_path).settings, noisy, outside):
-        details = SiteDetails(settings, 0, tmp_path)
+        details = SiteDetails(outgoing_of(settings), 0, tmp_path)
         assert (details.history(1), details.by_class(1), details.extend(b"{}", 1)) == (None, None, b"{}")
-        assert not outgoing.is_sent(settings, "curves") and not outgoing.is_sent(settings, "class_metrics")
+        assert not any(map(outgoing_of(settings).sends, ("curves", "class_metrics")))
 
 
 def test_the_history_is_the_sites_own_and_ends_at_the_current_step(tmp_path):
@@ -126,7 +127,7 @@ def test_the_history_is_the_sites_own_and_ends_at_the_current_step(tmp_path):
         journal.metric(step, step, "accuracy", value, 0.0)
     journal_of(tmp_path, 1).metric(1, 1, "auroc", 0.9, 0.0)
     Attendance(took_part=[(1, 1), (3, 4)]).write(journal.folder)
-    details = SiteDetails(study_with(tmp_path, **BOTH).settings, 0, tmp_path)
+    details = SiteDetails(outgoing_of(study_with(tmp_path, **BOTH).settings), 0, tmp_path)
 
     history = details.history(3)
     assert history.curves == {"accuracy": [(1, 0.1), (2, None), (3, 0.3)]} and history.took_part == [(1, 1), (3, 3)]
@@ -139,7 +140,7 @@ def test_a_long_curve_keeps_its_ends_and_says_that_it_is_thinned(tmp_path):
     journal = journal_of(tmp_path)
     for step in range(2 * MAX_POINTS):
         journal.metric(step, step, "accuracy", step / 1000, 0.0)
-    details = SiteDetails(study_with(tmp_path, **BOTH).settings, 0, tmp_path)
+    details = SiteDetails(outgoing_of(study_with(tmp_path, **BOTH).settings), 0, tmp_path)
     for last in (MAX_POINTS - 1, MAX_POINTS, 2 * MAX_POINTS - 2, 2 * MAX_POINTS - 1):
         history = details.history(last)
         steps = [step for step, _ in history.curves["accuracy"]]
@@ -164,7 +165,7 @@ def test_no_small_class_can_be_recovered_from_the_total(counts, hidden):
 
 def test_small_classes_are_withheld_from_an_evaluation_and_from_a_verdict(tmp_path):
     journal, names = journal_of(tmp_path), ["a", "b", "c", "d"]
-    details = SiteDetails(study_with(tmp_path, **BOTH).settings, 0, tmp_path)
+    details = SiteDetails(outgoing_of(study_with(tmp_path, **BOTH).settings), 0, tmp_path)
     journal.metric(0, 0, "accuracy_by_class", [0.0] * 4, 0.0, classes=names, counts=[2, 8, 40, 0])
     assert details.by_class(0) is None, "the model is untrained"
 

@@ -15,12 +15,13 @@ from torch import nn
 import degan
 import degan.settings
 from degan import user_code
+from degan.assemble_outgoing import outgoing_of
 from degan.core.worker import setup
 from degan.data import history
 from degan.data.sources import dataset
 from degan.errors import DataError, RunError, SettingsError, UsageError
 from degan.features.verdict import model_tests
-from degan.storage.runs import folds, outgoing
+from degan.storage.runs import folds
 from degan.storage.runs.lines import read_lines
 
 FEDERATED = {"name": "federated", "local_steps": 2, "fraction": 1}
@@ -235,10 +236,10 @@ def test_named_test_sites_come_last_and_send_no_weights():
     settings = of_study({"test_sites": ["b"], "cross_test": True})
     assert (settings.seats, settings.workers, settings.places) == (["a", "c", "d", "b"], 3, 4)
     assert degan.settings.changed(settings, peers=4).test_workers == [3]
-    sent = [{kind.names[0] for kind in outgoing.allowed_kinds(settings.at_site(worker))} for worker in (0, 3)]
+    sent = [{kind.names[0] for kind in outgoing_of(settings.at_site(worker)).kinds} for worker in (0, 3)]
     assert {"result", "validation", "lone_model"} <= sent[0] - sent[1] and {"tests", "report"} <= sent[1]
     secure = of_study({"test_sites": ["b"]}, privacy={"secure_sum": 3})
-    assert not any(outgoing.is_sent(secure.at_site(3), kind) for kind in ("tests", "metrics", "masked"))
+    assert not any(outgoing_of(secure.at_site(3)).sends(kind) for kind in ("tests", "metrics", "masked"))
 
 
 def test_the_settings_for_the_sites_name_no_model_but_a_worker_needs_one():

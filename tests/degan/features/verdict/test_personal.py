@@ -23,13 +23,13 @@ from degan.cli import export as export_command
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.data.sources import load
+from degan.features.study import outgoing as study_outgoing
 from degan.features.verdict import model_advice, personal
 from degan.features.verdict import records as verdict
 from degan.metrics import comparison
 from degan.metrics.rows import Cases, PerCase, Rows, WholeSet
 from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.rebuilding import load_settings
-from degan.storage.runs import outgoing_fields
 from degan.storage.runs.metrics import custom_name
 from degan.storage.runs.values import Comparison
 from launch.hosts import export
@@ -120,7 +120,7 @@ def test_a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host(
         run.network(model="personal")
     assert not [path for path in export.choose(run.folder, True)[0] if {"personal", "alone"} & set(path.parts)]
     shared = json.loads(msgspec.json.encode(verdict.read(run.folder / "w0").as_shared()))
-    assert {kind for kind, value in outgoing_fields.classify_report({"verdict": shared}) if value} == {"verdict"}
+    assert {kind for kind, value in study_outgoing.classify_report({"verdict": shared}) if value} == {"verdict"}
     assert "validation" not in shared["personal"]
 
     study(run.folder, "1:50:7", steps=12, resume=True, personal=False, baseline=False)

@@ -19,6 +19,7 @@ import pytest
 import redis
 
 import degan.settings
+from degan.assemble_outgoing import message_kinds
 from degan.errors import UsageError
 from degan.features.privacy.gaussian import mu_of
 from degan.features.privacy.ledger import BudgetError, Ledger
@@ -35,7 +36,6 @@ from degan.features.study.site import policy
 from degan.features.study.submission import sign
 from degan.settings import loading
 from degan.settings.credentials import access_of
-from degan.storage.runs import outgoing
 from degan.utils import service_terms
 from degan.utils.logs import Log
 from launch.__main__ import main
@@ -395,7 +395,7 @@ def own_data(study):
         study.invite(site)
     study.serve(*"abc")
     for site in "abc":
-        study.set_policy(site, send=tuple(outgoing.BY_NAME))
+        study.set_policy(site, send=tuple(message_kinds()))
     return study
 
 

@@ -10,16 +10,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from degan.core.runtime.gate import Gate, UnlistedMessageError
+from degan.core.runtime.gate import UnlistedMessageError
 from degan.features.secure_sum.before_training import LIMBS, sum_masked
 from degan.features.secure_sum.sum_record import HeldError
 from degan.features.study.stats import __main__ as site
 from degan.features.study.stats import messages as statistics
 from degan.features.study.stats.masked_sum import choose_cohort
 from degan.features.study.stats.messages import Refusal, Statistics, StatsAnswer, SumOffer
-from degan.storage.runs import outgoing
 from degan.storage.runs.lines import read_lines
 from degan.utils.service_terms import APPROVED, MIN_PATIENTS
+from tests.support.gates import open_gate
 from tests.support.statistics import SEATS, settings_of, summary_of, write_images
 
 COUNTS = [{"a": 5, "b": 6, "rare": 1}, {"a": 6, "b": 4, "rare": 2}, {"a": 3, "rare": 3}, {"a": 4}]
@@ -62,7 +62,7 @@ def ask(data, tmp_path, monkeypatch):
             settings, share = settings_of(root / SEATS[worker]), shares[worker]
             options = argparse.Namespace(share=share, min_count=3, min_sites=min_sites, out=folder, site_folder=folder)
             options.identities = identities if worker == 0 else ()
-            gate = Gate(Marks(worker, marks), settings, folder, outgoing.of_statistics(share))
+            gate = open_gate(Marks(worker, marks), settings, folder, share)
             try:
                 site.answer(settings, worker, site.RelayBoard(gate, settings, lambda: absent), options, print)
             finally:
@@ -173,7 +173,11 @@ def test_the_cohort_has_only_sites_that_accept_it():
 
 def test_the_gate_of_a_site_that_shares_only_a_sum_refuses_its_summary(data):
     settings, marks = settings_of(data[0]), {}
-    board = site.RelayBoard(Gate(Marks(0, marks), settings, None, outgoing.of_statistics("sum")), settings, list)
+    board = site.RelayBoard(
+        open_gate(Marks(0, marks), settings, None, "sum"),
+        settings,
+        list,
+    )
     with pytest.raises(UnlistedMessageError):
         board.post(StatsAnswer(summary=summary_of(data[0] / "porto")))
     assert not marks

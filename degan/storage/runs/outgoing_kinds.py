@@ -1,0 +1,459 @@
+"""The kinds of messages and files of plain training; see `degan.storage.runs.outgoing`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from typing import Any, get_args
+
+from degan.settings.schema import models
+from degan.settings.schema.data import SITE_DATASETS
+from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes import Mode, RoundSettings
+from degan.settings.schema.modes.federated import Federated
+from degan.settings.schema.modes.gossip import Gossip
+from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
+from degan.settings.schema.modes.one_shot import AtTheEnd
+from degan.settings.schema.modes.partial_exchange import PartialExchange
+from degan.storage.runs.outgoing import (
+    Audience,
+    MessageKind,
+    Outgoing,
+    OutgoingPolicy,
+    Terms,
+    WithNoise,
+    has_noise,
+    in_order,
+)
+
+# Networks with BatchNorm, besides those with `norm: batch`.
+WITH_BATCH_NORM = (models.Lsgan, models.Dcgan, models.Degan, models.ResnetGan, models.Projected)
+BUNDLE_RETENTION_S = 86_400
+
+
+def combine(settings: Experiment, policies: Sequence[OutgoingPolicy]) -> Outgoing:
+    """The kinds of plain training and of the policies that a run sends, and that all the policies allow."""
+    networks = describe_networks(
+        settings, ("generator", "discriminator") if settings.classifier is None else ("classifier",)
+    )
+    update = describe_update(settings, networks)
+    terms = Terms(
+        networks, update, "", BUNDLE_RETENTION_S, has_start_time=True, has_step_counts=True, has_provenance=False
+    )
+    for policy in policies:
+        terms = policy.adjust(settings, terms)
+
+    sent = in_order(kind for kind in declared(policies) if kind.is_sent(settings))
+    return Outgoing(settings, [kind for kind in sent if all(one.allows(settings, kind) for one in policies)], terms)
+
+
+def declared(policies: Sequence[OutgoingPolicy]) -> list[MessageKind]:
+    return [*KINDS, *(kind for policy in policies for kind in policy.kinds)]
+
+
+# --- what the settings say ------------------------------------------------------------------------------
+
+
+def always(settings: Experiment) -> bool:
+    return True
+
+
+def never(settings: Experiment) -> bool:
+    """For a kind that only a feature or a command sends."""
+    return False
+
+
+def in_modes(*modes: Any) -> Callable[[Experiment], bool]:
+    return lambda settings: isinstance(settings.mode, modes)
+
+
+def has_peers(settings: Experiment) -> bool:
+    return not settings.mode.traits.trains_alone
+
+
+def is_custom(settings: Experiment) -> bool:
+    """Whether the algorithm is custom or from the library, so that the settings do not determine its vectors."""
+    return type(settings.mode) not in get_args(Mode)
+
+
+def _may_send_requests(settings: Experiment) -> bool:
+    return settings.mode.traits.keeps_discriminators or settings.mode.traits.has_rounds and is_custom(settings)
+
+
+def _may_swap(settings: Experiment) -> bool:
+    mode = settings.mode
+    if isinstance(mode, MultiDiscriminator):
+        return mode.swap_every != 0 and not mode.own_classes and not _is_local(settings, "discriminator")
+    return mode.traits.has_rounds and is_custom(settings)
+
+
+def _sends_samples(settings: Experiment) -> bool:
+    mode = settings.mode
+    return isinstance(mode, RoundSettings) or isinstance(mode, AtTheEnd) and mode.share_histograms
+
+
+def _sends_histogram(settings: Experiment) -> bool:
+    """Class counts are sent only if the runtime uses them; algorithm code never receives them."""
+    mode = settings.mode
+    return (
+        isinstance(mode, Federated)
+        and mode.share_histograms
+        and (mode.sampling == "balanced" or mode.weighting == "kl")
+    )
+
+
+def _infers_range(settings: Experiment) -> bool:
+    data = settings.data
+    return (
+        has_peers(settings) and data.name in SITE_DATASETS and not settings.splits_one_dataset and not data.is_declared
+    )
+
+
+def _covers(pattern: str, network: str) -> bool:
+    """Whether a pattern of `keep_local` matches all tensors of a network, whatever their names."""
+    return fnmatchcase(network, pattern) or pattern.endswith("*") and fnmatchcase(f"{network}.", pattern)
+
+
+def _is_local(settings: Experiment, network: str) -> bool:
+    return any(_covers(pattern, network) for pattern in settings.keep_local)
+
+
+def describe_networks(settings: Experiment, networks: Sequence[str]) -> str:
+    """Describe the networks whose values are sent, and which of their tensors stay local."""
+    shared = ", ".join(network for network in networks if not _is_local(settings, network)) or "none"
+    if isinstance(settings.classifier, models.OwnTask):
+        shared = shared.replace("classifier", "model, without its frozen parameters")
+    if settings.is_discriminant:
+        shared = shared.replace("classifier", "the classifier's head")
+    return f"{shared}; not {', '.join(settings.keep_local)}" if settings.keep_local else shared
+
+
+def describe_buffers(settings: Experiment) -> list[str]:
+    """Describe the buffers that may be sent with the networks; the settings do not show which ones stay local."""
+    network = settings.model or settings.classifier
+    has_spectral_norm = settings.regularisation.spectral_norm or isinstance(network, models.Projected)
+    candidates = {
+        "the running statistics of BatchNorm": (
+            isinstance(network, WITH_BATCH_NORM) or getattr(network, "norm", "") == "batch"
+        ),
+        "the share of each class in its batches": settings.tracks_classes,
+        "one mean image, blurred by noise and at 16 x 16 pixels, of each class of ten patients or more": (
+            settings.tracks_means
+        ),
+        "the vectors of the spectral norm": has_spectral_norm and not _is_local(settings, "discriminator"),
+        "all buffers (own networks may have BatchNorm layers)": isinstance(network, models.AnyOwn | models.OwnScript),
+    }
+    exception = " outside of keep_local" if settings.keep_local else ""
+    return [phrase + exception for phrase, applies in candidates.items() if applies]
+
+
+def describe_update(settings: Experiment, networks: str) -> str:
+    mode = settings.mode
+    if is_custom(settings):
+        return f"the vectors that the algorithm {mode.algorithm} computes from its training ({networks})"
+    if mode.traits.exchanges_gradients:
+        return f"the gradients of its training ({networks})"
+    if isinstance(mode, MultiDiscriminator):
+        shown = ", which show the classes that it holds" if mode.own_classes else ""
+        return f"the gradients of its discriminator at generated images{shown}"
+    moments = ", and their optimiser state" if isinstance(mode, Federated) and mode.optimiser_state == "average" else ""
+    return f"the weights of the networks that it has trained ({networks}){moments}"
+
+
+def _describe_shared(settings: Experiment, terms: Terms) -> list[str]:
+    if settings.mode.traits.gossips:
+        return [terms.update]
+    networks = "generator" if settings.mode.traits.keeps_discriminators else terms.networks
+    return [f"the shared model ({networks}), when it leads the rounds or a new leader asks for it"]
+
+
+def _describe_requests(settings: Experiment, terms: Terms) -> list[str]:
+    if is_custom(settings):
+        return [f"as a leader, the vectors and optimiser state that {settings.mode.algorithm} passes on, if any"]
+    return ["as a leader, generated images, and the generator's optimiser state"]
+
+
+def _describe_swap(settings: Experiment, terms: Terms) -> list[str]:
+    if is_custom(settings):
+        return [f"a network with its optimiser state, if {settings.mode.algorithm} swaps one"]
+    exception = f" (not {', '.join(settings.keep_local)})" if settings.keep_local else ""
+    return [f"its discriminator{exception} with its optimiser state, to another worker"]
+
+
+def _describe_bundle(settings: Experiment, terms: Terms) -> list[str]:
+    is_mixture = settings.mode.algorithm == "Mixture" and not settings.mode.is_own
+    return [f"once, {'the weights of the generator that it has trained' if is_mixture else terms.update}"]
+
+
+def may_sum(settings: Experiment) -> bool:
+    """Whether the workers may take a sum over all sites; the settings do not show a custom model's layers."""
+    if isinstance(settings.classifier, models.Pretrained):
+        return has_peers(settings) and not settings.init_from
+    return (
+        has_peers(settings)
+        and isinstance(settings.classifier, models.OwnClassifier | models.OwnTask)
+        and not settings.why_no_sums
+    )
+
+
+def _describe_sums(settings: Experiment, terms: Terms) -> list[str]:
+    passed_on = (
+        "; the total, and which sites it is over" + ", and the sums of other sites" * settings.mode.traits.gossips
+    )
+    if isinstance(settings.classifier, models.Pretrained):
+        return [
+            "once, how many images of each class it has, the sum of their pretrained features by class, and the second "
+            f"moment of all features (a class with one image gives away that image's features){passed_on}"
+        ]
+    return [
+        "if the model has a degan.Standardise layer, once, the count, the sum and the sum of squares of each input"
+        + passed_on
+    ]
+
+
+def _may_share_best_round(settings: Experiment) -> bool:
+    """Whether the workers may choose a common best round; a site may have a validation split that no setting shows."""
+    may_validate = bool(settings.data.validation or settings.run.patience) or settings.data.name in SITE_DATASETS
+    return settings.mode.traits.averages and may_validate and settings.run.evaluate_every > 0
+
+
+def _describe_announcements(settings: Experiment, terms: Terms) -> list[str]:
+    is_balanced = isinstance(settings.mode, Federated) and settings.mode.sampling == "balanced"
+    return [] if is_balanced else ["as a leader, announcements of rounds: who takes part, and whose answer counted"]
+
+
+def _describe_joiner_state(settings: Experiment, terms: Terms) -> list[str]:
+    state = "" if has_noise(settings) else " and their optimiser state"
+    return [f"to a worker that joins, its networks ({terms.networks}){state}"]
+
+
+def _describe_lease(settings: Experiment, terms: Terms) -> list[str]:
+    start = " and start time" * terms.has_start_time
+    host = "a pseudonym" if settings.seats else "the name"
+    return [f"a heartbeat: its step, clock, process ID{start}, the workers that it sees, and {host} of this machine"]
+
+
+# --- the kinds ------------------------------------------------------------------------------------------
+
+KINDS = (
+    MessageKind(
+        ("part",),
+        "gradients or weights",
+        "partial exchange",
+        in_modes(PartialExchange),
+        details=lambda settings, terms: [terms.update],
+    ),
+    MessageKind(
+        ("result",),
+        "answers to a leader: weights, their changes, or a discriminator's gradients at generated images",
+        "rounds",
+        in_modes(RoundSettings),
+        WithNoise.NOISED,
+        details=lambda settings, terms: [f"answers to a leader: {terms.update}"],
+    ),
+    MessageKind(
+        ("decline",),
+        "that it sends no further answer in a round",
+        "a secure sum; a script in rounds",
+        never,
+        WithNoise.PUBLIC,
+    ),
+    MessageKind(
+        ("model", "given", "smooth"),
+        "weights, or the vectors of an algorithm; a leader's shared model and its EMA",
+        "a graph; rounds",
+        in_modes(Gossip, RoundSettings),
+        WithNoise.NOISED,
+        details=_describe_shared,
+    ),
+    MessageKind(
+        ("offer",),
+        "networks for the neighbours, with their optimiser state, fitness and learning rates",
+        "cellular; custom algorithms on a graph",
+        lambda settings: isinstance(settings.mode, Gossip) and is_custom(settings),
+        details=lambda settings, terms: [f"the vectors that {settings.mode.algorithm} offers its neighbours, if any"],
+    ),
+    MessageKind(
+        ("bundle",),
+        "the trained networks, once",
+        "one shot, mixture",
+        in_modes(AtTheEnd),
+        details=_describe_bundle,
+        kept="the networks that this site has trained on its own",
+    ),
+    MessageKind(
+        ("statistics", "state"),
+        "buffers: the running statistics of BatchNorm, the vectors of the spectral norm, and with `class_statistics` "
+        "or a conditional mixture the share of each class in its batches; with `reconstruction` too, one mean image of "
+        "each class of ten patients or more",
+        "networks that have them; in some modes as a part of the weights",
+        lambda settings: has_peers(settings) and bool(describe_buffers(settings)),
+        WithNoise.EXACT,
+        details=lambda settings, terms: describe_buffers(settings),
+    ),
+    MessageKind(
+        ("asked", "moments"),
+        "a leader's generated images or other vectors for a round, and its optimiser state",
+        "multi-discriminator; custom algorithms in rounds",
+        _may_send_requests,
+        details=_describe_requests,
+    ),
+    MessageKind(
+        ("swap",),
+        "a network with its optimiser state, for another worker",
+        "multi-discriminator; custom algorithms in rounds",
+        _may_swap,
+        details=_describe_swap,
+    ),
+    MessageKind(
+        ("joiner",),
+        "the networks and their optimiser state, for a worker that joins",
+        "partial exchange; a graph; cellular",
+        in_modes(PartialExchange, Gossip),
+        WithNoise.DERIVED,
+        details=_describe_joiner_state,
+    ),
+    MessageKind(
+        ("final",),
+        "the final model, for workers that are away at the end and for the organiser of a study",
+        "partial exchange; a graph; rounds; one shot and cellular in a study; not with `bus.keep_result_h: 0`",
+        lambda settings: settings.mode.traits.averages and settings.bus.keep_result_h > 0,
+        WithNoise.DERIVED,
+        details=lambda settings, terms: [f"the final model ({terms.networks}), for workers that are away at the end"],
+        kept="the final model",
+    ),
+    MessageKind(
+        ("validation",),
+        "with validation data, after each evaluation: its main metric on that data, and the number of cases",
+        "partial exchange; a graph; rounds",
+        _may_share_best_round,
+    ),
+    MessageKind(
+        ("best",),
+        "with validation data, the model of the best round, as the final one",
+        "the same; not with `bus.keep_result_h: 0` or `run.keep_best: false`",
+        lambda settings: _may_share_best_round(settings) and settings.bus.keep_result_h > 0 and settings.run.keep_best,
+        kept="the model of the best round",
+    ),
+    MessageKind(
+        ("samples",),
+        "how many samples it has",
+        "rounds; one shot and mixture, with `share_histograms`",
+        _sends_samples,
+    ),
+    MessageKind(
+        ("histogram",),
+        "how many samples of each class it has",
+        "rounds with `sampling: balanced` or `weighting: kl`; one shot with `share_histograms`",
+        _sends_histogram,
+    ),
+    MessageKind(
+        ("sums",),
+        "once, before training: of a pretrained classifier, the number of images and the sum of their features by "
+        "class, and the second moment of all features; of `degan.Standardise`, the count, the sum and the sum of "
+        "squares of each input; the total, and which sites it is over",
+        "`classifier.name: pretrained`; a custom model with `degan.Standardise`",
+        may_sum,
+        details=_describe_sums,
+    ),
+    MessageKind(
+        ("range",),
+        "if its images fit no standard value range, a checksum of their extreme values, which narrows these down",
+        "the split `own` without `data.window`, `data.classes` and `data.channels`",
+        _infers_range,
+    ),
+    MessageKind(
+        ("digest",),
+        "the size and a digest of the dataset",
+        "all splits but `own`",
+        lambda settings: has_peers(settings) and settings.splits_one_dataset,
+    ),
+    MessageKind(("losses",), "the losses of each round, to the leader", "rounds", in_modes(RoundSettings)),
+    MessageKind(
+        ("metrics",),
+        "its newest losses, timings and counters of the exchange, how many samples it has trained on, and each metric "
+        "that is one number, with the number of cases and patients that it was measured on",
+        "always",
+        has_peers,
+    ),
+    MessageKind(
+        ("by_class",),
+        "its newest metrics by class, on the test data that all workers have",
+        "all splits but `own`; never in a study",
+        lambda settings: has_peers(settings) and settings.splits_one_dataset,
+    ),
+    MessageKind(
+        ("progress",),
+        "its step, and how many bytes it has sent and received",
+        "with noise or a secure sum",
+        never,
+        WithNoise.PUBLIC,
+    ),
+    MessageKind(
+        ("hello",),
+        "what all workers must agree on (settings, class names or their digest, channels, bit depth, shapes and "
+        "checksums of the initial networks and the code), and the steps of its checkpoints",
+        "always",
+        has_peers,
+        WithNoise.PUBLIC,
+    ),
+    MessageKind(
+        ("lease",),
+        "a heartbeat: its step, clock, process ID and start time, the workers that it sees, and the machine's name (in "
+        "a study, a pseudonym)",
+        "always",
+        has_peers,
+        WithNoise.PUBLIC,
+        details=_describe_lease,
+    ),
+    MessageKind(
+        ("round_start", "round_end"),
+        "as a leader, announcements of rounds: who takes part, whose answer counted, and the class totals of balanced "
+        "sampling",
+        "rounds",
+        in_modes(RoundSettings),
+        WithNoise.PUBLIC,
+        details=_describe_announcements,
+    ),
+    MessageKind(
+        ("goodbye", "stop", "want", "want_network", "admit", "finished"),
+        "control messages: requests for a model, to join and to stop, and that it leaves or finishes, with digests "
+        "of its settings, class names and final weights; in a study with an epsilon, whether that is for patients or "
+        "images",
+        "always",
+        has_peers,
+        WithNoise.PUBLIC,
+    ),
+    MessageKind(
+        ("notice",),
+        "if it is refused, the reason, with the agreed values that differ; that its script has failed, in a study "
+        "with its seat and a digest of its settings",
+        "always",
+        has_peers,
+        WithNoise.PUBLIC,
+    ),
+    MessageKind(
+        ("connection",),
+        "this machine's network address, the names of the run, the worker and its streams, and the time and size of "
+        "each message",
+        "always; not in the record",
+        has_peers,
+        WithNoise.PUBLIC,
+        Audience.SERVER,
+    ),
+    MessageKind(
+        ("run_folder",),
+        "the run folder: checkpoints, logs, losses, metrics, class counts, the total of `sums`, generated images",
+        "`degan hosts`, `degan collect`",
+        never,
+        reader=Audience.LAUNCHER,
+    ),
+    MessageKind(
+        ("real_images",),
+        "files that may show real images, such as reals.png, nearest.png and reports",
+        "the same; with the split `own` only with `--real-images`",
+        never,
+        reader=Audience.LAUNCHER,
+    ),
+)
+BY_NAME = {name: kind for kind in KINDS for name in kind.names}
