@@ -14,6 +14,7 @@ import torch
 import config
 from config import UsageError
 from degan import assemble
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.core.runtime.split_step import SplitStep
 from degan.core.worker import setup, training_job
@@ -48,7 +49,7 @@ class Incarnations:
         self.setup.append((settings.name, number))
         pair = SimpleNamespace(size=5, sizes={}, device="cpu", wrap=lambda wrapper: wrapper(pair))
         found = SimpleNamespace(lines=list)
-        context = Context(settings, number, pair, "facts", "peer_info", print)
+        context = Context(settings, number, pair, "facts", "peer_info", print, outgoing_of(settings))
         told = {"found": found, "samples": 9, "check": list, "close": list, "context": lambda log: context}
         return SimpleNamespace(settings=settings, worker=number, learner=pair, **told)
 

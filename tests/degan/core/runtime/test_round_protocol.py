@@ -7,6 +7,7 @@ import torch
 
 import config
 from degan import assemble
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.core.runtime.on_rounds.runner import RoundsRunner
 from degan.core.runtime.program import Program
@@ -33,7 +34,7 @@ def settings_of(**privacy):
 
 def context_of(settings):
     learner = TaskLearner(settings_of(), (1, 4, 4), 2, torch.device("cpu"))
-    return Context(settings, 4, learner, {}, {"samples": 7}, silent)
+    return Context(settings, 4, learner, {}, {"samples": 7}, silent, outgoing_of(settings))
 
 
 @pytest.mark.parametrize(
