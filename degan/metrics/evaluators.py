@@ -16,7 +16,7 @@ from degan.metrics.metric import Metric
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Learner
+from degan.training.protocol import SteppedLearner
 
 
 def create_evaluator(
@@ -39,13 +39,13 @@ def create_evaluator(
     return TaskEvaluator(settings, train, generators)
 
 
-def conditional_generator(learner: Learner) -> Conditional | None:
+def conditional_generator(learner: SteppedLearner) -> Conditional | None:
     """Return the learner's generator if it is conditional; else None."""
     by_class = learner.by_class()
     return None if by_class is None else Conditional.of(*by_class)
 
 
-def measure_utility(learner: Learner, evaluator: Evaluator | TaskEvaluator, shard: Shard | None) -> list[Metric]:
+def measure_utility(learner: SteppedLearner, evaluator: Evaluator | TaskEvaluator, shard: Shard | None) -> list[Metric]:
     """Like `Evaluator.evaluate_utility`, for any learner."""
     if isinstance(evaluator, Evaluator) and (generator := conditional_generator(learner)) is not None:
         return evaluator.evaluate_utility(generator, shard)

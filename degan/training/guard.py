@@ -19,7 +19,7 @@ import torch
 from degan.data.base import Batch
 from degan.errors import DivergedError
 from degan.training.flat import to_numpy
-from degan.training.protocol import Learner, Section
+from degan.training.protocol import Learner, Section, SteppedLearner, stepped
 from peers.vectors.reduce import is_finite, norm
 
 # The square of a smaller number is a finite float32.
@@ -42,12 +42,16 @@ class NonFiniteGuard:
     """
 
     def __init__(self, learner: Learner, log: Callable[[str], None]):
-        self._learner, self._log = learner, log
+        self._guarded, self._log = learner, log
         self.counts: Counter[str] = Counter()
         self._consecutive_skips = 0
         self.largest = 0.0
         # Whether `zero_unless_usable` has dropped a gradient; it is read with the losses of the next step.
         self._was_zeroed: list[torch.Tensor] = []
+
+    @property
+    def _learner(self) -> SteppedLearner:
+        return stepped(self._guarded)
 
     def dropped(self, others: Mapping[str, int]) -> dict[str, int]:
         """The `dropped` field of stats.jsonl: the given counts of dropped messages, plus this guard's."""
@@ -56,7 +60,7 @@ class NonFiniteGuard:
     def gradients(
         self, section: Section, batch: Batch | None
     ) -> tuple[np.ndarray | torch.Tensor, dict[str, float], bool]:
-        """As `Learner.gradients`, and whether the gradient is usable; if not, it is zeroed and the learner restored.
+        """As `SteppedLearner.gradients`, and whether it is usable; if not, it is zeroed and the learner restored.
 
         Raises:
             UsageError: the gradients of more than a hundred steps in a row are unusable: the training has diverged.

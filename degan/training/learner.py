@@ -32,7 +32,7 @@ from degan.training.keep_local import local_tensors
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.passes import Passes
-from degan.training.protocol import Counters, Learner, Part, Section, State, Step, Vectors
+from degan.training.protocol import Counters, Part, Section, State, Step, SteppedLearner, Vectors
 from degan.training.random_generators import generators_of, seeded, swap_states
 from degan.training.task import Custom
 from degan.training.transfers import copy_into
@@ -61,7 +61,7 @@ class NetworkSection(tuple[int, int]):
         return section
 
 
-class GradientLearner(Learner):
+class GradientLearner(SteppedLearner):
     """A learner whose steps the runtime takes. A subclass builds the networks, and adds `gradients` and `measure`.
 
     Args:

@@ -1,19 +1,18 @@
 """The interface of a learner: get the shared tensors, set them, train once, evaluate, and save its state.
 
-| learner | trains once by | is in |
-| --- | --- | --- |
-| a GAN, a classifier, a custom model | `gradients` and `apply`, which the runtime calls | `degan.training.learner` |
-| the user's script | `own_pass` | `degan.features.script.learner` |
+| learner | trains once by |
+| --- | --- |
+| a `SteppedLearner`: a GAN, a classifier, a custom model | `gradients` and `apply`, which the runtime calls |
+| a `Learner` with the user's own loop | `own_pass` |
 
-A feature that only some learners have defaults to None, to empty or to raising an error, so callers never check a
-learner's type. `degan.training.names` has the names of the vectors.
+`degan.training.names` has the names of the vectors.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 import torch
@@ -52,13 +51,8 @@ class ConditionalSampler(NamedTuple):
     classes: list[int]
 
 
-def refuse_steps() -> NoReturn:
-    """Refuse access to single steps of a learner that runs whole passes. Raises ValueError."""
-    raise ValueError("a script provides only weights after each train(), not gradients, batches or a learning rate")
-
-
 class Learner:
-    """All that a worker trains.
+    """All that a worker trains, as tensors that it shares and saves.
 
     Attributes:
         size: the number of values in the vector: all trainable parameters that are not local.
@@ -70,7 +64,6 @@ class Learner:
         latent: the size of its generator's input; 0 without one.
         starts_alike: whether all workers build the same initial weights; otherwise one worker sends its weights.
         own_pass: trains once, and returns its losses; None if the runtime takes the steps. Raises `LeftError`.
-        has_skipped: whether the user's code has skipped the newest batch, whose gradient is then zeros.
         summed: the part of the network that is computed from sums over the data.
         frozen: the parameters that its checkpoints leave out.
     """
@@ -86,17 +79,12 @@ class Learner:
     latent = 0
     starts_alike = True
     own_pass: Callable[[], dict[str, float]] | None = None
-    has_skipped = False
     summed: Summed | None = None
     frozen: Frozen | None = None
 
     def wrap(self, wrapper: Callable[[Any], None]) -> None:
         """Let a function wrap the methods of this learner."""
         wrapper(self)
-
-    def extend(self, build: Callable[[Any], Part]) -> Part:
-        """Build an object of a mode that computes with this learner's networks, wrapped as the learner is."""
-        refuse_steps()
 
     # --- the shared tensors -----------------------------------------------------------------------
 
@@ -168,52 +156,6 @@ class Learner:
     def average(self, section: Section, steps: int = 1) -> None:
         """Update the EMA, if there is one, after `steps` steps of a section."""
 
-    # --- the steps that the runtime takes, unless there is an `own_pass` ---------------------------
-
-    def sections(self, updates: str) -> list[Section]:
-        """The sections that one local step updates, in order, for `simultaneous` or `alternating` updates."""
-        return [(0, self.size)]
-
-    def gradients(self, section: Section, batch: Batch | None) -> Step:
-        """The gradient of a section on a batch, and the losses."""
-        refuse_steps()
-
-    def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
-        """One step of the optimisers with a gradient of a section."""
-        refuse_steps()
-
-    def skip_step(self) -> None:
-        """Called instead of `apply` after a skipped batch, which still counts for a schedule."""
-
-    def local_gradients(self) -> list[torch.Tensor]:
-        """The gradients of the local parameters that the next `apply` would use."""
-        return []
-
-    def snapshot(self) -> np.ndarray | torch.Tensor:
-        """Everything that `gradients` changes other than the gradient."""
-        refuse_steps()
-
-    def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
-        """Undo `gradients`."""
-        refuse_steps()
-
-    @property
-    def rate(self) -> float:
-        """The current learning rate of the first network; NaN if degan does not know it."""
-        return float("nan")
-
-    def scale_rates(self, share: float) -> None:
-        """Scale the configured learning rates by this factor from now on."""
-        refuse_steps()
-
-    def set_rate(self, network: str, rate: float) -> None:
-        """Set the learning rate of a network's next steps."""
-        refuse_steps()
-
-    def reset_optimisers(self) -> None:
-        """Reset the optimisers to their state before the first step."""
-        refuse_steps()
-
     # --- evaluation -------------------------------------------------------------------------------
 
     @property
@@ -233,22 +175,6 @@ class Learner:
     def lent(self, seed: int) -> contextlib.AbstractContextManager[dict[str, nn.Module]]:
         """A context with the networks, for the user's callback."""
         return contextlib.nullcontext(self.modules)
-
-    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
-        """An evaluator's metrics of this learner; a script has no evaluator, and measures by itself."""
-        raise NotImplementedError
-
-    def show(self, count: int) -> torch.Tensor | None:
-        """`count` samples, float32 (count, *sample_shape) in [-1, 1]; None if the learner has no generator."""
-        return None
-
-    def mix(self, generators: Sequence[Vectors], weights: Sequence[float]) -> None:
-        """From now on draw from a mixture of EMA generators. Raises ValueError: it has no generator."""
-        raise ValueError("only a GAN can draw from a mixture of generators")
-
-    def by_class(self) -> ConditionalSampler | None:
-        """Its generator, if it is conditional."""
-        return None
 
     # --- the state, for a checkpoint --------------------------------------------------------------
 
@@ -274,3 +200,84 @@ class Learner:
 
     def load_random_state(self, state: State) -> None:
         """The inverse of `random_state`."""
+
+
+class SteppedLearner(Learner):
+    """A learner whose steps and evaluations the runtime takes.
+
+    Attributes:
+        has_skipped: whether the user's code has skipped the newest batch, whose gradient is then zeros.
+    """
+
+    has_skipped = False
+
+    def extend(self, build: Callable[[Any], Part]) -> Part:
+        """Build an object of a mode that computes with this learner's networks, wrapped as the learner is."""
+        raise NotImplementedError
+
+    def sections(self, updates: str) -> list[Section]:
+        """The sections that one local step updates, in order, for `simultaneous` or `alternating` updates."""
+        return [(0, self.size)]
+
+    def gradients(self, section: Section, batch: Batch | None) -> Step:
+        """The gradient of a section on a batch, and the losses."""
+        raise NotImplementedError
+
+    def apply(self, section: Section, gradient: np.ndarray | torch.Tensor) -> None:
+        """One step of the optimisers with a gradient of a section."""
+        raise NotImplementedError
+
+    def skip_step(self) -> None:
+        """Called instead of `apply` after a skipped batch, which still counts for a schedule."""
+
+    def local_gradients(self) -> list[torch.Tensor]:
+        """The gradients of the local parameters that the next `apply` would use."""
+        return []
+
+    def snapshot(self) -> np.ndarray | torch.Tensor:
+        """Everything that `gradients` changes other than the gradient."""
+        raise NotImplementedError
+
+    def restore(self, snapshot: np.ndarray | torch.Tensor) -> None:
+        """Undo `gradients`."""
+        raise NotImplementedError
+
+    @property
+    def rate(self) -> float:
+        """The current learning rate of the first network; NaN if degan does not know it."""
+        return float("nan")
+
+    def scale_rates(self, share: float) -> None:
+        """Scale the configured learning rates by this factor from now on."""
+        raise NotImplementedError
+
+    def set_rate(self, network: str, rate: float) -> None:
+        """Set the learning rate of a network's next steps."""
+        raise NotImplementedError
+
+    def reset_optimisers(self) -> None:
+        """Reset the optimisers to their state before the first step."""
+        raise NotImplementedError
+
+    def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics]) -> Metrics:
+        """An evaluator's metrics of this learner."""
+        raise NotImplementedError
+
+    def show(self, count: int) -> torch.Tensor | None:
+        """`count` samples, float32 (count, *sample_shape) in [-1, 1]; None if the learner has no generator."""
+        return None
+
+    def mix(self, generators: Sequence[Vectors], weights: Sequence[float]) -> None:
+        """From now on draw from a mixture of EMA generators. Raises ValueError: it has no generator."""
+        raise ValueError("only a GAN can draw from a mixture of generators")
+
+    def by_class(self) -> ConditionalSampler | None:
+        """Its generator, if it is conditional."""
+        return None
+
+
+def stepped(learner: Learner) -> SteppedLearner:
+    """The learner, for an algorithm that needs single steps. Raises ValueError: it runs whole passes."""
+    if learner.own_pass is not None:
+        raise ValueError("a script provides only weights after each train(), not gradients, batches or a learning rate")
+    return cast(SteppedLearner, learner)

@@ -32,7 +32,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.training import names
 from degan.training.flat import to_numpy
 from degan.training.names import DISCRIMINATOR, GENERATOR
-from degan.training.protocol import Counters, Vectors
+from degan.training.protocol import Counters, Vectors, stepped
 
 OPPONENT = {GENERATOR: DISCRIMINATOR, DISCRIMINATOR: GENERATOR}
 
@@ -60,7 +60,7 @@ class Gan:
                 "self.gan is for a GAN, and this run trains a classifier; give model instead of classifier"
             )
         self.worker = worker
-        learner = training.learner
+        learner = stepped(training.learner)
         self._split = learner.extend(SplitStep)
         self._rivals = learner.extend(Rivals)
         self.latent = learner.latent

@@ -11,13 +11,13 @@ from torch import nn
 
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
-from degan.training.protocol import Counters, Learner, Part, Section, Step, Vectors
+from degan.training.protocol import Counters, Learner, Part, Section, Step, SteppedLearner, Vectors, stepped
 
 # The value of everything that a stand-in returns. Zeros would cause divisions by zero.
 CONSTANT = np.float32(1e-3)
 
 
-class StandIn(Learner):
+class StandIn(SteppedLearner):
     """A learner without networks that also supplies dummy batches; it has the methods that an algorithm can reach.
 
     Attributes:
@@ -27,12 +27,12 @@ class StandIn(Learner):
     def __init__(self, settings: Experiment, learner: Learner):
         self.size, self.sizes, self.losses = learner.size, learner.sizes, learner.losses
         self.sample_shape, self.local_networks = learner.sample_shape, learner.local_networks
-        self._statistics, self._sections = learner.statistics().size, learner.sections
+        self._statistics, self._original = learner.statistics().size, learner
         self._constants = np.full(learner.size, CONSTANT)
         self.classes, self.latent = learner.classes, learner.latent
         self._batch_size = settings.data.batch_size
         self._has_ratings = settings.data.name == "movielens"
-        self.samples, self._layers, self._rate = learner.samples, learner.layers, learner.rate
+        self.samples, self._layers = learner.samples, learner.layers
         self.own_pass = None if learner.own_pass is None else dict
         self.drawn = 0
 
@@ -46,7 +46,7 @@ class StandIn(Learner):
 
     @property
     def rate(self) -> float:
-        return self._rate
+        return stepped(self._original).rate
 
     def extend(self, build: Callable[[Any], Part]) -> Part:
         return cast(Part, GanStandIn(self))
@@ -65,7 +65,7 @@ class StandIn(Learner):
         return Batch(torch.zeros(self._batch_size, *self.sample_shape), labels)
 
     def sections(self, updates: str) -> list[Section]:
-        return self._sections(updates)
+        return stepped(self._original).sections(updates)
 
     def gradients(self, section: Section, batch: Batch | None) -> Step:
         return np.full(section[1] - section[0], CONSTANT), dict.fromkeys(self.losses, 0.0)

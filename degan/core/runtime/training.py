@@ -29,7 +29,7 @@ from degan.training.accumulation import with_accumulation
 from degan.training.device_vector import DeviceVector
 from degan.training.flat import to_numpy
 from degan.training.guard import MAX_MAGNITUDE, NonFiniteGuard
-from degan.training.protocol import Counters, Learner, Section, refuse_steps
+from degan.training.protocol import Counters, Learner, Section, stepped
 from degan.training.transfers import any_nonzero, vector_to_device
 
 
@@ -86,7 +86,7 @@ class Training:
         self._batch: Batch | None = None
         self.vectors, self._full_section = vectors, (0, learner.size)
         options = optional_settings(mode)
-        self._sections = learner.sections(options.local_updates)
+        self._updates = options.local_updates
         self.steps: int = steps or options.local_steps
         self.time_s = options.local_time_s
         self.copies = True
@@ -210,8 +210,7 @@ class Training:
     @property
     def lr(self) -> float:
         """As `Algorithm.lr`."""
-        self._require_step_access()
-        return self.learner.rate
+        return stepped(self.learner).rate
 
     def network(self, name: str, caller: FrameType | None = None) -> np.ndarray:
         """As `Algorithm.network`; `caller` as for `model`. Raises ValueError: there is no such network."""
@@ -243,11 +242,6 @@ class Training:
 
     # --- local steps --------------------------------------------------------------------------
 
-    def _require_step_access(self) -> None:
-        """Refuse access to single steps if the user's code runs the training loop. Raises ValueError."""
-        if self.learner.own_pass is not None:
-            refuse_steps()
-
     def data(self, batches: int) -> Iterator[Batch]:
         """As `Algorithm.data`; samples are moved to the CPU, unless the algorithm is `zero_copy`."""
         for batch in self._batches(batches):
@@ -255,7 +249,7 @@ class Training:
             yield Batch(batch.samples.cpu(), batch.labels) if is_on_device else batch
 
     def _batches(self, batches: int) -> Iterator[Batch]:
-        self._require_step_access()
+        stepped(self.learner)
         if self._next_batch is not None:
             for _ in range(batches):
                 self._batch = self._next_batch()
@@ -278,11 +272,13 @@ class Training:
             self.losses.update(self.learner.own_pass() | self._notes)
             self.is_in_pass = False
             return 1
+        learner = stepped(self.learner)
+        sections = learner.sections(self._updates)
         sums: dict[str, float] = {}
         steps = skipped = 0
         for batch in self._batches(self.steps) if self.time_s is None else self._data_for(self.time_s):
             steps += 1
-            for section in self._sections:
+            for section in sections:
                 gradient, losses, is_usable = self.guard.gradients(section, batch)
                 if is_usable and correct is not None and on_device and isinstance(gradient, torch.Tensor):
                     gradient = self._correct_on_device(correct, gradient, section)
@@ -292,10 +288,10 @@ class Training:
                     check_vector(gradient, "the corrected gradient")
                     is_usable = self.guard.allows(gradient)
                 if is_usable:
-                    self.learner.apply(section, gradient)
+                    learner.apply(section, gradient)
                     self.optimiser_steps[section] += 1
-                elif self.learner.has_skipped:
-                    self.learner.skip_step()
+                elif learner.has_skipped:
+                    learner.skip_step()
                     skipped += 1
                 for name, value in losses.items():
                     sums[name] = sums.get(name, 0.0) + value / self.steps
@@ -323,7 +319,7 @@ class Training:
 
     def gradient(self, same_batch: bool = False) -> np.ndarray:
         """As `Algorithm.gradient`; zeros if there is no data, or if the gradient cannot be used."""
-        self._require_step_access()
+        stepped(self.learner)
         if self._next_batch is None:
             return np.zeros(self.learner.size, np.float32)
         # The gradient leaves the GPU only here, where peers need it.
@@ -354,7 +350,7 @@ class Training:
         # Synchronise with the device only if the bound is inconclusive.
         is_usable = vector.bound < MAX_MAGNITUDE / 2 or self.guard.allows_combined(gradient)
         if is_usable and (self.has_usable_gradient or vector.bound):
-            self.learner.apply(self._full_section, gradient)
+            stepped(self.learner).apply(self._full_section, gradient)
             self.optimiser_steps[self._full_section] += 1
         return True
 
@@ -364,11 +360,11 @@ class Training:
 
     def apply(self, gradient: np.ndarray) -> None:
         """As `Algorithm.apply`. Zeros cause no step, unless they are this worker's own gradient."""
-        self._require_step_access()
+        learner = stepped(self.learner)
         check_vector(gradient)
         self.writes.before_change(gradient)
         if self.guard.allows_combined(gradient) and (self.has_usable_gradient or any_nonzero(gradient)):
-            self.learner.apply(self._full_section, _writable(gradient))
+            learner.apply(self._full_section, _writable(gradient))
             self.optimiser_steps[self._full_section] += 1
 
     def end(self) -> None:

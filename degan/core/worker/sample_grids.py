@@ -12,14 +12,14 @@ from degan.metrics.evaluators import conditional_generator
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.class_grid import class_grid
 from degan.storage.artifacts.image_grids import grid, is_drawable
-from degan.training.protocol import Learner
+from degan.training.protocol import SteppedLearner
 from degan.utils.seeds import spawn_seed
 
 # A grid of samples is square.
 GRID_COLUMNS = 8
 
 
-def fakes(settings: Experiment, learner: Learner, classes: Sequence[str]) -> np.ndarray | None:
+def fakes(settings: Experiment, learner: SteppedLearner, classes: Sequence[str]) -> np.ndarray | None:
     """Generated samples; None if they are neither images nor points."""
     if (
         settings.conditional

@@ -31,7 +31,7 @@ from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.artifacts.mixture import write_best
 from degan.storage.runs.recordings import Recorder
 from degan.training import names
-from degan.training.protocol import Learner
+from degan.training.protocol import Learner, stepped
 from degan.utils.cache import locked
 from peers.bus.interface import Bus
 from peers.vectors.graph import Graph, lattice
@@ -129,7 +129,7 @@ class CellsRunner(GraphRunner):
         if isinstance(self._evaluator, Evaluator) and self._mode.mixture.when != "never":
             weights = {(int(cell), int(index)): weight for cell, index, weight in values.get("mixture", [])}
             evaluator = self._evaluator
-            self._mixer = self.context.learner.extend(lambda pair: Mixer(pair, self._cell, evaluator, weights))
+            self._mixer = stepped(self.context.learner).extend(lambda pair: Mixer(pair, self._cell, evaluator, weights))
 
     # --- a generation -------------------------------------------------------------------------
 

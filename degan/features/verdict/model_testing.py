@@ -28,12 +28,12 @@ from degan.storage.runs import metrics, provenance
 from degan.storage.runs.values import MAX_MAGNITUDE
 from degan.training import build
 from degan.training.names import CLASSIFIER
-from degan.training.protocol import Learner
+from degan.training.protocol import SteppedLearner
 from peers.bus.interface import Bus
 from peers.errors import PeersError
 
 
-def evaluate_model(setup: Setup, learner: Learner, model: TestedModel, step: int, owner: str = "") -> ModelTest:
+def evaluate_model(setup: Setup, learner: SteppedLearner, model: TestedModel, step: int, owner: str = "") -> ModelTest:
     """Test the learner's model on the worker's test set, which must not be empty. Raises UsageError."""
     evaluator = setup.evaluator
     assert isinstance(evaluator, TaskEvaluator), "the settings refuse a GAN"
@@ -60,14 +60,14 @@ def evaluate_model(setup: Setup, learner: Learner, model: TestedModel, step: int
     )
 
 
-def scratch_learner(setup: Setup) -> Learner:
+def scratch_learner(setup: Setup) -> SteppedLearner:
     """Build a second learner on the worker's device, for models that the worker only tests."""
     settings = msgspec.structs.replace(setup.settings, init_from=None)
     learner = setup.learner
     return build.build(settings, learner.sample_shape, len(setup.classes), setup.worker, learner.device)
 
 
-def load(learner: Learner, checkpoint: Checkpoint) -> None:
+def load(learner: SteppedLearner, checkpoint: Checkpoint) -> None:
     """Load a checkpoint's classifier, without optimiser state. Raises ValueError: it does not fit."""
     network = learner.modules[CLASSIFIER]
     learner_state.load_tensors(network, learner_state.strip_prefix(f"{CLASSIFIER}.", checkpoint.with_frozen(network)))

@@ -40,6 +40,7 @@ from degan.storage.runs.lines import read_object
 from degan.training.codecs import build_codec
 from degan.training.learner import UNTRAINED_PREFIX
 from degan.training.names import BUFFERS, split
+from degan.training.protocol import stepped
 from degan.utils.atomic import write_atomically
 from degan.utils.integer_vectors import holds_integers
 from peers.board import live_leases
@@ -318,7 +319,7 @@ def _accuracy(context: Context) -> float:
     """The test accuracy of this worker's classifier; NaN if it trains none."""
     if context.settings.classifier is None or context.evaluator is None:
         return math.nan
-    metrics = {metric.name: metric.value for metric in context.learner.measure(context.evaluator.evaluate)}
+    metrics = {metric.name: metric.value for metric in stepped(context.learner).measure(context.evaluator.evaluate)}
     accuracy = metrics.get("accuracy")
     return accuracy if isinstance(accuracy, float) else math.nan
 

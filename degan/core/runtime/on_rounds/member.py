@@ -20,6 +20,7 @@ from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.on_rounds.swaps import Swaps
 from degan.data.base import Batch
 from degan.training import scaling
+from degan.training.protocol import stepped
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError
 from peers.types import PeerMessage
@@ -108,7 +109,7 @@ class Member:
         """Compute this worker's answer; returns it as one vector, with the mean losses of its local steps."""
         self._shared.release()
         if self._link.mode.optimiser_state == "reset":
-            self._training.learner.reset_optimisers()
+            stepped(self._training.learner).reset_optimisers()
         with self._training.with_optimiser_steps(self._shared.steps):
             answer = self._driver.answer(asked)
         self._shared.receipts.note_answer(self._driver)

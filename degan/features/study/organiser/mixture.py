@@ -18,7 +18,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.storage.runs import provenance
 from degan.training import names
-from degan.training.protocol import Learner
+from degan.training.protocol import Learner, stepped
 from peers.bus.interface import Bus
 from peers.errors import MessageError
 from peers.session.states import Vectors, read_state
@@ -59,7 +59,7 @@ def rebuild_mixture(
     shares = (
         [1 / len(sizes)] * len(sizes) if is_cellular else sample_fractions(sizes, settings.mode_as(AtTheEnd)).values()
     )
-    learner.mix([vectors for vectors, _ in members.values()], list(shares))
+    stepped(learner).mix([vectors for vectors, _ in members.values()], list(shares))
     return learner, shape, list(members)
 
 

@@ -35,7 +35,7 @@ from degan.storage.runs import attendance, choice
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.metrics import as_fields, plain
 from degan.storage.runs.provenance import BEST, RESULT, Model
-from degan.training.protocol import Learner
+from degan.training.protocol import SteppedLearner
 from peers.board import Wait, live_leases
 from peers.bus.interface import Bus
 from peers.errors import BusError
@@ -245,7 +245,7 @@ class EvaluatingSite:
             choice.write(self._home, choice.ValidationRecord(chosen))
         self._checkpoints.save(self.setup.checkpoint(step, ({}, {}), **values))
 
-    def _evaluate(self, learner: Learner, model: TestedModel, step: int, best: int | None = None) -> ModelTest:
+    def _evaluate(self, learner: SteppedLearner, model: TestedModel, step: int, best: int | None = None) -> ModelTest:
         """Test a model, and append its metrics to the run's metrics.jsonl."""
         evaluator = self.setup.evaluator
         journal = Journal(self._site.run, self.setup.worker, self.console.log)
