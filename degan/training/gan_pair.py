@@ -149,7 +149,7 @@ class GanPair(GradientLearner):
 
     @device_memory.in_training
     def gradients(self, section: Section, batch: Batch | None) -> Step:
-        """See `Learner.gradients`; a conditional pair makes fakes of the classes of the batch.
+        """See `SteppedLearner.gradients`; a conditional pair makes fakes of the classes of the batch.
 
         Simultaneous updates take both networks' gradients at the same parameters and the same fakes. In
         alternating updates the generator's gradient is against the discriminator that has just been updated,

@@ -350,7 +350,7 @@ class Saved:
 
     @torch.no_grad()
     def measure(self, evaluate: Callable[[Callable[[Any], torch.Tensor]], Metrics], random: torch.Generator) -> Metrics:
-        """Evaluate the network, like `degan.training.protocol.Learner.measure`.
+        """Evaluate the network, like `degan.training.protocol.SteppedLearner.measure`.
 
         Args:
             random: the RNG for a generator's latents.
