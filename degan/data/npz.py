@@ -23,7 +23,7 @@ from degan.data.extras import BY_CODE
 from degan.data.folder.reading import LATEST
 from degan.data.formats import Format, Formats
 from degan.data.guesses import Guesses, warn_of_id_columns
-from degan.data.history import History, Rules
+from degan.data.history import Rules
 from degan.data.holdout import EMPTY_HOLDOUT_HINT
 from degan.data.names import few, shown
 from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, to_pixels
@@ -154,20 +154,14 @@ def dataset(data: Data, file: Path) -> DataSet:
         images = np.stack([scales[kind].apply(image) for image in images])
     channels = data.channels or min(images.shape[-1], 3)
 
-    entries = parts.entries
-    content = [repr((classes.classes, entries)).encode()]
-    digests = (sha256_of(content)[:DIGEST_DIGITS],)
-    current = History(
-        digests=digests,
-        classes=classes.classes,
-        channels=channels,
-        scales=scales,
-        entries=entries,
-        version=past.version,
-        inherited=past.inherited,
-        reading=before.reading if before else LATEST,
-        formats=Formats.of([array_format]),
-    )
+    content = [repr((classes.classes, parts.entries)).encode()]
+    digest = sha256_of(content)[:DIGEST_DIGITS]
+    decoding = {
+        "scales": scales,
+        "reading": before.reading if before else LATEST,
+        "formats": Formats.of([array_format]),
+    }
+    current = past.record(digest, parts.entries, classes=classes.classes, channels=channels, **decoding)
     current, changes = history.update_history(before, current)
 
     def source_of(volumes: np.ndarray, volume_labels: list[int], names: list[bytes], chosen: np.ndarray) -> Source:
@@ -176,7 +170,7 @@ def dataset(data: Data, file: Path) -> DataSet:
         source = ArchiveSource(convert_images(slices, channels), slice_labels, classes.classes)
         group_ids: dict[bytes, int] = {}
         groups = np.array([group_ids.setdefault(names[number], number) for number in chosen.tolist()], dtype=np.int64)
-        source.data_digest = digests[0]
+        source.data_digest = digest
         source.groups = np.repeat(groups, volumes.shape[1])
         source.patient_keys = [names[number] for number in np.repeat(chosen, volumes.shape[1]).tolist()]
         return source

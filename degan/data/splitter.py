@@ -103,6 +103,10 @@ class Past(NamedTuple):
         earlier = own or history.load_for_ancestor(data)
         return cls(own, earlier, history.inherited_digests(data, own), own.rules if own else Rules.CURRENT)
 
+    def record(self, digest: str, entries: list[SampleRecord], **fields: Any) -> History:
+        """Return the history of this start alone, with further `fields`; see `history.update_history`."""
+        return History(digests=(digest,), entries=entries, version=self.version, inherited=self.inherited, **fields)
+
 
 class SplitRules(NamedTuple):
     """How the readers differ.

@@ -10,6 +10,7 @@ import torch
 from torch.utils.data import ConcatDataset, Subset
 
 from degan import user_code
+from degan.data.base import Source
 from degan.errors import DataError
 from degan.settings.schema.data import NONE
 
@@ -29,8 +30,12 @@ def patients_of(datasets: Sequence[Any], group_by: str | None) -> list[np.ndarra
     ]
 
 
-def shared(patients: Sequence[np.ndarray]) -> list[str]:
-    """Warn of each held-out split that shares patients with the training set, which comes first."""
+def set_groups(parts: Sequence[tuple[Source, np.ndarray]], ids: list[np.ndarray] | None, is_single: bool) -> list[str]:
+    """Set each source's groups, given its items' indices and `patients_of`. Warn of those shared with the first."""
+    patients = []
+    for (source, numbers), of_dataset in zip(parts, (ids or []) * (2 if is_single else 1), strict=False):
+        source.groups = of_dataset[numbers]
+        patients.append(source.groups)
     counts = [(int(np.isin(part, patients[0]).sum()), len(part)) for part in patients[1:]]
     return [
         f"{count:,} of {total:,} {name} samples are from patients who also have training samples, so the {name} "

@@ -29,7 +29,7 @@ from degan.data.base import Content, Indices, Source, as_digests, sha256_of
 from degan.data.custom import raw_labels
 from degan.data.custom.classes import agree, renumbering
 from degan.data.custom.forms import EXPECTED_PARTS, TEST_KEYS, group_by_part, part_indices, warn_of_guess
-from degan.data.custom.patients import patients_of, shared
+from degan.data.custom.patients import patients_of, set_groups
 from degan.data.custom.raw_contents import is_reproducible, some_digests
 from degan.data.custom.raw_parts import (
     ItemContents,
@@ -254,19 +254,16 @@ def _build_with_label_key(key: Any, datasets: Sequence[Any], data: Data, valid: 
         for position, part in enumerate(parts[:2])
     ]
     sources += [RawSource(part, classes, names) for part in parts[2:]]
-    groups = []
-    if patients is not None:
-        split_patients = patients * 2 if len(datasets) == 1 else patients
-        groups = [part_values[part.numbers] for part_values, part in zip(split_patients, parts, strict=True)]
-        for source, source_groups in zip(sources, groups, strict=True):
-            source.groups = source_groups
+    warnings += set_groups(
+        list(zip(sources, (part.numbers for part in parts), strict=True)), patients, len(datasets) == 1
+    )
     train, test = sources[:2]
     return DataSet(
         read=lambda part: train if part == "train" else test,
         parts="your own" if len(datasets) == 2 else "a seeded tenth is held out for testing",
         values="as your dataset gives them",
         left_out=left_out,
-        warnings=warnings + shared(groups),
+        warnings=warnings,
         content=lambda: content,
         history=record,
         valid=None if valid is None else sources[2],

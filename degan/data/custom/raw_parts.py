@@ -149,15 +149,7 @@ def assign_parts(
             for positions in division.by_part(is_test, numbers)
             for position in positions
         ]
-        record = History(
-            digests=(digest,),
-            classes=(UNLABELLED,),
-            channels=0,
-            scales={},
-            entries=entries,
-            version=past.version,
-            inherited=past.inherited,
-        )
+        record = past.record(digest, entries, classes=(UNLABELLED,), channels=0, scales={})
 
     chosen = zip(parts, division.by_part(is_test, numbers), strict=True)
     return [RawPart(part.dataset, numbers, labels).at(positions) for part, positions in chosen], record, warnings

@@ -24,13 +24,13 @@ from degan.data.base import Content, Indices, Source, as_digests, scale_pixels, 
 from degan.data.custom import division, float_labels, raw, valid_part
 from degan.data.custom.classes import Label, agree, class_names_of, parse_label, renumbering
 from degan.data.custom.forms import TEST_KEYS, check_column, datasets_of, part_indices, split_item
-from degan.data.custom.patients import patients_of, shared
+from degan.data.custom.patients import patients_of, set_groups
 from degan.data.custom.raw_contents import is_reproducible
 from degan.data.custom.sample import BYTES, EIGHT_BITS, UNSCALED, ParsedSample, common, format_shape, read
 from degan.data.data_set import DIGEST_DIGITS, PARTS, DataSet
 from degan.data.dataset_summary import LeftOut
 from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
-from degan.data.history import History, Rules, SampleRecord
+from degan.data.history import Rules, SampleRecord
 from degan.data.names import shown
 from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, to_pixels
 from degan.data.splitter import Past
@@ -231,26 +231,13 @@ def build_data_set(datasets: Sequence[Any], data: Data = _DEFAULT_SETTINGS, vali
             # The weights do not depend on the validation set, so a problem with it is only a warning.
             sources.pop("valid", None)
             warnings.append(f"the validation part is not used: {str(error).splitlines()[0]}")
-    if patients is not None:
-        for source, dataset_patients in zip(
-            sources.values(), patients * 2 if len(datasets) == 1 else patients, strict=False
-        ):
-            source.groups = dataset_patients[source.numbers]
-        warnings += shared([source.groups for source in sources.values() if source.groups is not None])
+    warnings += set_groups([(source, source.numbers) for source in sources.values()], patients, len(datasets) == 1)
 
     contents = [*train.contents, *test.contents]
     is_test = [False] * len(train.contents) + [True] * len(test.contents)
     entries = list(map(SampleRecord, contents, contents, np.concatenate(labels).tolist(), is_test))
     digest = sha256_of(labels)[:DIGEST_DIGITS]
-    record = History(
-        digests=(digest,),
-        classes=classes,
-        channels=shape[0],
-        scales=scales,
-        entries=entries,
-        version=past.version,
-        inherited=past.inherited,
-    )
+    record = past.record(digest, entries, classes=classes, channels=shape[0], scales=scales)
     record, changes = history.update_history(before, record)
     return DataSet(
         read=lambda part: sources[part],

@@ -5,11 +5,8 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import hashlib
 import itertools
 import logging
-import os
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -23,7 +20,7 @@ from degan.data.census import Census
 from degan.data.dataset_summary import LeftOut
 from degan.data.fingerprints import Fingerprint
 from degan.data.folder import layout
-from degan.data.folder.check import MIN_CACHE_AGE_NS, ImageScanner, cache_lock, sampled_digest
+from degan.data.folder.check import ImageScanner, cache_file, cache_lock, read_cache, sampled_digest, write_cache
 from degan.data.folder.image_format import ImageFormat, ImageMetadata
 from degan.data.folder.label_lists import LabelLists
 from degan.data.folder.patients import PatientResolver, merge_patient_folders
@@ -33,10 +30,8 @@ from degan.data.guesses import Guesses
 from degan.data.history import Rules
 from degan.data.names import shown
 from degan.data.pixels import WIDE_KINDS, kind_of
-from degan.errors import CacheError, DataError, UsageError
+from degan.errors import DataError, UsageError
 from degan.settings.schema.data import FOLDER, NONE, Data
-from degan.utils.atomic import write_atomically
-from degan.utils.cache import cache_folder
 
 log = logging.getLogger(__name__)
 
@@ -136,10 +131,10 @@ def _fingerprints(
     root: Path, files: Sequence[ImageFile], indices: Sequence[int], with_released: bool
 ) -> list[Fingerprint]:
     """As `Census.fingerprints`."""
-    cache = _cache_file(root, with_released)
+    cache = cache_file(root, f"fingerprints:{VERSION}:{PIL.__version__}:{with_released}:")
     chosen = [files[index] for index in indices]
     with cache_lock(cache):
-        cached = _read_cache(cache)
+        cached = read_cache(cache, _Cached)
         known = {
             file: cached[file.key][1] for file in files if file.key in cached and cached[file.key][0] == file.marks
         }
@@ -148,7 +143,7 @@ def _fingerprints(
             with ThreadPoolExecutor(_THREADS, thread_name_prefix="images") as pool:
                 found = pool.map(lambda file: _fingerprint(root / file.path, file.reader, with_released), new)
                 known |= dict(zip(new, found, strict=True))
-            _write_cache(cache, known)
+            write_cache(cache, {file: (file.marks, one) for file, one in known.items() if one.released})
     return [known[file] for file in chosen]
 
 
@@ -179,27 +174,3 @@ def _decode(path: Path, reader: ImageFormat | None) -> Iterator[np.ndarray]:
                 kind_of(image.mode) in WIDE_KINDS or image.mode in ("L", "RGB") and "transparency" not in image.info
             )
             yield np.asarray(image if is_plain else image.convert("RGBA"))[None]
-
-
-def _cache_file(root: Path, with_released: bool) -> Path | None:
-    rules = f"fingerprints:{VERSION}:{PIL.__version__}:{with_released}:"
-    name = hashlib.sha256(rules.encode() + os.fsencode(root.resolve())).hexdigest()[:32]
-    with contextlib.suppress(CacheError):
-        return cache_folder("pictures") / f"{name}.msgpack"
-    return None
-
-
-def _read_cache(cache: Path | None) -> _Cached:
-    with contextlib.suppress(OSError, msgspec.MsgspecError):
-        return {} if cache is None else msgspec.msgpack.decode(cache.read_bytes(), type=_Cached)
-    return {}
-
-
-def _write_cache(cache: Path | None, known: Mapping[ImageFile, Fingerprint]) -> None:
-    cutoff_ns = time.time_ns() - MIN_CACHE_AGE_NS
-    cacheable = {
-        file.key: (file.marks, found) for file, found in known.items() if found.released and file.mtime_ns < cutoff_ns
-    }
-    with contextlib.suppress(OSError):
-        if cache is not None:
-            write_atomically(cache, msgspec.msgpack.encode(cacheable))

@@ -15,10 +15,10 @@ import hashlib
 import logging
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 import msgspec
 import numpy as np
@@ -50,9 +50,10 @@ _LOCK_TIMEOUT_S = 1800.0
 _END_MARKERS = {"PNG": b"IEND\xaeB`\x82", "JPEG": b"\xff\xd9", "MPO": b"\xff\xd9", "GIF": b";"}
 _ANIMATED_FORMATS = ("GIF", "PNG", "WEBP", "TIFF", "AVIF")
 # As in git, a recently modified file is not cached: it could change again without changing its timestamp.
-MIN_CACHE_AGE_NS = 2_000_000_000
+_MIN_CACHE_AGE_NS = 2_000_000_000
 
 
+T = TypeVar("T")
 # By normalised path.
 _MetadataByKey = dict[bytes, ImageMetadata]
 
@@ -68,8 +69,8 @@ class ImageScanner:
         self._root = root
         self._files = files
         self._reading = reading
-        self._cache = _cache_file(root, reading)
-        self._metadata = _read_cache(self._cache)
+        self._cache = cache_file(root, f"{VERSION}:{PIL.__version__}:{reading.version}:{reading.plane}:")
+        self._metadata = read_cache(self._cache, _MetadataByKey)
 
     def check(self, files: Sequence[ImageFile], test: Sequence[ImageFile] = ()) -> dict[ImageFile, ImageMetadata]:
         """Return the metadata of these images, in order. Those in `test` are fully decoded.
@@ -82,10 +83,10 @@ class ImageScanner:
         if new := _uncached(files, test_keys, known):
             with cache_lock(self._cache):
                 # Another process may have scanned them in the meantime.
-                cached = _read_cache(self._cache)
+                cached = read_cache(self._cache, _MetadataByKey)
                 known |= {file.key: cached[file.key] for file in new if file.key in cached}
                 errors = _scan_files(self._root, _uncached(new, test_keys, known), test_keys, known, self._reading)
-                _write_cache(self._cache, self._files, known)
+                write_cache(self._cache, {file: known[file.key] for file in self._files if file.key in known})
             if errors:
                 raise _scan_error(self._root, errors, len(files))
         return {file: known[file.key] for file in files}
@@ -250,9 +251,8 @@ def why_unreadable(error: Exception) -> str:
 # --- the cache ----------------------------------------------------------------------------------
 
 
-def _cache_file(root: Path, reading: Reading) -> Path | None:
-    """Return the path of a folder's cache file; None if there is no cache folder."""
-    rules = f"{VERSION}:{PIL.__version__}:{reading.version}:{reading.plane}:"
+def cache_file(root: Path, rules: str) -> Path | None:
+    """Return the path of a folder's cache file for these versions; None if there is no cache folder."""
     name = hashlib.sha256(rules.encode() + os.fsencode(root.resolve())).hexdigest()[:32]
     try:
         return cache_folder("pictures") / f"{name}.msgpack"
@@ -272,20 +272,20 @@ def cache_lock(cache: Path | None) -> contextlib.ExitStack:
     return stack
 
 
-def _read_cache(cache: Path | None) -> _MetadataByKey:
+def read_cache(cache: Path | None, kind: type[dict[bytes, T]]) -> dict[bytes, T]:
     """Return the content of the cache; empty if the file is missing or damaged."""
     try:
-        return {} if cache is None else msgspec.msgpack.decode(cache.read_bytes(), type=_MetadataByKey)
+        return {} if cache is None else msgspec.msgpack.decode(cache.read_bytes(), type=kind)
     except (OSError, msgspec.MsgspecError):
         return {}
 
 
-def _write_cache(cache: Path | None, files: Sequence[ImageFile], known: _MetadataByKey) -> None:
-    """Cache the metadata of the files that exist and were not modified just now."""
+def write_cache(cache: Path | None, known: Mapping[ImageFile, object]) -> None:
+    """Cache what is known of the files that were not modified just now."""
     if cache is None:
         return
-    cutoff_ns = time.time_ns() - MIN_CACHE_AGE_NS
-    cacheable = {file.key: known[file.key] for file in files if file.key in known and file.mtime_ns < cutoff_ns}
+    cutoff_ns = time.time_ns() - _MIN_CACHE_AGE_NS
+    cacheable = {file.key: value for file, value in known.items() if file.mtime_ns < cutoff_ns}
     try:
         write_atomically(cache, msgspec.msgpack.encode(cacheable))
     except OSError as error:

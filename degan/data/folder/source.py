@@ -122,15 +122,14 @@ def _build(
     )
 
     past = Past(None, ancestor, sorted(ancestor.trained), rules) if ancestor else Past.load(data, before)
-    earlier, inherited = past.earlier, past.inherited
+    past = past._replace(version=rules)
+    earlier = past.earlier
     labelled = _drop_unreadable(label(folder_layout, data, left_out), scanner, left_out, guesses)
-    headers = scanner.check(
-        [one.file for one in labelled.records if earlier or inherited or one.file.reader is not None]
-    )
+    headers = scanner.check([one.file for one in labelled.records if earlier or past.inherited or one.file.reader])
     labelled = header_rules.select(labelled, headers, data, reading, left_out)
     labels = {record.file: record.label for record in labelled.records}
     patient_ids = patients.PatientResolver(labels, folder_layout, headers, data, guesses)
-    assigner = PartAssigner(labelled, folder_layout, patient_ids, data, past._replace(version=rules))
+    assigner = PartAssigner(labelled, folder_layout, patient_ids, data, past)
 
     # Split once before duplicates are known, so that test files can be decoded the first time that they are opened.
     if labels.keys() - headers.keys():
@@ -173,9 +172,7 @@ def _build(
         model=model,
         files=dict(files),
     )
-    current, changes = history.update_history(
-        before, _build_history(parts, properties, rules, inherited), parts.assignment.matches
-    )
+    current, changes = history.update_history(before, _build_history(parts, properties, past), parts.assignment.matches)
     sizes = sorted({metadata.size for metadata in files.values()}, key=lambda size: (math.prod(size), size))
 
     def read(part: Part) -> FolderSource:
@@ -274,19 +271,15 @@ def _drop_unreadable(
     return labelled
 
 
-def _build_history(
-    parts: AssignedSamples, properties: _FolderProperties, rules: Rules, inherited: list[str]
-) -> History:
+def _build_history(parts: AssignedSamples, properties: _FolderProperties, past: Past) -> History:
     samples = parts.assignment.samples
-    return History(
-        digests=(properties.digest,),
+    return past.record(
+        properties.digest,
+        parts.assignment.entries,
         classes=parts.names,
         channels=properties.channels,
         scales=properties.scales,
-        entries=parts.assignment.entries,
-        is_first_release=rules <= Rules.FIRST_LISTS,
-        version=rules,
-        inherited=inherited,
+        is_first_release=past.version <= Rules.FIRST_LISTS,
         pixels={one: pixels for one, pixels in zip(samples.contents, samples.pixels, strict=True) if one != pixels},
         reading=properties.reading.version,
         formats=Formats.of([metadata.format for metadata in properties.files.values()]),
