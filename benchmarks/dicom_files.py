@@ -45,7 +45,7 @@ def write(root: Path, count: int) -> None:
 
 def measure(root: str) -> dict[str, float]:
     """CPU seconds of the two readings, and the megabytes by which they raise the peak of this process."""
-    from degan.data.sources import prepare
+    from degan.datasets import prepare
     from degan.settings.schema.data import Data
 
     before_kb, result = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, {}

@@ -39,6 +39,7 @@ import degan.settings
 from benchmarks.quality import markdown
 from benchmarks.table import finish, show
 from degan import user_code
+from degan.datasets import dataset
 from degan.metrics import paired
 from degan.metrics.rows import PerCase, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
@@ -177,7 +178,7 @@ def measure(task: Task, count: int, repeats: int) -> dict[str, tuple[Cost, Cost]
     parts = {"model": Wave, "loss": nn.BCEWithLogitsLoss(), "metrics": task.metrics}
     user_code.give(parts | {"dataset": {"train": task.data(2 * task.batch_size), "test": data}})
     blocks = {"data": {"name": "own", "batch_size": task.batch_size}, "classifier": {"name": "task"}}
-    evaluator = TaskEvaluator(degan.settings.build({"name": "cost", "mode": {"name": "local"}, **blocks}))
+    evaluator = TaskEvaluator(dataset, degan.settings.build({"name": "cost", "mode": {"name": "local"}, **blocks}))
     # A run has read its data, and tried the user's functions, before its first evaluation.
     evaluator.rehearse(together)
     return {

@@ -40,7 +40,7 @@ import degan
 from benchmarks import heart, heart_task
 from benchmarks.quality import Results
 from benchmarks.table import finish, show
-from degan.data.sources import load
+from degan.datasets import load
 from degan.features.verdict import records as verdict
 from degan.features.verdict.baseline import VerdictEvaluator
 from degan.storage.artifacts.rebuilding import load_settings

@@ -27,7 +27,7 @@ import config
 from degan.assemble import program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.data.shard import Shard
-from degan.data.sources import load
+from degan.datasets import load
 from degan.metrics.dinov2 import Dinov2
 from degan.metrics.dinov2_metrics import Dinov2Metrics
 from degan.models import dcgan, projected

@@ -19,7 +19,7 @@ import torch
 from torchvision.utils import save_image
 
 from degan.data.base import Batch
-from degan.data.sources import load
+from degan.datasets import load
 from degan.features.privacy.classifier_recipe import ClassifierRecipe
 from degan.features.privacy.gaussian import mu_of
 from degan.features.privacy.generator_recipe import GeneratorRecipe

@@ -27,7 +27,7 @@ import torch._dynamo
 
 import config
 from degan import models
-from degan.data.sources import load
+from degan.datasets import load
 from degan.metrics import classifier
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.lines import read_lines

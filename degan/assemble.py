@@ -107,11 +107,12 @@ def build_setup(
 ) -> Setup:
     """Build a worker's data, learner and evaluator. Raises as `Setup.build`."""
     from degan.core.worker.setup import Setup
+    from degan.datasets import dataset
 
     # With a reproducible batch order, a resume would repeat this site's update in a sum with different sites.
     order_seed = secrets.randbits(128) if settings.privacy.has_secure_sum else settings.seed
     return Setup.build(
-        settings, worker, outgoing_of(settings), origin, order_seed, learner_builder(settings), inception
+        settings, worker, outgoing_of(settings), origin, order_seed, dataset, learner_builder(settings), inception
     )
 
 

@@ -17,7 +17,7 @@ from degan.data import history
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.folder.header_rules import OTHER_PLANE
 from degan.data.names import few
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.errors import UsageError
 from degan.settings.schema.data import NONE, SITE_DATASETS, RunData
 from degan.settings.schema.experiment import Experiment

@@ -20,8 +20,8 @@ from degan.cli import evaluated_data
 from degan.data.base import Source
 from degan.data.dataset_summary import UNDECLARED, DatasetSummary
 from degan.data.shard import Shard
-from degan.data.sources import load, prepare
 from degan.data.splits import split
+from degan.datasets import dataset, load, prepare
 from degan.errors import UsageError
 from degan.features.verdict import baseline, model_advice, verdict_text
 from degan.features.verdict import records as verdict_file
@@ -130,7 +130,7 @@ class _EvaluationSetup:
             )
         self.settings, self._arguments = settings, arguments
         self._device = _select_device(settings, arguments)
-        self._evaluator = create_evaluator(settings, arguments.inception, self._device)
+        self._evaluator = create_evaluator(dataset, settings, arguments.inception, self._device)
         self._has_utility = _check_utility(settings, saved.settings)
         self._shard_of = _shard_loader(settings)
         self._cases = (
@@ -319,8 +319,8 @@ def _compute_verdicts(
             data = prepare(settings.data)
             held_out.check(settings, data)
             shard_of = _shard_loader(settings)
-            utility_evaluator = UtilityEvaluator(settings, device=device)
-            task_evaluator = TaskEvaluator(settings)
+            utility_evaluator = UtilityEvaluator(dataset, settings, device=device)
+            task_evaluator = TaskEvaluator(dataset, settings)
         saved, worker_folder = first if worker == first.worker else Saved.load(run, worker), run / f"w{worker}"
         if saved.data_digest not in (None, data.digest):
             data_mismatches.append(f"worker {worker} was trained on other data: {saved.data_summary}")
@@ -372,7 +372,7 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
     saved = Saved.load(run, arguments.worker, "mixture")
     settings, _, notes = evaluated_data.choose(run, settings.at_site(arguments.worker or 0), saved, "test", ())
     device = _select_device(settings, arguments)
-    evaluator = create_evaluator(settings, arguments.inception, device)
+    evaluator = create_evaluator(dataset, settings, arguments.inception, device)
     has_utility = _check_utility(settings, mixtures[0].settings)
     names = prepare(settings.data).classes if has_utility else ()
     for note in filter(None, [*notes, evaluated_data.check_unnamed_classes(settings, saved, names)]):

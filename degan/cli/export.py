@@ -50,6 +50,7 @@ def _export(arguments: argparse.Namespace) -> int:
         raise UsageError(f"--out {arguments.out}: expected a file that ends with {', '.join(KINDS)}")
     # Torch takes seconds to load; a mistyped suffix is reported before that.
     from degan.cli import model_card
+    from degan.datasets import dataset
     from degan.features.script.script_model import ScriptModel, is_from_script
     from degan.storage.artifacts.exporting import export
     from degan.storage.artifacts.saved import Saved
@@ -65,7 +66,7 @@ def _export(arguments: argparse.Namespace) -> int:
         return 0
 
     saved = Saved.load(arguments.run, arguments.worker, arguments.model)
-    description, difference = export(saved, arguments.out)
+    description, difference = export(dataset, saved, arguments.out)
     message = f"{saved.label} in {arguments.out}"
     if description.kind == "model" and difference is not None:
         message += f", with the inputs {', '.join(one.name for one in description.inputs)}"

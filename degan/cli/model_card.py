@@ -23,7 +23,7 @@ from degan.data.custom.sample import format_shape
 from degan.data.formats import EIGHT_BITS
 from degan.data.names import few
 from degan.data.pixels import Scale
-from degan.data.sources import prepare
+from degan.datasets import dataset, prepare
 from degan.errors import UsageError
 from degan.features.privacy import protection
 from degan.features.script.script_model import ScriptOrigin
@@ -279,7 +279,7 @@ def _measure_on_test_set(saved: Saved) -> list[str]:
         return []
     settings = msgspec.structs.replace(settings, data=msgspec.structs.replace(settings.data, download=False))
     try:
-        evaluator = TaskEvaluator(settings)
+        evaluator = TaskEvaluator(dataset, settings)
         if saved.data_digest != prepare(settings.data).digest or not len(evaluator.test):
             return []
         rows = evaluator.rows(saved.network, evaluator.test, for_interval=True)

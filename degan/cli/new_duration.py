@@ -20,7 +20,7 @@ import torch
 import degan.settings
 from degan.data.base import Source
 from degan.data.shard import Shard
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.features.verdict.baseline import NUM_SEEDS
 from degan.metrics import classifier, dinov2_metrics, utility
 from degan.metrics.dinov2 import Dinov2

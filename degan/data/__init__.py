@@ -1,8 +1,8 @@
 """Datasets, their partition between workers, and each worker's infinite stream of batches.
 
 A dataset has a training, a test and optionally a validation split, which identifiers and settings call a `part`;
-`split` and `data.split` partition the training set between the workers. Call `prepare` once, `load` the training set,
-`split` it by its labels, and iterate with a `Shard`:
+`split` and `data.split` partition the training set between the workers. Call `prepare` once, `load` the training set
+(both in `degan.datasets`), `split` it by its labels, and iterate with a `Shard`:
 
     summary = prepare(settings.data)               # classes, counts, sizes and skipped files
     source = load(settings.data, image_size, "train")
@@ -14,7 +14,6 @@ A dataset has a training, a test and optionally a validation split, which identi
 from degan.data.base import Source
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.shard import Shard
-from degan.data.sources import load, prepare
 from degan.data.splits import class_counts, split
 
-__all__ = ["DatasetSummary", "Shard", "Source", "class_counts", "load", "prepare", "split"]
+__all__ = ["DatasetSummary", "Shard", "Source", "class_counts", "split"]

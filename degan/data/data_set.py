@@ -29,7 +29,7 @@ NO_TEST_WARNING = "there are no test samples, so this worker trains without test
 
 @dataclass(frozen=True)
 class DataSet:
-    """A dataset, as returned by a reader.
+    """A dataset, as returned by a `Reader`.
 
     Attributes:
         read: returns the source of one split, so that a worker need not hold the other split's samples.
@@ -100,6 +100,14 @@ class DataSet:
             in_folds=self.in_folds,
             contents=contents.of_sources(name, sources) if with_contents else None,
         )
+
+
+Reader = Callable[[Data], DataSet]
+
+
+def load_part(read: Reader, data: Data, image_size: int, part: Part) -> Source:
+    """Read one split at the model's image size."""
+    return read(data).read(part).resized(image_size)
 
 
 def root_of(data: Data, wanted: str) -> Path:

@@ -23,8 +23,8 @@ from collections.abc import Sequence
 import numpy as np
 
 from degan.data import history, lineage
-from degan.data.data_set import DataSet
-from degan.data.pool import Reader, SamplePool
+from degan.data.data_set import DataSet, Reader
+from degan.data.pool import SamplePool
 from degan.errors import DataError
 from degan.settings.schema.data import Data
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 import numpy as np
@@ -11,12 +11,10 @@ import numpy as np
 from degan.data import history
 from degan.data.base import Content, Source, sha256_of
 from degan.data.custom.raw_contents import item_digests
-from degan.data.data_set import DIGEST_DIGITS, DataSet
+from degan.data.data_set import DIGEST_DIGITS, DataSet, Reader
 from degan.data.history import History, SampleRecord
 from degan.data.holdout import can_have_copies, merge_groups
 from degan.settings.schema.data import SITE_DATASETS, Data, RunData
-
-Reader = Callable[[Data], DataSet]
 
 # The number of samples that are read twice to detect random augmentation.
 _PROBES = 16

@@ -14,10 +14,10 @@ import msgspec
 import numpy as np
 
 from degan.data import history, lineage
-from degan.data.data_set import DataSet
+from degan.data.data_set import DataSet, Reader
 from degan.data.dataset_summary import LeftOut
 from degan.data.history import History
-from degan.data.pool import Reader, SamplePool
+from degan.data.pool import SamplePool
 from degan.errors import DataError
 from degan.settings.schema.data import Data, RunData
 

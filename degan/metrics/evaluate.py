@@ -21,8 +21,8 @@ import numpy as np
 import torch
 
 from degan.data.base import Source, batch_size_for
+from degan.data.data_set import Reader, load_part
 from degan.data.shard import Shard
-from degan.data.sources import load
 from degan.errors import DataError, WeightsError
 from degan.metrics import classifier, frechet, measures
 from degan.metrics.dinov2 import Dinov2
@@ -82,6 +82,7 @@ class Evaluator:
 
     def __init__(
         self,
+        read: Reader,
         settings: Experiment,
         inception: str | Path | None = None,
         *,
@@ -89,7 +90,7 @@ class Evaluator:
         train: Source | None = None,
         valid: Source | None = None,
     ) -> None:
-        self._settings = settings
+        self._reader, self._settings = read, settings
         self._device = torch.device(device)
         self._dinov2 = Dinov2(self._device) if "fd_dinov2" in settings.run.metrics else None
         self._dinov2_metrics: Dinov2Metrics | None = None
@@ -106,13 +107,13 @@ class Evaluator:
         self._train = train
         # A distance needs a covariance.
         self._valid = valid if valid is not None and len(valid) > 1 else None
-        self.utility = UtilityEvaluator(settings, "" if train is None else train.data_digest, valid, self._device)
+        self.utility = UtilityEvaluator(read, settings, "" if train is None else train.data_digest, valid, self._device)
         self._floors: dict[str, Metric] = {}
 
     @cached_property
     def _test(self) -> Source:
         data = self._settings.data
-        test = load(data, self._settings.image_size, "train" if data.is_external else "test")
+        test = load_part(self._reader, data, self._settings.image_size, "train" if data.is_external else "test")
         if len(test) < 2:
             raise DataError(
                 f"the metrics need two test samples, but {self._settings.data.name} has {len(test)}; add some"
@@ -236,7 +237,11 @@ class Evaluator:
         data, test = self._settings.data, self._test
         if self._inception is not None and not test.is_image:
             raise WeightsError(f"Inception needs images, data.name={data.name} has points; leave the weights file out")
-        train = self._train if self._train is not None else load(data, self._settings.image_size, "train")
+        train = (
+            self._train
+            if self._train is not None
+            else load_part(self._reader, data, self._settings.image_size, "train")
+        )
         self._train = None
         train.check_unchanged(test.data_digest)
         # Cache both before the test set is released.

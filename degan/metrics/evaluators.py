@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from degan.data.base import Source
+from degan.data.data_set import Reader
 from degan.data.shard import Shard
 from degan.errors import WeightsError
 from degan.metrics.evaluate import Evaluator
@@ -20,6 +21,7 @@ from degan.training.protocol import SteppedLearner
 
 
 def create_evaluator(
+    read: Reader,
     settings: Experiment,
     inception: str | Path | None = None,
     device: str | torch.device = "cpu",
@@ -33,10 +35,10 @@ def create_evaluator(
         WeightsError: the weights file is missing or has a different architecture, or a file is given for a classifier.
     """
     if settings.classifier is None:
-        return Evaluator(settings, inception, device=device, train=train, valid=valid)
+        return Evaluator(read, settings, inception, device=device, train=train, valid=valid)
     if inception is not None:
         raise WeightsError("Inception evaluates a generator's samples, but this experiment trains a classifier")
-    return TaskEvaluator(settings, train, generators)
+    return TaskEvaluator(read, settings, train, generators)
 
 
 def conditional_generator(learner: SteppedLearner) -> Conditional | None:

@@ -20,8 +20,8 @@ from torch import nn
 
 from degan import user_code
 from degan.data.base import Source, batch_size_for
+from degan.data.data_set import Reader
 from degan.data.movielens import stars
-from degan.data.sources import dataset
 from degan.errors import UsageError
 from degan.metrics import measures
 from degan.metrics.custom import CustomMetrics
@@ -58,16 +58,18 @@ class TaskEvaluator:
         newest_confusion: the confusion matrix of the latest `evaluate` call; None before the first call.
     """
 
-    def __init__(self, settings: Experiment, train: Source | None = None, generators: Sequence[Any] = ()) -> None:
-        self._settings, self._generators = settings, generators
+    def __init__(
+        self, read: Reader, settings: Experiment, train: Source | None = None, generators: Sequence[Any] = ()
+    ) -> None:
+        self._reader, self._settings, self._generators = read, settings, generators
         self._digest = "" if train is None else train.data_digest
-        self._custom = CustomMetrics(settings, lambda: dataset(settings.data).read("train"))
+        self._custom = CustomMetrics(settings, lambda: read(settings.data).read("train"))
         self.newest_confusion: list[list[int]] | None = None
 
     @cached_property
     def _parts(self) -> tuple[Source, Source | None]:
         with self.isolated():
-            data_set = dataset(self._settings.data)
+            data_set = self._reader(self._settings.data)
             size = self._settings.image_size
             test = data_set.read("train" if self._settings.data.is_external else "test")
             test.check_unchanged(self._digest)

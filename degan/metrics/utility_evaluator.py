@@ -15,8 +15,8 @@ import torch
 from torch import nn
 
 from degan.data.base import Batch, Source, batch_size_for
+from degan.data.data_set import Reader, load_part
 from degan.data.shard import Shard
-from degan.data.sources import load
 from degan.metrics import intervals, measures, utility
 from degan.metrics.classifier import reduce
 from degan.metrics.metric import Metric
@@ -65,8 +65,15 @@ class UtilityEvaluator:
         device: the classifier's device.
     """
 
-    def __init__(self, settings: Experiment, digest: str = "", valid: Source | None = None, device: torch.device = CPU):
-        self._device = device
+    def __init__(
+        self,
+        read: Reader,
+        settings: Experiment,
+        digest: str = "",
+        valid: Source | None = None,
+        device: torch.device = CPU,
+    ):
+        self._reader, self._device = read, device
         self._settings, self._digest, self._valid = settings, digest, valid
         self._alone: weakref.WeakKeyDictionary[Shard, dict[int, nn.Module]] = weakref.WeakKeyDictionary()
 
@@ -75,7 +82,7 @@ class UtilityEvaluator:
         """The test set. Raises DataError if it cannot be read, or the data has changed."""
         data = self._settings.data
         with _isolated_rng():
-            test = load(data, self._settings.image_size, "train" if data.is_external else "test")
+            test = load_part(self._reader, data, self._settings.image_size, "train" if data.is_external else "test")
         test.check_unchanged(self._digest)
         return test
 

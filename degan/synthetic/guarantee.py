@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 
 from degan.data import history
-from degan.data.sources import prepare
+from degan.datasets import prepare
 from degan.errors import UsageError
 from degan.features.privacy import protection
 from degan.features.privacy.privacy_record import RunUnit

@@ -12,11 +12,10 @@ import msgspec
 import torch
 
 import degan.settings
-from degan import assemble
+from degan import assemble, datasets
 from degan.core.runtime.connect import node_requirements
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.core.worker import capacity
-from degan.data import sources
 from degan.data.base import Source
 from degan.errors import UsageError
 from degan.settings.credentials import access_of
@@ -151,9 +150,9 @@ def _check_data(settings: degan.settings.Experiment) -> tuple[Source | None, Fin
     try:
         # The dry run of the launcher checks the other folders of a list.
         settings = settings.at_site(0)
-        summary = sources.prepare(msgspec.structs.replace(settings.data, download=False))
+        summary = datasets.prepare(msgspec.structs.replace(settings.data, download=False))
         is_present = True
-        source = sources.load(settings.data, settings.image_size, "train")
+        source = datasets.load(settings.data, settings.image_size, "train")
         check_fit(settings, source)
     except UsageError as error:
         why, _, fix = printable(str(error)).partition("; ")

@@ -17,16 +17,16 @@ import numpy as np
 import torch
 
 import degan.settings
-from degan import assemble, models, user_code
+from degan import assemble, datasets, models, user_code
 from degan.core.runtime.task_check import check_task
 from degan.core.worker import capacity, trackers
 from degan.core.worker.process import inherited
 from degan.core.worker.rehearse import rehearse
 from degan.core.worker.setup import LoadedData, check_classes, read
-from degan.data import sources
 from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.data.splits import split
+from degan.datasets import dataset
 from degan.errors import DamagedError, DataError
 from degan.metrics import classifier, held_out
 from degan.metrics.evaluators import create_evaluator
@@ -114,7 +114,7 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
         if settings.data.download and settings.data.root and settings.data.name in DOWNLOADABLE_DATASETS:
             settings = msgspec.structs.replace(settings, data=msgspec.structs.replace(settings.data, download=False))
             try:
-                sources.dataset(settings.at_site(0).data).read("test")
+                datasets.dataset(settings.at_site(0).data).read("test")
             except DataError:
                 log.show("data: not checked, because the run would download it first")
                 return
@@ -146,7 +146,7 @@ def _load_and_check(settings: degan.settings.Experiment, code: str | None, log: 
     sites = []
     for worker in range(len(settings.data.site_roots) or 1):
         site_settings = settings.at_site(worker)
-        sites.append(data := read(site_settings))
+        sites.append(data := read(dataset, site_settings))
         warnings = [] if site_settings.data.is_test_only else held_out.check(settings, data.found)
         log.show("\n".join([*data.found.lines(), *warnings]))
         if worker >= settings.workers and data.found.classes != sites[0].found.classes:
@@ -198,7 +198,7 @@ def _check_task(settings: degan.settings.Experiment, source: Source) -> None:
     if not isinstance(settings.classifier, Pretrained):
         # The loss may need standardised inputs.
         learner.adapt_to(shard)
-    check_task(learner, shard, create_evaluator(settings, None, device, source))
+    check_task(learner, shard, create_evaluator(dataset, settings, None, device, source))
 
 
 if __name__ == "__main__":

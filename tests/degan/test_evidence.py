@@ -23,6 +23,7 @@ import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
 from degan.cli import evaluate
+from degan.datasets import dataset
 from degan.features.arena import command as arena
 from degan.features.arena.cells import AVERAGED
 from degan.features.arena.claims import evaluate_claims
@@ -283,7 +284,7 @@ def test_a_generators_classifier_learns_from_the_sites_images_and_1200_samples(t
     generator = Conditional(range(4), lambda count, random, label: torch.full((count, 1, 4, 4), 0.123))
 
     judge = VerdictEvaluator(settings, 0, tmp_path, 1, build_setup(settings, 0).shard)
-    found = judge.of_generator(generator, UtilityEvaluator(settings)).overall
+    found = judge.of_generator(generator, UtilityEvaluator(dataset, settings)).overall
     assert (found.alone, found.together) == pytest.approx((0.2, 0.6))
     own = sorted((noise(number).flatten().tolist(), number % 4) for number in range(40) if number % 4 < 2)
     for images, labels, _, _ in trainings:

@@ -10,7 +10,7 @@ from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 import config
 import degan
 from degan.cli import export
-from degan.data.sources import load
+from degan.datasets import load
 from degan.errors import SettingsError, WeightsError
 from degan.models import classifiers, pretrained
 from degan.models.backbone import Backbone

@@ -20,7 +20,7 @@ import torch
 from PIL import Image
 
 from degan import user_code
-from degan.data.sources import dataset, load
+from degan.datasets import dataset, load
 from degan.errors import UsageError
 from degan.settings.schema.data import Own, RunData
 

@@ -11,8 +11,8 @@ import torch
 
 import config
 from degan.data.shard import Shard
-from degan.data.sources import load
 from degan.data.splits import split
+from degan.datasets import load
 from degan.storage.runs.recordings import Recorder
 from degan.training import build
 

@@ -8,8 +8,8 @@ import torch
 import config
 from degan.core.runtime.on_end.bundle import Bundle
 from degan.data.shard import Shard
-from degan.data.sources import load
 from degan.data.splits import split
+from degan.datasets import dataset, load
 from degan.features.one_shot.parts import build_gan
 from degan.features.one_shot.stages import Stages
 from degan.features.one_shot.teachers import Teacher
@@ -51,7 +51,7 @@ class World:
         source = load(settings.data, 8, "train")
         parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
         self.shards = [Shard(source, part, 1, worker, 16) for worker, part in enumerate(parts)]
-        self.evaluator = create_evaluator(settings, None, CPU, source)
+        self.evaluator = create_evaluator(dataset, settings, None, CPU, source)
         self.bundles = [self._bundle(worker, source.labels[part], steps) for worker, part in enumerate(parts)]
 
     def _bundle(self, worker, labels, steps):

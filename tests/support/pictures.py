@@ -9,7 +9,7 @@ from PIL import Image
 
 from degan.data.base import Source
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.sources import load, prepare
+from degan.datasets import load, prepare
 from degan.settings.schema.data import Data
 
 

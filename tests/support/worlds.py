@@ -22,6 +22,7 @@ from torch import nn
 
 import config
 import degan.settings.security
+from degan import datasets
 from degan.assemble import assemble
 from degan.core.runtime import connect as wire
 from degan.core.runtime.on_graph.averages import Averages
@@ -36,7 +37,7 @@ from degan.core.worker.incarnation import Incarnation
 from degan.core.worker.isolation import Isolation
 from degan.core.worker.process.cores import Cores
 from degan.core.worker.process.signals import Signals
-from degan.data import sources, splits
+from degan.data import splits
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
 from degan.data.shard import Shard
@@ -246,7 +247,7 @@ class World:
         # A site's brief connections outside the training have their own fixed timeouts.
         calls.replace(wire.open_briefly, lambda settings, worker, home=None: hub.bus(worker, (), f"brief{worker}"))
         read = calls.noted(make_source, "read")
-        calls.stand_in(sources.dataset, "dataset", lambda data: DataSet(read, "two parts", "8 bits"))
+        calls.stand_in(datasets.dataset, "dataset", lambda data: DataSet(read, "two parts", "8 bits"))
         calls.stand_in(setup.pick_device, "pick_device", lambda name, place: DEVICE)
         calls.stand_in(classifier.load_or_train, "obtain", lambda train: FeatureNetwork())
         # Threads may not install signal handlers.

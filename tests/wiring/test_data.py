@@ -7,7 +7,7 @@ import pytest
 
 import degan
 import degan.settings
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.utils.service_terms import MIN_PATIENTS
 from tests.support import clinics
 from tests.support.clinics import Clinic, Part

@@ -22,11 +22,11 @@ from degan.core.worker.process import inherited
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
 from degan.core.worker.workload import Evaluation, ModeState, Workload
 from degan.data.base import Batch, Source
+from degan.data.data_set import Reader
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.data.pixels import WIDE_KINDS
 from degan.data.shard import Shard
-from degan.data.sources import dataset
 from degan.data.splits import check_all_held, class_counts, split
 from degan.errors import UsageError
 from degan.metrics import held_out
@@ -82,10 +82,10 @@ class LoadedData(NamedTuple):
     valid: Source | None = None
 
 
-def read(settings: Experiment) -> LoadedData:
+def read(reader: Reader, settings: Experiment) -> LoadedData:
     """Read the data. Raises UsageError: the data is missing or not readable."""
     check_model_given(settings)
-    data_set = dataset(settings.data)
+    data_set = reader(settings.data)
     summary = data_set.record(settings.data.name, with_contents=True)
     source = data_set.read("test" if settings.data.is_test_only else "train").resized(settings.image_size)
     has_user_code = _has_custom_networks(settings) or settings.data.name == "own"
@@ -128,6 +128,7 @@ class Setup(Workload):
         outgoing: Outgoing,
         origin: ProcessContext,
         order_seed: int,
+        reader: Reader,
         build_learner: BuildLearner,
         inception: Path | None,
     ) -> Setup:
@@ -144,7 +145,7 @@ class Setup(Workload):
         # Threads share one custom dataset, which may hold an open file with a shared position, so they read it in turn.
         is_serialised = origin.is_thread and settings.data.name == "own"
         with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
-            summary, source, generators, history, changes, valid = origin.data or read(settings)
+            summary, source, generators, history, changes, valid = origin.data or read(reader, settings)
         if is_serialised:
             source = copy.copy(source)
         parts = split(settings.data.split, source.labels, settings.places, settings.seed, source.people)
@@ -161,7 +162,7 @@ class Setup(Workload):
             with seeded(settings.seed) if is_serialised else contextlib.nullcontext():
                 learner.adapt_to(shard)
         learner.samples = len(shard)
-        evaluator = create_evaluator(settings, inception, device, source, valid, generators or ())
+        evaluator = create_evaluator(reader, settings, inception, device, source, valid, generators or ())
         if trains and origin.data is None:
             # The fork server has already run this check.
             with seeded(settings.seed):

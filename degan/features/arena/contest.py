@@ -19,7 +19,7 @@ import torch
 
 from degan import assemble, user_code
 from degan.core.runtime.unshared import effective_settings
-from degan.data.sources import dataset, load
+from degan.datasets import dataset, load
 from degan.errors import UsageError
 from degan.features.arena import processes, provenance, variants
 from degan.features.arena.budget import Work

@@ -19,6 +19,7 @@ import numpy as np
 
 from degan.core.runtime.task_check import check_task
 from degan.data.base import Source
+from degan.datasets import dataset
 from degan.errors import DivergedError, UsageError
 from degan.features.arena import provenance, variants, world
 from degan.features.arena.cells import VALIDATION, ArenaCell, CellResult, Point
@@ -55,7 +56,7 @@ class Simulator:
         self._source = source
         self._has_utility = UTILITY.setting in settings.run.metrics
         self.device = pick_device(settings.device, 0)
-        self._evaluator = create_evaluator(settings, None, self.device, source, valid)
+        self._evaluator = create_evaluator(dataset, settings, None, self.device, source, valid)
         self._measured_workers = GAN_MEASURED_WORKERS if settings.classifier is None else MEASURED_WORKERS
         self.learner = build.on_cpu(settings, source)
         # Per `--code`, the digests of the files that any run has opened: a later run may use them from memory.

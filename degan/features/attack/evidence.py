@@ -19,8 +19,8 @@ import torch
 import degan.settings
 from degan.data.base import Batch, Source
 from degan.data.movielens import stars
-from degan.data.sources import load, prepare
 from degan.data.splits import split
+from degan.datasets import load, prepare
 from degan.errors import UsageError
 from degan.features.attack.measures import Trial
 from degan.models.evaluating import evaluating

@@ -40,8 +40,8 @@ def _distill(arguments: argparse.Namespace) -> int:
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.core.runtime.on_end.bundle import FOLDER
     from degan.data.shard import Shard
-    from degan.data.sources import load
     from degan.data.splits import split
+    from degan.datasets import dataset, load
     from degan.features.one_shot.stages import Stages
     from degan.metrics.task_evaluator import TaskEvaluator
     from degan.settings.loading import FILE
@@ -67,7 +67,7 @@ def _distill(arguments: argparse.Namespace) -> int:
             settings = settings.at_site(worker)
             source = load(settings.data, settings.image_size, "train")
             parts = split(settings.data.split, source.labels, settings.workers, settings.seed, source.people)
-            evaluator = TaskEvaluator(settings, source)
+            evaluator = TaskEvaluator(dataset, settings, source)
 
         def show(line: str, worker: int = worker) -> None:
             print(f"w{worker} {line}", flush=True)

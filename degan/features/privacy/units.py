@@ -27,7 +27,7 @@ from degan.data.data_set import root_of
 from degan.data.fingerprints import Fingerprint, digest_of_name
 from degan.data.folder import census as folder_census
 from degan.data.history import History
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.errors import DataError
 from degan.features.medical.formats import FORMATS
 from degan.features.privacy.privacy_record import UnitCounts

@@ -24,6 +24,7 @@ from torch import nn
 
 from degan import user_code
 from degan.data.shard import Shard
+from degan.datasets import dataset
 from degan.errors import DivergedError, UsageError
 from degan.features.verdict import alone_training, own_models, personal
 from degan.features.verdict.alone_training import Alone
@@ -100,7 +101,7 @@ class VerdictEvaluator:
             return [np.stack([tester.is_right(network, tester.test) for network in side]) for side in (alone, together)]
 
         def at_site(settings: Experiment) -> tuple[int, list[float]]:
-            tester = UtilityEvaluator(settings)
+            tester = UtilityEvaluator(dataset, settings)
             return len(tester.test), [float(side.mean()) for side in answers(tester)] if len(tester.test) else []
 
         alone_correct, together_correct = answers(evaluator)
@@ -167,7 +168,7 @@ class VerdictEvaluator:
         others: list[tuple[Rows, Rows]] = []
 
         def at_site(settings: Experiment) -> tuple[int, list[float]]:
-            tester = TaskEvaluator(settings)
+            tester = TaskEvaluator(dataset, settings)
             if not len(tester.test):
                 return 0, []
             is_pooled = self.settings.run.personal and settings.data.folder != self.settings.data.folder

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import keystr, tree_flatten, tree_flatten_with_path, tree_leaves, tree_unflatten
 
-from degan.data.sources import load
+from degan.data.data_set import Reader
 from degan.errors import UsageError
 from degan.storage.artifacts.description import Input
 from degan.storage.artifacts.saved import Saved
@@ -106,11 +106,12 @@ def tensors_of(batch: Any) -> list[torch.Tensor]:
     return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, torch.Tensor)]
 
 
-def trace_call(saved: Saved) -> tuple[TracedCall, tuple[Input, ...]]:
+def trace_call(read: Reader, saved: Saved) -> tuple[TracedCall, tuple[Input, ...]]:
     """Trace how the loss calls the saved network, and describe its inputs. Raises UsageError without data or a call."""
     settings, network = saved.settings, saved.network
     step = task.task_of(settings, network, saved.sample_shape).step
-    test = load(settings.data, settings.image_size, "test") or load(settings.data, settings.image_size, "train")
+    data_set = read(settings.data)
+    test = (data_set.read("test") or data_set.read("train")).resized(settings.image_size)
     batch = task.on_device(test.batch(range(min(TRACE_BATCH_SIZE, len(test)))), not saved.sample_shape, CPU)
 
     versions = [(one, one._version) for one in tensors_of(batch)]

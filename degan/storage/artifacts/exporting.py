@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import torch
 
+from degan.data.data_set import Reader
 from degan.models.custom import trial_samples
 from degan.models.endings import remove_corrections, without_corrections
 from degan.storage.artifacts import formats, model_file
@@ -20,7 +21,7 @@ TRIAL_BATCH_SIZE = 5
 SEED = 1
 
 
-def export(saved: Saved, out: Path) -> tuple[Description, float | None]:
+def export(read: Reader, saved: Saved, out: Path) -> tuple[Description, float | None]:
     """Export the network without degan's corrections, in the format of `out`'s suffix; `saved` is unchanged.
 
     Returns:
@@ -34,7 +35,7 @@ def export(saved: Saved, out: Path) -> tuple[Description, float | None]:
         formats.write_tensors(saved.network, out, described.as_metadata())
         return described, None
     if described.kind == "model":
-        called, traced = trace_call(saved)
+        called, traced = trace_call(read, saved)
         described = msgspec.structs.replace(described, inputs=traced)
         return described, formats.write(called, called.inputs, out, is_relative=True, metadata=described.as_metadata())
 

@@ -10,7 +10,7 @@ from degan.cli.new_duration import Costs
 from degan.cli.new_recipe import are_drawings, blocks_for, declared_data, recipe
 from degan.data.base import ImageSource
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.sources import dataset, load, prepare
+from degan.datasets import dataset, load, prepare
 from degan.errors import DataError, UsageError
 from degan.models import pretrained
 from degan.settings.schema.data import Data

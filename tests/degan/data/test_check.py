@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from degan.data import load
 from degan.data.folder import check
+from degan.datasets import load
 from degan.errors import DataError
 from tests.support.pictures import everything, folder_of, found_in, make, save
 

@@ -14,8 +14,9 @@ import pytest
 import torch
 from PIL import Image
 
-from degan.data import Shard, load, prepare
+from degan.data import Shard
 from degan.data.base import ImageSource, PointSource
+from degan.datasets import load, prepare
 from degan.errors import DataError
 from degan.settings.schema.data import Data
 

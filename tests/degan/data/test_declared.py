@@ -9,7 +9,7 @@ import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
 from degan.core.runtime.connect import agreed_values
-from degan.data import load, prepare
+from degan.datasets import load, prepare
 from degan.errors import DataError, SettingsError, UsageError
 from tests.support.pictures import everything, found_in, make, save, save_dicom
 

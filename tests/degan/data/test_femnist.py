@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from degan.data import femnist, load, prepare
+from degan.data import femnist
+from degan.datasets import load, prepare
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data
 from tests.support.people import femnist as make

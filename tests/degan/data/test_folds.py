@@ -11,7 +11,7 @@ from torch import nn
 import degan.settings
 from degan import user_code
 from degan.data import folds
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.errors import DataError, SettingsError
 from degan.settings.schema.data import Data, RunData
 from tests.support.pictures import save

@@ -12,8 +12,8 @@ import numpy as np
 import pydicom
 import pytest
 
-from degan.data import load
 from degan.data.folder.reading import Reading
+from degan.datasets import load
 from degan.errors import DataError
 from degan.features.medical import dicom
 from tests.support.pictures import everything, folder_of, found_in, labels_of, make, save_dicom, taken

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 import degan.settings
 from degan import user_code
 from degan.assemble import build_setup
-from degan.data import load
+from degan.datasets import load
 from degan.errors import UsageError
 from degan.storage.artifacts.learner_state import model_tensors
 from degan.storage.artifacts.rebuilding import load_settings

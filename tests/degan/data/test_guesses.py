@@ -11,11 +11,10 @@ import numpy as np
 import pytest
 
 import degan.settings
-from degan.data import load, prepare
 from degan.data.folder import patterns
 from degan.data.guesses import as_yaml
 from degan.data.history import Rules
-from degan.data.sources import dataset
+from degan.datasets import dataset, load, prepare
 from degan.errors import DataError
 from degan.features.study.site import site_check
 from degan.settings.loading import for_sites

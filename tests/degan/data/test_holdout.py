@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import degan
-from degan.data import load
 from degan.data.holdout import hold_out
+from degan.datasets import load
 from degan.errors import DataError
 from tests.support.pictures import folder_of, found_in, labels_of, make, save
 

@@ -14,10 +14,11 @@ import numpy as np
 import pytest
 
 import config
+from degan import datasets
 from degan.assemble import build_setup
-from degan.data import load, prepare, sources
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
+from degan.datasets import dataset, load, prepare
 from degan.errors import DataError
 from degan.metrics.evaluators import create_evaluator
 from degan.settings.schema.data import Data
@@ -147,7 +148,7 @@ def test_a_folder_that_changes_during_the_run_stops_it_at_the_evaluation(tmp_pat
     if learner == "classifier":
         chosen = msgspec.structs.replace(chosen, classifier=MlpClassifier(image_size=4), model=None)
     source, found = load(chosen.data, 4, "train"), prepare(chosen.data)
-    evaluator = create_evaluator(chosen, train=source)
+    evaluator = create_evaluator(dataset, chosen, train=source)
     source.check_unchanged(found.digest)
     make(root, *[f"a/{number}.png" for number in range(10, 30)])
     with pytest.raises(DataError) as caught:
@@ -179,7 +180,7 @@ def test_every_data_set_has_a_record(tmp_path, name):
 
 def test_every_name_of_the_settings_has_a_function():
     names = typing.get_args(typing.get_type_hints(Data)["name"])
-    assert all(callable(sources.reader(Data(name=name))) for name in names)
+    assert all(callable(datasets.reader(Data(name=name))) for name in names)
 
 
 def test_a_new_data_set_is_one_function(monkeypatch):

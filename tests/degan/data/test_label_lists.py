@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from degan.data import load
+from degan.datasets import load
 from degan.errors import DataError, UsageError
 from tests.support.pictures import folder_of, found_in, make
 

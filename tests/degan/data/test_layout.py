@@ -8,8 +8,8 @@ import socket
 
 import pytest
 
-from degan.data import load
 from degan.data.folder.released_rules import role
+from degan.datasets import load
 from degan.errors import DataError
 from tests.support.pictures import folder_of, found_in, make
 

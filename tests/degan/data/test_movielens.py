@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from degan.data import load, prepare
 from degan.data.movielens import CLASSES, stars
+from degan.datasets import load, prepare
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data
 from tests.support.people import movielens as make

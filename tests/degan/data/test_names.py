@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from degan.data import load
 from degan.data.names import normal, shown
+from degan.datasets import load
 from degan.errors import DataError
 from tests.support.pictures import everything, folder_of, found_in, make
 

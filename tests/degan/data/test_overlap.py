@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.settings.schema.data import RunData
 from tests.degan.data.test_guesses import noise, write
 from tests.degan.data.test_holdout import listed, parts_of

@@ -9,6 +9,7 @@ import torch
 import config
 from degan import user_code
 from degan.data.shard import Shard
+from degan.datasets import dataset
 from degan.metrics import classifier
 from degan.metrics.evaluators import create_evaluator
 from degan.storage.artifacts.image_grids import grid
@@ -47,7 +48,9 @@ def test_a_pair_trains_and_is_measured(size, conditional):
     assert pair.sample_shape == (3, *size)
     gradient, _ = pair.gradients((0, pair.size), Shard(source, np.arange(36), 1, 0, 8).next_batch())
     assert np.isfinite(gradient).all()
-    found = {metric.name: metric.value for metric in pair.measure(create_evaluator(settings, train=source).evaluate)}
+    found = {
+        metric.name: metric.value for metric in pair.measure(create_evaluator(dataset, settings, train=source).evaluate)
+    }
     assert np.isfinite(found["fid64_classifier"]) and found["test_samples_classifier"] == 4
     sheet = grid(pair.show(4), 2)
     assert sheet.ndim == 3 and max(sheet.shape) <= 2 * 128 + 1
@@ -61,5 +64,5 @@ def test_a_classifier_trains_and_is_measured(size, name):
     learner = build.build(settings, source.sample_shape, len(source.classes), 0, CPU)
     gradient, _ = learner.gradients((0, learner.size), Shard(source, np.arange(36), 1, 0, 8).next_batch())
     assert np.isfinite(gradient).all()
-    share, loss, *_ = learner.measure(create_evaluator(settings, train=source).evaluate)
+    share, loss, *_ = learner.measure(create_evaluator(dataset, settings, train=source).evaluate)
     assert 0 <= share.value <= 1 and np.isfinite(loss.value)

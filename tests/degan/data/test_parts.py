@@ -13,9 +13,9 @@ import pytest
 import torch
 from PIL import Image
 
-from degan.data import load, prepare
 from degan.data.base import ImageSource, PointSource, resize, to_floats
 from degan.data.folder.check import sampled_digest
+from degan.datasets import load, prepare
 from degan.settings.schema.data import Data
 
 

@@ -7,7 +7,7 @@ import pytest
 from PIL import Image, ImageOps
 
 from degan.data.pixels import FLOATS, INTEGERS, choose_scale
-from degan.data.sources import load
+from degan.datasets import load
 from degan.errors import DataError
 from tests.support.pictures import folder_of, found_in, make, save, taken
 

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from degan import user_code
-from degan.data import load, prepare
+from degan.datasets import load, prepare
 from degan.settings.schema.data import Data
 from tests.support import people
 

@@ -14,7 +14,7 @@ import config
 from degan.assemble import build_setup
 from degan.core.worker.describe import shards_json
 from degan.core.worker.setup import Setup
-from degan.data import load
+from degan.datasets import load
 from degan.metrics import classifier
 from degan.worker import prepare
 from tests.support.learner_views import tensors_of
@@ -206,7 +206,9 @@ def test_a_worker_measures_with_all_that_it_was_given(monkeypatch, digits, tmp_p
     pixels, _ = digits
     learnt, loaded = [], []
     monkeypatch.setattr("degan.metrics.classifier.load_or_train", lambda source: learnt.append(source) or Brightness())
-    monkeypatch.setattr("degan.metrics.evaluate.load", lambda *words: loaded.append(words[2]) or load(*words))
+    monkeypatch.setattr(
+        "degan.metrics.evaluate.load_part", lambda read, *words: loaded.append(words[2]) or load(*words)
+    )
     one = build(1)
     metrics = one.evaluator.evaluate(lambda count: torch.zeros(count, 1, 8, 8))
     assert loaded == ["test"]
@@ -216,7 +218,7 @@ def test_a_worker_measures_with_all_that_it_was_given(monkeypatch, digits, tmp_p
     made = []
     monkeypatch.setattr("degan.metrics.evaluators.Evaluator", lambda *words, **more: made.append((words, more)))
     build_setup(one.settings, 1, inception=tmp_path / "weights.pth")
-    (((given, weights), more),) = made
+    (((_, given, weights), more),) = made
     assert (given, weights) == (one.settings, tmp_path / "weights.pth")
     assert more["device"] == torch.device("cpu") and len(more["train"]) == 1437
 

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import degan.settings
 from degan import user_code
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.errors import SettingsError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
 from degan.storage.artifacts.rebuilding import load_settings

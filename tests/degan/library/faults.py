@@ -11,7 +11,7 @@ import config
 from degan.assemble import program_of
 from degan.core.runtime.on_graph.runner import GraphRunner
 from degan.core.runtime.on_rounds.runner import RoundsRunner
-from degan.data.sources import load
+from degan.datasets import load
 from degan.features.arena import world
 from degan.features.arena.conditions import Conditions, Range, TraceChange
 from degan.features.arena.world.workers import World

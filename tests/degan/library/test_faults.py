@@ -19,7 +19,7 @@ import degan
 from degan.algorithms import OnGraph
 from degan.core.runtime.on_end.bundles import Bundles
 from degan.core.runtime.stand_in import StandIn
-from degan.data.sources import load
+from degan.datasets import load
 from degan.features.arena import world
 from degan.features.arena.conditions import Conditions, TraceChange
 from degan.features.arena.world.workers import World

@@ -10,9 +10,11 @@ import pytest
 import torch
 
 import config
+from degan import datasets
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
 from degan.data.movielens import RatingSource
+from degan.datasets import dataset
 from degan.errors import WeightsError
 from degan.metrics import task_evaluator
 from degan.metrics.evaluate import Evaluator
@@ -37,7 +39,7 @@ def give(monkeypatch, source):
     asked = []
     monkeypatch.setattr(source, "resized", lambda size: source)
     monkeypatch.setattr(
-        task_evaluator, "dataset", lambda data: asked.append(data.name) or DataSet(lambda part: source, "", "")
+        datasets, "reader", lambda _: lambda data: asked.append(data.name) or DataSet(lambda part: source, "", "")
     )
     return asked
 
@@ -47,7 +49,7 @@ def evaluator(monkeypatch):
     """An evaluator of the seven samples, in batches of three."""
     asked = give(monkeypatch, source_of(LABELS))
     monkeypatch.setattr(task_evaluator, "_BATCH_SIZE", 3)
-    found = TaskEvaluator(experiment())
+    found = TaskEvaluator(dataset, experiment())
     found.asked = asked
     return found
 
@@ -105,7 +107,7 @@ def test_a_part_of_the_test_samples_is_the_same_each_time_and_from_all_over(monk
         return torch.zeros(len(samples), 4)
 
     for _ in range(2):
-        _, _, by_class, _ = TaskEvaluator(settings).evaluate(logits)
+        _, _, by_class, _ = TaskEvaluator(dataset, settings).evaluate(logits)
         assert by_class.value == [1, 0, 0, 0], "every class has samples"
     assert torch.equal(*seen) and len(seen[0]) == 64
 
@@ -117,7 +119,7 @@ def test_logits_of_another_shape_are_refused(evaluator):
 
 def test_data_without_test_samples_has_no_metrics(monkeypatch):
     give(monkeypatch, source_of([]))
-    assert TaskEvaluator(experiment()).evaluate(answers()) == []
+    assert TaskEvaluator(dataset, experiment()).evaluate(answers()) == []
 
 
 def test_the_error_of_predicted_ratings_by_hand(monkeypatch):
@@ -125,7 +127,7 @@ def test_the_error_of_predicted_ratings_by_hand(monkeypatch):
     ratings = RatingSource(np.array([[0, 1], [1, 0], [1, 1]]), np.array([0, 5, 9]), (2, 2))
     give(monkeypatch, ratings)
     settings = config.build(plain("classifier[matrix_factorisation].factors", 3))
-    evaluator = create_evaluator(settings)
+    evaluator = create_evaluator(dataset, settings)
     # The predictions are 1.5, 3 and 4.
     rmse, loss = evaluator.evaluate(lambda cells: 4 * cells[:, 1] - 2.5 * (1 - cells[:, 0]) + 3 * (1 - cells[:, 1]))
     assert (loss.name, loss.value) == ("loss", pytest.approx(2 / 3))
@@ -133,10 +135,10 @@ def test_the_error_of_predicted_ratings_by_hand(monkeypatch):
 
 
 def test_the_learner_decides_which_evaluator_is_used(tmp_path):
-    assert isinstance(create_evaluator(experiment()), TaskEvaluator)
-    assert isinstance(create_evaluator(of_gan()), Evaluator)
+    assert isinstance(create_evaluator(dataset, experiment()), TaskEvaluator)
+    assert isinstance(create_evaluator(dataset, of_gan()), Evaluator)
     with pytest.raises(WeightsError, match="trains a classifier"):
-        create_evaluator(experiment(), tmp_path / "weights")
+        create_evaluator(dataset, experiment(), tmp_path / "weights")
 
 
 @pytest.mark.parametrize(

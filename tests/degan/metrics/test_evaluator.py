@@ -12,6 +12,7 @@ import torch
 
 import config
 from degan.data.base import ImageSource
+from degan.datasets import dataset
 from degan.errors import DataError
 from degan.metrics.evaluate import Evaluator
 
@@ -77,7 +78,7 @@ class Planted:
             part: ImageSource(pixels, np.zeros(len(pixels)), ["a", "b", "c", "d"])
             for part, pixels in self.parts.items()
         }
-        patch.setattr("degan.metrics.evaluate.load", self.load)
+        patch.setattr("degan.metrics.evaluate.load_part", lambda read, *words: self.load(*words))
         patch.setattr("degan.metrics.classifier.load_or_train", self.obtain)
         # A stand-in for the module that loads torchvision's models.
         patch.setitem(
@@ -91,7 +92,7 @@ class Planted:
                 "run": {"evaluate_samples": COUNT},
             }
         )
-        self.evaluator = Evaluator(settings, "weights.pth" if with_inception else None, **words)
+        self.evaluator = Evaluator(dataset, settings, "weights.pth" if with_inception else None, **words)
 
     def load(self, data, image_size, part):
         assert (data.name, image_size) == ("mnist", 4)
@@ -163,7 +164,7 @@ def test_the_classifier_learns_from_the_training_part_and_only_that(plant):
 def test_a_training_part_that_is_there_already_is_not_loaded_again(plant):
     mine = ImageSource(TRAIN[::-1], np.zeros(len(TRAIN)), ["a", "b", "c", "d"])
     planted = plant(train=TEST, with_inception=False)
-    planted.evaluator = Evaluator(planted.evaluator._settings, train=mine)
+    planted.evaluator = Evaluator(dataset, planted.evaluator._settings, train=mine)
     found = planted.measure(FAKE)
     assert planted.learnt == [mine] and planted.loaded == ["test"]
     real = TRAIN[::-1][np.random.default_rng(1009).permutation(len(TRAIN))[:COUNT]]

@@ -12,8 +12,8 @@ import torch_fidelity
 from safetensors.torch import save_file
 
 from config import UsageError
-from degan.data import load
 from degan.data.base import ImageSource
+from degan.datasets import dataset, load
 from degan.errors import WeightsError
 from degan.metrics import frechet
 from degan.metrics.evaluate import Evaluator
@@ -135,11 +135,11 @@ def test_the_inception_metrics_follow_those_of_the_classifier(inception, cache, 
         part: ImageSource((source.take(np.arange(4)).numpy() * 127 + 128), source.labels[:4], source.classes)
         for part, source in digits.items()
     }
-    monkeypatch.setattr("degan.metrics.evaluate.load", lambda data, size, part: few[part])
+    monkeypatch.setattr("degan.metrics.evaluate.load_part", lambda read, data, size, part: few[part])
     # A distance over all 2,048 features takes seconds.
     whole = inception.InceptionFeatures.features
     monkeypatch.setattr(inception.InceptionFeatures, "features", lambda self, samples: whole(self, samples)[:, :32])
-    evaluator = Evaluator(experiment("digits"), file)
+    evaluator = Evaluator(dataset, experiment("digits"), file)
     metrics = evaluator.evaluate(lambda count: few["train"].take(np.arange(count)))
     names = [metric.name for metric in metrics]
     assert names[-5:-2] == ["fid4_inception", "fid4_inception_floor", "classes"]
@@ -153,6 +153,6 @@ def test_the_inception_metrics_follow_those_of_the_classifier(inception, cache, 
 
 def test_weights_for_points_or_a_wrong_path_are_errors(cache, file):
     with pytest.raises(WeightsError, match="no Inception weights file"):
-        Evaluator(experiment("gaussian-ring"), "nowhere.pth")
+        Evaluator(dataset, experiment("gaussian-ring"), "nowhere.pth")
     with pytest.raises(WeightsError, match="gaussian-ring has points"):
-        Evaluator(experiment("gaussian-ring"), file).evaluate(lambda count: torch.zeros(count, 2))
+        Evaluator(dataset, experiment("gaussian-ring"), file).evaluate(lambda count: torch.zeros(count, 2))

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import config
+from degan.datasets import dataset
 from degan.metrics import classifier
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.kid_precision_recall import cover, density, kid, precision
@@ -58,7 +59,7 @@ def test_the_evaluator_has_them_where_they_are_asked_for(monkeypatch):
     words = ["run.evaluate_samples=64", "run.metrics=[kid, precision_recall, density_cover]"]
     settings = config.load("smoke", words)
     random = torch.Generator().manual_seed(1)
-    evaluator = Evaluator(settings)
+    evaluator = Evaluator(dataset, settings)
     found = evaluator.evaluate(lambda count: torch.rand(count, *evaluator.sample_shape, generator=random))
     values = {metric.name: metric.value for metric in found}
     names = ("kid", "precision", "recall", "density", "cover")

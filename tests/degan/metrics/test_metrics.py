@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import save_file
 
-from degan.data import load
 from degan.data.base import ImageSource
+from degan.datasets import dataset, load
 from degan.errors import CacheError, DataError
 from degan.metrics import classifier as classifiers
 from degan.metrics.evaluate import Evaluator
@@ -273,7 +273,7 @@ def ring(ring_cache):
     """An evaluator of the ring, with a cache of its own."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DEGAN_CACHE", ring_cache)
-        evaluator = Evaluator(experiment())
+        evaluator = Evaluator(dataset, experiment())
         # The first evaluation trains the classifier into the cache.
         assert values(evaluator.evaluate(lambda count: torch.zeros(count, 2)))["classes"] == evaluator.classes == 8
     return evaluator
@@ -328,7 +328,7 @@ def test_missing_modes_and_wrong_samples_are_seen(ring):
 
 @pytest.mark.slow
 def test_the_places_of_the_grid_are_told_apart(cache):
-    evaluator = Evaluator(experiment("gaussian-grid"))
+    evaluator = Evaluator(dataset, experiment("gaussian-grid"))
     train = load(Data(name="gaussian-grid"), 28, "train")
     for places in (25, 12):
         got = values(evaluator.evaluate(feed(train.take(np.flatnonzero(train.labels < places)))))
@@ -369,7 +369,7 @@ def test_the_sampler_is_asked_for_exactly_n_without_gradients(ring):
 def test_missing_data_is_the_data_floors_error(cache, tmp_path):
     missing = Experiment(name="try", data=Data(name="mnist", root=str(tmp_path)), model=Dcgan())
     with pytest.raises(DataError, match="data.download=true"):
-        Evaluator(missing).evaluate(feed(torch.zeros(10, 1, 32, 32)))
+        Evaluator(dataset, missing).evaluate(feed(torch.zeros(10, 1, 32, 32)))
 
 
 @pytest.mark.slow

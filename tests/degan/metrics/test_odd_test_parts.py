@@ -10,6 +10,7 @@ import torch
 from degan.cli import evaluation
 from degan.core.worker.progress import text_of
 from degan.data.base import ImageSource
+from degan.datasets import dataset
 from degan.metrics import classifier as classifiers
 from degan.metrics import measures
 from degan.metrics.evaluate import MIN_SAMPLES_PER_FEATURE, Evaluator
@@ -39,7 +40,7 @@ def test_measures_of_neighbours_see_all_of_a_sorted_test_part(monkeypatch, tests
 def test_measures_of_neighbours_compare_the_whole_sorted_part_by_value(plant):
     planted = plant(test=np.concatenate([TEST[by_hand(TEST, 0)[:, 0] < 0], TEST[by_hand(TEST, 0)[:, 0] >= 0]]))
     run = msgspec.structs.replace(planted.evaluator._settings.run, metrics=("kid",))
-    planted.evaluator = Evaluator(msgspec.structs.replace(planted.evaluator._settings, run=run))
+    planted.evaluator = Evaluator(dataset, msgspec.structs.replace(planted.evaluator._settings, run=run))
     some = by_hand(planted.parts["test"], 0)[np.arange(COUNT) * len(TEST) // COUNT]
     assert planted.measure(FAKE)[f"kid{COUNT}_classifier"].value == pytest.approx(kid(by_hand(FAKE, 0), some), rel=1e-3)
 
@@ -49,7 +50,7 @@ def test_the_classes_of_a_sorted_part_are_all_measured_by_a_classifier(monkeypat
     give(monkeypatch, ImageSource(pixels, np.repeat(np.arange(4), 50), list("abcd")))
     settings = experiment()
     settings = msgspec.structs.replace(settings, run=msgspec.structs.replace(settings.run, evaluate_samples=100))
-    evaluator = TaskEvaluator(settings)
+    evaluator = TaskEvaluator(dataset, settings)
 
     def logits(samples):
         # Right for all classes but the last.
@@ -130,5 +131,5 @@ def test_a_conditional_generator_is_asked_for_all_classes_alike(monkeypatch, cla
         np.add.at(made, np.arange(count) % classes, 1)
         return torch.zeros(count, 1, 2, 2)
 
-    Evaluator(settings).evaluate(sample)
+    Evaluator(dataset, settings).evaluate(sample)
     assert (made == 2).all()

@@ -12,7 +12,7 @@ import config
 from config import UsageError
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.shard import Shard
-from degan.data.sources import load
+from degan.datasets import dataset, load
 from degan.metrics import held_out, utility
 from degan.metrics.metric import Metric, score
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
@@ -45,7 +45,7 @@ def test_only_samples_of_the_right_class_are_useful():
     settings = config.load("smoke", WORDS)
     train = load(settings.data, 0, "train")
     shard = Shard(train, np.flatnonzero(train.labels < 2), 1, 0, 8)
-    evaluator = UtilityEvaluator(settings)
+    evaluator = UtilityEvaluator(dataset, settings)
 
     def measured(shift: int, classes=range(8), factor: float = 1.0) -> dict:
         def draw(count, random, label):

@@ -9,6 +9,7 @@ from scipy.stats import binomtest
 
 import degan.settings
 from degan.cli import evaluation
+from degan.datasets import dataset
 from degan.metrics import utility
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
 from degan.storage.runs import facts
@@ -26,7 +27,7 @@ def test_the_record_the_table_and_evaluate_have_the_samples_and_the_interval(tmp
     monkeypatch.setattr(utility, "predict", lambda network, samples: np.ones(len(samples)))
     generator = Conditional([0, 1], lambda count, random, label: torch.zeros(count, 1, 4, 4))
 
-    metric = UtilityEvaluator(settings).measure(generator, None)[0]
+    metric = UtilityEvaluator(dataset, settings).measure(generator, None)[0]
     low, high = binomtest(8, 12).proportion_ci(method="wilson")
     assert metric.details == pytest.approx({"cases": 12, "patients": 12, "trained_on": 1200, "low": low, "high": high})
 

@@ -13,6 +13,7 @@ from degan import assemble, user_code
 from degan.assemble import build_setup
 from degan.core.worker.setup import read
 from degan.data.base import Batch
+from degan.datasets import dataset
 from degan.storage.artifacts.learner_state import model_tensors
 from degan.training import build
 from degan.training.guard import NonFiniteGuard
@@ -217,4 +218,4 @@ def test_a_local_gradient_that_is_not_finite_is_not_applied():
 def test_patterns_that_cannot_work_are_refused_before_the_workers_start(mode, networks, patterns, said):
     with pytest.raises(SettingsError, match=said):
         settings = experiment(mode, networks | {"keep_local": patterns})
-        check_fit(settings, read(settings).source)
+        check_fit(settings, read(dataset, settings).source)

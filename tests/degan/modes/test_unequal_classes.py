@@ -16,6 +16,7 @@ from degan.core.runtime.split_step import SplitStep
 from degan.core.worker.setup import read
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
+from degan.datasets import dataset
 from degan.models import class_statistics
 from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import ConditionalGenerator
@@ -288,7 +289,7 @@ def test_drawing_from_a_custom_generator_with_noise_changes_no_weight(tmp_path):
 
 def test_a_class_that_no_site_holds_is_refused():
     settings = experiment({"name": "gossip"}, groups=[[0, 1, 2, 3], [4, 5, 6], [8, 9]], **RECIPE)
-    for start in (lambda: check_fit(settings, read(settings).source), lambda: build_setup(settings, 1)):
+    for start in (lambda: check_fit(settings, read(dataset, settings).source), lambda: build_setup(settings, 1)):
         with pytest.raises(UsageError, match=r"data.split: no worker holds the class 7"):
             start()
 

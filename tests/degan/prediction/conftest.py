@@ -12,7 +12,7 @@ import pytest
 import degan.settings
 from degan import user_code
 from degan.cli import predict
-from degan.data.sources import load
+from degan.datasets import load
 from degan.storage.artifacts.saved import Saved
 from tests.golden.runs import live
 from tests.support.pictures import save

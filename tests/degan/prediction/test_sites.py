@@ -10,7 +10,7 @@ import pytest
 import degan.settings
 from degan.cli import evaluate, export
 from degan.core.worker.setup import Setup
-from degan.data.sources import load
+from degan.datasets import load
 from degan.storage.artifacts.saved import Saved
 from tests.degan.prediction.conftest import noise, trained
 from tests.golden import runs

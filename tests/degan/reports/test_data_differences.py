@@ -17,7 +17,7 @@ from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.gate import UnlistedMessageError
 from degan.data import contents
 from degan.data.custom import raw_contents
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.features.study import outgoing as study_outgoing
 from degan.features.study.records.sites import SiteRecord, SiteReport
 from degan.features.study.reports.comparison import StudyComparison

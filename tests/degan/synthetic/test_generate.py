@@ -19,8 +19,8 @@ from torchvision.datasets import ImageFolder
 
 from degan.cli import generate
 from degan.data.base import Batch
-from degan.data.sources import load
 from degan.data.splits import split
+from degan.datasets import load
 from degan.metrics import utility
 from degan.settings.schema.data import Data
 from degan.storage.artifacts.image_grids import to_uint8

@@ -20,7 +20,7 @@ import degan
 from degan.data.base import ImageSource, PointSource
 from degan.data.generators import find_reachable
 from degan.data.shard import Shard
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.errors import DataError, SettingsError
 from degan.settings.schema.data import Data
 from degan.training import loader

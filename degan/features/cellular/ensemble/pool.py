@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 import degan.settings
+from degan.datasets import dataset
 from degan.errors import UsageError
 from degan.features.cellular.coevolution.mixture import Score, evolve, greedy, normalise
 from degan.metrics import frechet
@@ -62,7 +63,7 @@ class GeneratorPool:
         self._cells = mixture.load_cell_mixtures(run)
         self._settings = degan.settings.load(run / SETTINGS, list(overrides), is_start=False)
         self._rules = self._settings.mode_as(Cellular).mixture
-        evaluator = Evaluator(self._settings, inception)
+        evaluator = Evaluator(dataset, self._settings, inception)
         self.generators = {
             origin: network for cell in self._cells for origin, network in zip(cell.origins, cell.networks, strict=True)
         }

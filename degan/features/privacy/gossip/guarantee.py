@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from degan.core.runtime.program import Program
-from degan.data.sources import load
+from degan.datasets import load
 from degan.features.privacy.gossip.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
 from degan.training import build
 from degan.training.protocol import Learner

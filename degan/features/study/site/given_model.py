@@ -21,7 +21,7 @@ from degan.data.base import Source
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.formats import Formats
 from degan.data.names import few
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts import description, learner_state

@@ -17,8 +17,8 @@ from degan.data import dataset_summary, declared, splitter
 from degan.data.base import Source, batch_size_for
 from degan.data.data_set import PARTS, DataSet
 from degan.data.folder import header_rules, parts, tree
-from degan.data.sources import reader
 from degan.data.splits import split
+from degan.datasets import reader
 from degan.features.study.stats.messages import (
     ALL_SAMPLES,
     BINS,

@@ -10,8 +10,8 @@ import torch.nn.functional as F
 
 from degan.data.base import PointSource
 from degan.data.shard import Shard
-from degan.data.sources import load
 from degan.data.splits import split
+from degan.datasets import load
 from degan.features.arena.command import main
 from degan.features.arena.entries import parse_entries, task_file
 from degan.features.arena.scores import own_test_samples

@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 import config
 from degan import user_code
-from degan.data.sources import load
+from degan.datasets import load
 from degan.features.arena import world
 from degan.features.arena.conditions import Conditions, Range, TraceChange
 from degan.features.arena.world.workers import World

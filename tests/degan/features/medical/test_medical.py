@@ -11,9 +11,8 @@ import numpy as np
 import pytest
 from pydicom import Dataset, uid
 
-from degan.data import load
 from degan.data.folder import reading, source
-from degan.data.sources import dataset
+from degan.datasets import dataset, load
 from degan.errors import DataError
 from degan.settings.schema.data import Own
 from degan.storage.artifacts.rebuilding import load_settings

@@ -8,7 +8,7 @@ from PIL import Image, PngImagePlugin
 
 import config
 from degan.data.shard import Shard
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.features.privacy.gaussian import mu_of
 from degan.features.privacy.noisy_sum import Term
 from degan.features.privacy.recipe import SumSpec

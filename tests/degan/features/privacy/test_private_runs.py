@@ -21,7 +21,7 @@ from degan.cli import export, generate, record
 from degan.core.runtime import connect
 from degan.core.runtime.gate import Gate
 from degan.core.runtime.on_rounds.leader import Leader
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.errors import SettingsError
 from degan.features.privacy import command as privacy
 from degan.features.privacy import noisy_sum, protection

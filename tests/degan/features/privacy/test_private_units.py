@@ -9,7 +9,7 @@ import config
 import degan
 from degan.assemble_outgoing import outgoing_of
 from degan.cli import export, generate, record
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.features.privacy import command as privacy
 from degan.features.privacy import protection, run_units
 from degan.features.privacy.gaussian import mu_of

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 import xxhash
 
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.errors import DataError
 from degan.features.privacy import noisy_sum, privacy_record
 from degan.features.privacy import site as site_module

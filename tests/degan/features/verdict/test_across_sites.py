@@ -18,7 +18,7 @@ from degan import user_code
 from degan.assemble_outgoing import outgoing_of
 from degan.core.worker import setup
 from degan.data import history
-from degan.data.sources import dataset
+from degan.datasets import dataset
 from degan.errors import DataError, RunError, SettingsError, UsageError
 from degan.features.verdict import model_tests
 from degan.storage.runs import folds
@@ -246,7 +246,7 @@ def test_the_settings_for_the_sites_name_no_model_but_a_worker_needs_one():
     given = of_study({"evaluate_only": True}, init_from="model.safetensors")
     for_sites = degan.settings.changed(given, init_from=None)
     with pytest.raises(SettingsError, match=r"^run\.evaluate_only: .*init_from"):
-        setup.read(for_sites.at_site(0))
+        setup.read(dataset, for_sites.at_site(0))
 
 
 @pytest.mark.parametrize(

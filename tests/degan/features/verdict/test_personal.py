@@ -22,7 +22,7 @@ from degan.cli import evaluate
 from degan.cli import export as export_command
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
-from degan.data.sources import load
+from degan.datasets import load
 from degan.features.study import outgoing as study_outgoing
 from degan.features.verdict import model_advice, personal
 from degan.features.verdict import records as verdict

@@ -185,7 +185,7 @@ def real(monkeypatch):
     random = np.random.default_rng(8)
     pixels = {"train": random.integers(0, 100, (90, 1, 32, 32)), "test": random.integers(50, 256, (70, 1, 32, 32))}
     sources = {part: ImageSource(values, np.arange(len(values)) % 2, "ab") for part, values in pixels.items()}
-    monkeypatch.setattr("degan.metrics.evaluate.load", lambda data, size, part: sources[part])
+    monkeypatch.setattr("degan.metrics.evaluate.load_part", lambda read, data, size, part: sources[part])
     monkeypatch.setattr("degan.metrics.classifier.load_or_train", lambda train: Corners())
     return {part: values / 127.5 - 1 for part, values in pixels.items()}
 
@@ -221,7 +221,7 @@ def test_evaluate_hands_on_what_is_set_and_the_weights_file(run, monkeypatch, ca
     class Watched:
         sample_shape, classes = SHAPE, 10
 
-        def __init__(self, settings, inception, **others):
+        def __init__(self, read, settings, inception, **others):
             made.append((settings, inception))
 
         def evaluate(self, sample):

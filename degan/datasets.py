@@ -2,21 +2,22 @@
 
 A dataset is a function from the settings to a `DataSet`; `degan.data.digits` is a short example. To add one, write its
 function, and add its name to `reader` and to `degan.settings.schema.data.Data`.
+
+This module gives the folder reader its medical formats, so the core never imports it; it gets `dataset` as a `Reader`.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
 
 from degan.data import validation
 from degan.data.base import Source
-from degan.data.data_set import PARTS, DataSet, Part
+from degan.data.data_set import PARTS, DataSet, Part, Reader, load_part
 from degan.data.dataset_summary import DatasetSummary
 from degan.settings.schema.data import Data
 
 
-def reader(data: Data) -> Callable[[Data], DataSet]:
+def reader(data: Data) -> Reader:
     """Import the function that reads the dataset, as it is stored: without folds or a held-out validation set."""
     match data.name:
         case "digits":
@@ -88,4 +89,4 @@ def load(data: Data, image_size: int, part: Part) -> Source:
     """
     if part not in PARTS:
         raise ValueError(f'part must be "train" or "test", not {part!r}')
-    return dataset(data).read(part).resized(image_size)
+    return load_part(dataset, data, image_size, part)
