@@ -24,10 +24,10 @@ from degan.features.privacy.classifier_recipe import ClassifierRecipe
 from degan.features.privacy.gaussian import mu_of
 from degan.features.privacy.generator_recipe import GeneratorRecipe
 from degan.features.privacy.noisy_sum import NoisySum, noise_std
-from degan.features.privacy.private_classifier import PrivateNetwork
-from degan.features.privacy.private_generator import SIDE, Generator
 from degan.features.privacy.recipe import PrivateRecipe, State, normalise_rows, trainable_tensors
 from degan.metrics import utility
+from degan.models.private_classifier import PrivateNetwork
+from degan.models.private_generator import SIDE, Generator
 from degan.settings.schema.data import Data
 from degan.settings.schema.models import RESNET, PrivateGenerator
 

@@ -20,8 +20,8 @@ from degan.features.privacy.classifier_recipe import ClassifierRecipe
 from degan.features.privacy.gaussian import epsilon_of, mu_of
 from degan.features.privacy.generator_recipe import GeneratorRecipe
 from degan.features.privacy.noisy_sum import NoisySum, Term, noise_std, patient_weights
-from degan.features.privacy.private_classifier import PrivateNetwork
-from degan.features.privacy.private_generator import Generator
+from degan.models.private_classifier import PrivateNetwork
+from degan.models.private_generator import Generator
 from degan.settings.schema.models import RESNET, PrivateGenerator
 
 DELTA, CANARY_IMAGES = 1e-5, 50

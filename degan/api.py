@@ -295,7 +295,7 @@ def load(run: str | Path, worker: Any = None, best: bool = False, name: str | No
     """
     from degan.features.script import script_model
     from degan.models import layer_modes
-    from degan.storage.artifacts.exporting import load_for_user
+    from degan.trained.exporting import load_for_user
 
     folder = Path(run)
     if isinstance(parts.get("model"), str) and name is None:

@@ -21,9 +21,9 @@ from degan.datasets import dataset
 from degan.errors import UsageError
 from degan.settings.schema.data import NONE, SITE_DATASETS, RunData
 from degan.settings.schema.experiment import Experiment
-from degan.storage.artifacts.saved import Saved
 from degan.storage.runs.folder import DATA, worker_folders
 from degan.storage.runs.lines import read_object
+from degan.trained.saved import Saved
 from degan.training import class_digest
 
 

@@ -23,6 +23,7 @@ from degan.data.shard import Shard
 from degan.data.splits import split
 from degan.datasets import dataset, load, prepare
 from degan.errors import UsageError
+from degan.features.cellular import mixture_files
 from degan.features.verdict import baseline, model_advice, verdict_text
 from degan.features.verdict import records as verdict_file
 from degan.features.verdict.records import Verdict
@@ -37,15 +38,15 @@ from degan.reports.page import write_page
 from degan.reports.pages.run_page import run_page
 from degan.reports.text import many
 from degan.settings.loading import FILE
-from degan.storage.artifacts import mixture, model_file
+from degan.storage.artifacts import model_file
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.rebuilding import STUDENT, load_settings
-from degan.storage.artifacts.saved import Saved
 from degan.storage.runs.facts import utility_basis
 from degan.storage.runs.folder import DATA, read_run, worker_folders
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.metrics import COPIES, TEST_SAMPLES, as_fields, doubt, is_distance, kind_of, parse, plain
 from degan.storage.runs.model_names import Name
+from degan.trained.saved import Saved
 from degan.training.device import pick_for_command
 
 
@@ -365,10 +366,10 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
         raise UsageError("--part applies only to classifiers and custom models, not to a mixture; leave it out")
     if arguments.mean:
         raise UsageError("--mean averages weights, and --mixture mixes samples; use one of them")
-    if arguments.worker is not None or (run / mixture.FILE).exists():
-        mixtures = [mixture.Mixture.load(run, arguments.worker)]
+    if arguments.worker is not None or (run / mixture_files.FILE).exists():
+        mixtures = [mixture_files.Mixture.load(run, arguments.worker)]
     else:
-        mixtures = mixture.load_cell_mixtures(run)
+        mixtures = mixture_files.load_cell_mixtures(run)
     saved = Saved.load(run, arguments.worker, "mixture")
     settings, _, notes = evaluated_data.choose(run, settings.at_site(arguments.worker or 0), saved, "test", ())
     device = _select_device(settings, arguments)
@@ -378,7 +379,7 @@ def _evaluate_mixtures(run: Path, settings: degan.settings.Experiment, arguments
     for note in filter(None, [*notes, evaluated_data.check_unnamed_classes(settings, saved, names)]):
         _warn(note)
 
-    def conditional(mix: mixture.Mixture) -> Conditional:
+    def conditional(mix: mixture_files.Mixture) -> Conditional:
         return Conditional(range(evaluator.classes), lambda *wanted: torch.cat(list(mix.batches(*wanted))))
 
     for mix in mixtures:

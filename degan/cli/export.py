@@ -52,8 +52,8 @@ def _export(arguments: argparse.Namespace) -> int:
     from degan.cli import model_card
     from degan.datasets import dataset
     from degan.features.script.script_model import ScriptModel, is_from_script
-    from degan.storage.artifacts.exporting import export
-    from degan.storage.artifacts.saved import Saved
+    from degan.trained.exporting import export
+    from degan.trained.saved import Saved
 
     if is_from_script(arguments.run):
         model = ScriptModel.load(arguments.run, arguments.worker, arguments.model)

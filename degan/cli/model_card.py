@@ -27,7 +27,7 @@ from degan.datasets import dataset, prepare
 from degan.errors import UsageError
 from degan.features.privacy import protection
 from degan.features.script.script_model import ScriptOrigin
-from degan.features.study.records import contributors, sites
+from degan.features.study.records import sites
 from degan.features.study.reports.study_table import contributor_sets
 from degan.features.verdict import records as verdict
 from degan.features.verdict import verdict_text
@@ -42,14 +42,14 @@ from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.rebuilding import load_settings
-from degan.storage.artifacts.saved import Saved
-from degan.storage.runs import choice, metrics, model_names, provenance
+from degan.storage.runs import choice, contributors, metrics, model_names, provenance
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_count, as_finite
 from degan.storage.runs.values import Comparison
 from degan.synthetic import guarantee
+from degan.trained.saved import Saved
 
 _MAX_CLASSES = 30
 _RESAMPLING_TIMEOUT_S = 60.0

@@ -17,8 +17,7 @@ from torch.nn.utils.parametrizations import spectral_norm
 from torch.nn.utils.parametrize import is_parametrized
 
 from degan.errors import SettingsError
-from degan.features.privacy import private_generator
-from degan.models import class_statistics, custom, dcgan, degan, lsgan, mlp, projected, resnet, size
+from degan.models import class_statistics, custom, dcgan, degan, lsgan, mlp, private_generator, projected, resnet, size
 from degan.models.conditional import ConditionalDiscriminator, ConditionalGenerator, LabelledDiscriminator
 from degan.models.evaluating import device_of
 from degan.models.input_forms import latent_of

@@ -37,9 +37,9 @@ from torch import nn
 from torch.nn.utils.fusion import fuse_conv_bn_eval
 
 from degan.errors import SettingsError
-from degan.features.privacy.private_classifier import PrivateNetwork
 from degan.models import custom, size
 from degan.models.backbone import PretrainedNetwork
+from degan.models.private_classifier import PrivateNetwork
 from degan.models.weights import init_uniform
 from degan.settings.schema.models import (
     AnyClassifier,

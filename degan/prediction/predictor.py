@@ -24,13 +24,13 @@ from degan.features.script.script_model import WEIGHTS_ONLY_HINT, is_from_script
 from degan.prediction.inputs import Arguments, Parameters
 from degan.settings.schema.models import AnyOwn
 from degan.storage.artifacts import description, model_file
-from degan.storage.artifacts.as_called import OUTPUTS, TracedCall, capture_call, named_outputs, tensors_of
 from degan.storage.artifacts.description import Description
 from degan.storage.artifacts.model_file import OnnxNetwork
 from degan.storage.artifacts.rebuilding import load_settings
-from degan.storage.artifacts.saved import Saved, check_no_model_options
 from degan.storage.runs import model_names
 from degan.storage.runs.model_names import Name
+from degan.trained.as_called import OUTPUTS, TracedCall, capture_call, named_outputs, tensors_of
+from degan.trained.saved import Saved, check_no_model_options
 from degan.training import device_memory, task
 from degan.training.device import pick_for_command
 from degan.training.random_generators import CPU

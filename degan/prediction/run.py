@@ -25,10 +25,10 @@ from degan.errors import DataError, UsageError
 from degan.prediction import output
 from degan.prediction.inputs import Arguments, Inputs, NamedSamples
 from degan.prediction.predictor import PROBABILITIES, BatchOutputs, Predictor
-from degan.storage.artifacts.as_called import OUTPUTS
 from degan.storage.artifacts.description import TrainingOrigin
 from degan.storage.runs.folder import worker_folders
 from degan.storage.runs.model_names import Name
+from degan.trained.as_called import OUTPUTS
 from degan.utils.atomic import write_atomically
 
 # Without a terminal, the interval between progress lines.

@@ -12,13 +12,13 @@ import torch
 from degan.data.base import Batch
 from degan.data.names import few, normal, shown
 from degan.errors import UsageError
-from degan.features.privacy.private_generator import Generator as PrivateGenerator
+from degan.models.private_generator import Generator as PrivateGenerator
 from degan.settings import Experiment
 from degan.storage.artifacts.class_names import safe_folder_names
 from degan.storage.artifacts.rebuilding import run_generator
-from degan.storage.artifacts.saved import Saved
 from degan.storage.runs import named_classes
 from degan.storage.runs.model_names import Name
+from degan.trained.saved import Saved
 from degan.training.device import pick_for_command
 from degan.training.random_generators import CPU
 

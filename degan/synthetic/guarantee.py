@@ -18,13 +18,13 @@ from degan.data import history
 from degan.datasets import prepare
 from degan.errors import UsageError
 from degan.features.privacy import protection
-from degan.features.privacy.privacy_record import RunUnit
 from degan.settings import Experiment
 from degan.settings.schema.base import Positive
 from degan.settings.schema.data import Data
 from degan.settings.schema.models import AnyOwn
 from degan.settings.schema.privacy import Epsilon, Privacy
 from degan.storage.artifacts.samples import CARD_FILE
+from degan.storage.runs.provenance import RunUnit
 from degan.utils.paths import expand
 
 KEY = "differential_privacy"

@@ -16,8 +16,7 @@ from safetensors import safe_open
 from degan.data.dataset_summary import UNLABELLED
 from degan.data.names import few, normal
 from degan.errors import UsageError
-from degan.features.study.records import sites
-from degan.storage.runs import provenance
+from degan.storage.runs import polled, provenance
 
 # The key in the metadata of an export.
 KEY = "classes_digest"
@@ -44,8 +43,8 @@ def recover(digest: str, names: Sequence[str]) -> tuple[str, ...]:
 
 def reported(run: Path) -> str:
     """The digest of the class names that most sites have reported to an organiser's folder; "" if there is none."""
-    study = sites.read(run) or sites.Study([])
-    current = [site.provenance for site in study.sites if site.provenance and site.state != sites.OTHER_SETTINGS]
+    sites = remote.sites if (remote := polled.read(run)) else []
+    current = [site.provenance for site in sites if site.provenance and site.state != polled.OTHER_SETTINGS]
     digests = Counter(one.classes for one in current if one.classes)
     digest = max(digests, key=digests.__getitem__, default="")
     # Sites with a raw dataset need not compare the names of their classes.

@@ -22,11 +22,11 @@ from typing import Any
 
 import degan.settings
 from degan.errors import UsageError, without_passwords
-from degan.features.study.records.absence import sites_in_a_round
 from degan.reports.text import byte_size
 from degan.settings import code_option, script
 from degan.settings.loading import FILE as SETTINGS
 from degan.storage.runs import choice, lock
+from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import METRICS, STATS
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import EVENTS, LOG, Log

@@ -10,9 +10,9 @@ from typing import IO, Any
 
 import degan.settings
 from degan.errors import UsageError
-from degan.features.study.records.absence import sites_in_a_round
 from degan.settings import relative_paths, script
 from degan.storage.runs import environment, events, lock, next_command
+from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import DATA, ENVIRONMENT
 from degan.utils.console import USAGE_ERROR
 from degan.utils.logs import EVENTS, LOG, WARNING_PREFIX, Log, strip_timestamp

@@ -19,12 +19,11 @@ from rich.text import Text
 
 from degan.errors import UsageError
 from degan.features.study import invitation
-from degan.features.study.records import absence, sites
 from degan.reports.labels import Labels
 from degan.reports.text import duration
 from degan.settings import build, parse
 from degan.settings.loading import FILE
-from degan.storage.runs import facts, state
+from degan.storage.runs import absence, facts, polled, state
 from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run, worker_folders
 from degan.utils.logs import Log
 from degan.utils.pid_files import holder
@@ -99,7 +98,7 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
             is_over = states != {"missing"} and states <= remote.DISCONNECTED
             if settings.security.study is not None:
                 # The sites of a study may return, even after days.
-                is_over = is_over and not states.isdisjoint({"finished", sites.OTHER_MODEL})
+                is_over = is_over and not states.isdisjoint({"finished", polled.OTHER_MODEL})
             yield Snapshot(remote_table.as_text(snapshot, settings, WIDTH), snapshot, is_over)
             if not is_watched and remote.is_unreachable(snapshot) and (settings.security.study or settings.seats):
                 raise UsageError(f"the relay does not answer: {snapshot['workers'][0]['why']}")

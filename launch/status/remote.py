@@ -34,7 +34,7 @@ from degan.features.study.records.site_details import ByClass, History
 from degan.features.study.records.sites import SiteRecord, SiteReport, parse_report
 from degan.settings.credentials import access_of
 from degan.settings.peers_wording import degan_wording
-from degan.storage.runs import provenance
+from degan.storage.runs import polled, provenance
 from degan.storage.runs.provenance import Provenance
 from degan.utils.command_names import rewrite_commands
 from launch.status import seating
@@ -44,7 +44,7 @@ from peers.errors import BusError, SetupError
 _Detail = TypeVar("_Detail", History, ByClass)
 
 # The states of a worker that is not connected.
-DISCONNECTED = frozenset({"finished", "gone", "missing", "failed", sites.OTHER_SETTINGS, sites.OTHER_MODEL})
+DISCONNECTED = frozenset({"finished", "gone", "missing", "failed", polled.OTHER_SETTINGS, polled.OTHER_MODEL})
 # The states of a site's service that explain why it has no result, mapped to their labels in a report.
 SERVICE_STATE_LABELS = {
     "waiting": "awaiting approval",
@@ -147,7 +147,7 @@ def seen(settings: degan.settings.Experiment, statuses: Sequence[NodeStatus]) ->
     workers = []
     furthest = max(site.step for site in site_records)
     for site, (status, _) in zip(site_records, seated, strict=True):
-        if site.state == sites.OTHER_SETTINGS:
+        if site.state == polled.OTHER_SETTINGS:
             status = dataclasses.replace(status, news={})
         study_fields: dict[str, object] = {"site": site.name, "report": site.report, "provenance": site.provenance}
         study_fields |= {"history": site.history, "by_class": site.by_class}

@@ -18,9 +18,9 @@ import degan
 from config import UsageError
 from degan import user_code
 from degan.algorithms import Fraction, OnGraph
-from degan.storage.artifacts.saved import Saved
 from degan.storage.runs import lock
 from degan.storage.runs.lines import read_lines
+from degan.trained.saved import Saved
 
 POINTS = TensorDataset(torch.randn(200, 3), torch.arange(200) % 2)
 RUN = {"steps": 6, "evaluate_every": 3, "evaluate_samples": 64, "snapshot_every": 3, "checkpoint_every": 3}

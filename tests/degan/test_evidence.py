@@ -35,7 +35,7 @@ from degan.features.verdict.baseline import VerdictEvaluator
 from degan.features.verdict.records import Verdict
 from degan.metrics import utility
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
-from degan.storage.runs import choice
+from degan.storage.runs import choice, polled
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.records import Records
 from degan.storage.runs.values import Comparison
@@ -304,7 +304,7 @@ def test_the_studys_mean_counts_each_site_with_the_studys_model_once():
 
     figures = np.array([[0.5, 0.9], [0.8, 0.6], [0.85, 0.8]])
     found = [site(worker, "finished", 10 ** (worker + 1), *pair) for worker, pair in enumerate(figures.tolist())]
-    found.append(site(3, sites.OTHER_MODEL, 50, 0.2, 0.3))
+    found.append(site(3, polled.OTHER_MODEL, 50, 0.2, 0.3))
     table = study_table.build_table(sites.Study(found), Records(), degan.settings.load("smoke"))
     *rows, other, mean = csv.DictReader(io.StringIO(table.csv()))
 

@@ -5,7 +5,7 @@ from tests.mutants.mutant import Mutant
 SETUP, EVALUATE, SAVED, CHECKPOINTS = (
     "degan/core/worker/setup.py",
     "degan/metrics/evaluate.py",
-    "degan/storage/artifacts/saved.py",
+    "degan/trained/saved.py",
     "degan/storage/artifacts/checkpoints.py",
 )
 MEASURES = "degan/metrics/measures.py"

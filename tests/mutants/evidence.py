@@ -36,7 +36,7 @@ MUTANTS = (
     ),
     Mutant(
         "a personal model outlives further training",
-        "degan/storage/artifacts/saved.py",
+        "degan/trained/saved.py",
         " or not own_models.is_current(worker_dir, checkpoint)",
         "",
         f"{P}a_personal_model_is_never_that_of_an_earlier_end_and_stays_on_its_host",

@@ -35,7 +35,7 @@ MUTANTS = (
     ),
     Mutant(
         "the old files of a mixture go before the new list is there",
-        "degan/storage/artifacts/mixture.py",
+        "degan/features/cellular/mixture_files.py",
         "        entries.append(",
         '        for old in (folder / FOLDER).glob("[0-9]*.safetensors"):\n'
         "            if old.name != Path(name).name:\n"

@@ -28,7 +28,7 @@ MUTANTS = (
     ),
     Mutant(
         "a model forgets the digest of its classes",
-        "degan/storage/artifacts/description.py",
+        "degan/trained/describing.py",
         'classes_digest="" if class_names else',
         'classes_digest="" if not class_names else',
         TESTS + "test_class_names.py::test_the_same_classes_are_recognised_and_others_refused",

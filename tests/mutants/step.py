@@ -80,7 +80,7 @@ MUTANTS = (
     ),
     Mutant(
         "a saved run shows the generator itself",
-        "degan/storage/artifacts/saved.py",
+        "degan/trained/saved.py",
         'strip_prefix("ema.",',
         'strip_prefix("generator.",',
         "tests/degan/storage/artifacts/test_shown_network.py::test_a_run_measures_draws_and_saves_the_average",

@@ -19,8 +19,8 @@ import degan
 import degan.settings
 from degan.features.privacy import noisy_sum
 from degan.features.privacy.classifier_recipe import CLIP, LR
-from degan.features.privacy.private_classifier import BIAS_FEATURE, FEATURES
 from degan.features.privacy.private_rounds import SUMS, PrivateRounds
+from degan.models.private_classifier import BIAS_FEATURE, FEATURES
 from degan.settings.private_defaults import ROUNDS
 from degan.storage.runs.lines import read_lines
 from peers.types import Lease

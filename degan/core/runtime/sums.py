@@ -27,7 +27,7 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.contributors_vote import ContributorsVote
 from degan.core.runtime.final_model import StopRequestedError
 from degan.errors import UsageError
-from degan.features.study.records import contributors
+from degan.storage.runs import contributors
 from degan.storage.runs.provenance import training_seats
 from degan.training.summed import Summed, Total, digest_of
 from degan.utils.service_terms import ABSENT, absent_workers

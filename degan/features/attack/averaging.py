@@ -12,7 +12,7 @@ import numpy as np
 
 from degan.features.attack.evidence import Evidence, ObservedVector
 from degan.features.attack.measures import membership
-from degan.features.attack.records import AttackFinding
+from degan.storage.runs.findings import AttackFinding
 
 STEP_COUNTS = (1, 2, 5, 10, 20, 50, 100)
 

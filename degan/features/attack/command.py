@@ -14,10 +14,10 @@ from pathlib import Path
 from degan import user_code
 from degan.errors import UsageError
 from degan.features.attack import KINDS, default_kinds, module_of, refusal
-from degan.features.attack.records import FILE, AttackFinding, as_line, read_findings, write_findings
 from degan.reports.page import write_page
 from degan.reports.pages.run_page import run_page
 from degan.reports.text import or_dash
+from degan.storage.runs.findings import FILE, AttackFinding, as_line, read_findings, write_findings
 from degan.storage.runs.folder import read_run
 from degan.utils import console
 

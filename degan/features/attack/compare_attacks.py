@@ -6,11 +6,11 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from degan.features.attack import records as attacks
 from degan.reports import svg
 from degan.reports.blocks import Figure
 from degan.reports.pages.compare_data import Group
 from degan.reports.text import finite, metric_label, or_dash, percent, short, word
+from degan.storage.runs import findings as attacks
 
 
 @dataclass(frozen=True)

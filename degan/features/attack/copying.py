@@ -16,10 +16,10 @@ import torch
 
 from degan.features.attack.evidence import Evidence, ObservedVector
 from degan.features.attack.measures import BOOTSTRAP_DRAWS, membership
-from degan.features.attack.records import AttackFinding
 from degan.models.evaluating import evaluating
 from degan.models.input_forms import latent_of
 from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.findings import AttackFinding
 from degan.utils.seeds import spawn_seed
 
 COUNT, _BATCH = 1000, 250

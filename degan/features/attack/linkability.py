@@ -16,7 +16,7 @@ import numpy as np
 
 from degan.features.attack.evidence import Evidence, SampleSubset, fit_scores
 from degan.features.attack.measures import rank_scores
-from degan.features.attack.records import AttackFinding
+from degan.storage.runs.findings import AttackFinding
 
 TOP_KS = (1, 5)
 # Per shard.

@@ -17,8 +17,8 @@ import numpy as np
 from degan.data.shard import Shard
 from degan.features.attack.evidence import Evidence, fit_scores
 from degan.features.attack.measures import membership
-from degan.features.attack.records import AttackFinding
 from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.findings import AttackFinding
 from degan.training.learner import GradientLearner
 
 SHADOW_MODELS, EPOCHS = 8, 30

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from degan.features.attack.records import AttackFinding, TprCounts
+from degan.storage.runs.findings import AttackFinding, TprCounts
 
 FPRS = (0.001, 0.01, 0.1)
 BOOTSTRAP_DRAWS = 200

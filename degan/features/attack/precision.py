@@ -11,7 +11,7 @@ import numpy as np
 
 from degan.features.attack.evidence import Evidence
 from degan.features.attack.measures import precision, rank_scores
-from degan.features.attack.records import AttackFinding
+from degan.storage.runs.findings import AttackFinding
 
 TOP_KS = (1, 5, 10, 100, 250, 500)
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from degan.features.attack import records as attacks
-from degan.features.attack.records import AttackFinding
 from degan.reports import svg
 from degan.reports.blocks import Block, Cell, Figure, Grid, Heading, Row, Table
 from degan.reports.matrix import Matrix, by_position
 from degan.reports.text import DASH, count, finite, metric_label, or_dash, short
 from degan.storage.runs import facts
+from degan.storage.runs import findings as attacks
+from degan.storage.runs.findings import AttackFinding
 from degan.storage.runs.folder import Run
 
 

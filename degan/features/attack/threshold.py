@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from degan.features.attack.evidence import Evidence
 from degan.features.attack.measures import auc, filter_by_label, membership, swap_membership
-from degan.features.attack.records import CONTROL, PRIMARY_ATTACK, AttackFinding
+from degan.storage.runs.findings import CONTROL, PRIMARY_ATTACK, AttackFinding
 
 
 def attack(evidence: Evidence) -> Iterator[AttackFinding]:

@@ -14,12 +14,12 @@ import numpy as np
 import torch
 
 from degan.core.runtime.rivals import Rivals
+from degan.features.cellular import mixture_files as files
 from degan.features.cellular.coevolution.mixture import evolve, normalise
 from degan.features.cellular.coevolution.population import Individual
 from degan.metrics import frechet
 from degan.metrics.evaluate import Evaluator
 from degan.settings.schema.modes.cellular import Cellular
-from degan.storage.artifacts import mixture as files
 from degan.training.gan_pair import GanPair
 from degan.utils.seeds import spawn_seed
 from peers.codecs.base import as_bytes

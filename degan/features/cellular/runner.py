@@ -23,12 +23,12 @@ from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements
 from degan.errors import UsageError
 from degan.features.cellular.coevolution.population import DETAIL_VALUES, GENERATOR, ROLES, Individual, check_details
+from degan.features.cellular.mixture_files import write_best
 from degan.features.cellular.mixture_trainer import Mixer, Place
 from degan.features.cellular.population_trainer import PopulationGan, packed_parts
 from degan.metrics.evaluate import Evaluator
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
-from degan.storage.artifacts.mixture import write_best
 from degan.storage.runs.recordings import Recorder
 from degan.training import names
 from degan.training.protocol import Learner, stepped

@@ -15,8 +15,8 @@ import math
 
 import numpy as np
 
-from degan.features.privacy.private_generator import CUTOFFS, SIDE, Basis
 from degan.features.privacy.recipe import NoisedSum
+from degan.models.private_generator import CUTOFFS, SIDE, Basis
 
 # Each symmetry includes the next one.
 SYMMETRIES = ("dihedral", "mirror", "none")

@@ -15,8 +15,8 @@ import torch
 from scipy.special import softmax
 
 from degan.features.privacy.noisy_sum import Term
-from degan.features.privacy.private_classifier import BIAS_FEATURE, FEATURES, PrivateNetwork
 from degan.features.privacy.recipe import NoisedSum, PrivateRecipe, State, SumSpec, normalise_rows
+from degan.models.private_classifier import BIAS_FEATURE, FEATURES, PrivateNetwork
 from degan.settings.private_defaults import ROUNDS
 
 CENTRE_SHARE, COUNT_SHARE = 0.1, 0.005

@@ -21,10 +21,10 @@ import torch.nn.functional as F
 
 from degan.features.privacy.class_gaussians import ClassGaussians, estimate_energies
 from degan.features.privacy.noisy_sum import Term
-from degan.features.privacy.private_generator import SIDE, Basis, Generator
 from degan.features.privacy.recipe import NoisedSum, PrivateRecipe, State, SumSpec, normalise_rows, trainable_tensors
 from degan.models import pretrained
 from degan.models.backbone import WIDTHS, Backbone
+from degan.models.private_generator import SIDE, Basis, Generator
 from degan.settings.schema.models import PrivateGenerator
 
 SHARES = {

@@ -7,7 +7,7 @@ Every statement of a run's unit is made from this record. Its counts stay at the
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 
@@ -16,9 +16,6 @@ from degan.storage.runs.provenance import Unit
 from degan.utils.atomic import write_atomically
 
 FILE = "epsilon.json"
-
-# The unit of all sites of a run; "mixed" if one is known to have "image", and another has not.
-RunUnit = Literal["patient", "image", "mixed", "unknown"]
 
 
 class UnitCounts(msgspec.Struct, frozen=True, kw_only=True):

@@ -28,14 +28,14 @@ from degan.core.runtime.training import Training
 from degan.errors import UsageError
 from degan.features.privacy.classifier_recipe import ClassifierRecipe
 from degan.features.privacy.generator_recipe import GeneratorRecipe
-from degan.features.privacy.private_classifier import PrivateNetwork
-from degan.features.privacy.private_generator import Generator
 from degan.features.privacy.recipe import PrivateRecipe, State
 from degan.features.privacy.site import PrivateSite
-from degan.features.study.records import contributors
+from degan.models.private_classifier import PrivateNetwork
+from degan.models.private_generator import Generator
 from degan.settings.private_defaults import SPARE_ROUNDS
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import PrivateGenerator
+from degan.storage.runs import contributors
 from degan.storage.runs.provenance import training_seats
 from degan.training import names
 from degan.training.names import CLASSIFIER, GENERATOR

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import math
 
-from degan.features.privacy.privacy_record import RunUnit
 from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum import statement as secure_sum_text
 from degan.settings.schema.data import NONE
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing import Audience, Outgoing, has_noise
+from degan.storage.runs.provenance import RunUnit
 
 NOT_REVIEWED = "No cryptographer has reviewed the protocol."
 FALSE_POSITIVE_RATE = 0.01

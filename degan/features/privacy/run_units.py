@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from degan.errors import UsageError
 from degan.features.privacy import privacy_record
-from degan.features.privacy.privacy_record import PrivacyRecord, RunUnit
-from degan.features.study.records import contributors, sites
+from degan.features.privacy.privacy_record import PrivacyRecord
 from degan.settings.schema.data import NONE
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.provenance import Unit, training_seats
+from degan.storage.runs import contributors, polled
+from degan.storage.runs.provenance import RunUnit, Unit, training_seats
 
 _WORDS = {"patient": "each patient", "image": "each image or volume", None: "not recorded here"}
 
@@ -53,11 +53,12 @@ class RunUnits(NamedTuple):
 
 def read(folder: Path, settings: Experiment) -> RunUnits:
     """Read the units in the folder of a run, a site or an organiser. A damaged record counts as missing."""
-    study = sites.read(folder)
-    reported = {site.name: site.provenance.unit for site in study.sites if site.provenance} if study else {}
+    remote = polled.read(folder)
+    sites = remote.sites if remote else []
+    reported = {site.name: site.provenance.unit for site in sites if site.provenance}
     homes = [folder / f"w{worker}" for worker in range(settings.workers)]
     summed = {seat for home in homes for seat in contributors.read(home) or ()}
-    summed.update(seat for site in (study.sites if study else ()) for seat in site.contributors)
+    summed.update(seat for site in sites for seat in site.contributors)
 
     kinds: dict[str, Unit | None] = {}
     records = {}
@@ -69,7 +70,7 @@ def read(folder: Path, settings: Experiment) -> RunUnits:
         with contextlib.suppress(UsageError):
             if (record := privacy_record.read(home)) is not None:
                 kinds[name], records[name] = record.kind, record
-            elif study is None and any(home.glob("checkpoints/[0-9]*")) and settings.data.group_by == NONE:
+            elif remote is None and any(home.glob("checkpoints/[0-9]*")) and settings.data.group_by == NONE:
                 # An earlier release has obeyed this setting.
                 kinds[name] = "image"
     return RunUnits(kinds, records)

@@ -26,10 +26,10 @@ from degan.features.privacy.ledger import BUDGET_TOLERANCE, Ledger, released_dig
 from degan.features.privacy.noisy_sum import NoisySum, noise_std, patient_weights
 from degan.features.privacy.privacy_record import PrivacyRecord
 from degan.features.privacy.recipe import PrivateRecipe, State, SumSpec
-from degan.features.study.records import contributors
 from degan.settings import parse
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.privacy import Epsilon
+from degan.storage.runs import contributors
 from degan.storage.runs.provenance import seats_of
 from degan.utils.paths import LEDGER_VARIABLE
 from degan.utils.service_terms import POLICY, own_keys

@@ -16,12 +16,11 @@ from torch import nn
 from degan.errors import DamagedError, UsageError
 from degan.features.script.learner import copy_into
 from degan.features.script.tensors import Tensors, local_names, networks_of, tensors_of
-from degan.features.study.records import sites
 from degan.features.verdict import own_models
 from degan.settings.loading import FILE
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, FROZEN_FILE, Checkpoint, Checkpoints
 from degan.storage.artifacts.rebuilding import load_settings
-from degan.storage.runs import model_names
+from degan.storage.runs import model_names, provenance
 from degan.storage.runs.model_names import Name
 from degan.training.frozen import digest_of
 from degan.training.names import CLASSIFIER
@@ -120,7 +119,7 @@ class ScriptModel(NamedTuple):
             model=model,
             is_single=all(name.startswith(f"{CLASSIFIER}.") for name in (*checkpoint.model, *frozen)),
             frozen="" if frozen else digest,
-            is_shared_only=sites.WEIGHTS_KEY in checkpoint.values,
+            is_shared_only=provenance.WEIGHTS_KEY in checkpoint.values,
             keep_local=settings.keep_local,
         )
         return cls(checkpoint.model | frozen, origin)

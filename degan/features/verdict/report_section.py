@@ -71,7 +71,7 @@ def summary(run: Run) -> list[Block]:
 def across_sites(run: Run) -> list[Block]:
     """The results of the workers that only test, and each site's lone model on the test data of every site."""
     settings = run.experiment
-    if settings is None or run.study is not None:
+    if settings is None or run.polled is not None:
         return []
     seats = provenance.seats_of(settings)
     tests = {

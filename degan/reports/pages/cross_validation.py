@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from degan.features.study.records import sites
 from degan.features.study.reports.study_table import StudyTable, TableCell, remark_cell
 from degan.features.verdict import verdict_text
 from degan.features.verdict.records import Verdict, parse_all
@@ -60,8 +61,8 @@ def final_results(run: Run) -> FoldRun:
     assert run.experiment is not None, "the settings of the run have loaded"
     lines: dict[str, dict[str, Line]] = {}
     verdicts: dict[str, Verdict] = {}
-    if run.study is not None:
-        for site in run.study.sites:
+    if (study := sites.of_run(run)) is not None:
+        for site in study.sites:
             if site.state == "finished" and site.report is not None:
                 lines[site.name], verdict = _final_metrics(site.report.metrics, site.step), site.report.verdict
                 verdicts |= {site.name: verdict} if verdict and verdict.step == site.step else {}

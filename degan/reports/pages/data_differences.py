@@ -10,12 +10,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from degan.features.study.records.sites import OTHER_SETTINGS, SiteRecord
+from degan.features.study.records import sites
+from degan.features.study.records.sites import SiteRecord
 from degan.features.study.reports.study_table import left_out
 from degan.reports.text import joined
 from degan.storage.runs import metrics, provenance
 from degan.storage.runs.folder import Run
 from degan.storage.runs.folds import POOLED_CASES_KEY
+from degan.storage.runs.polled import OTHER_SETTINGS
 from degan.utils.content_digests import ContentDigests, PartName
 
 # The datasets whose name does not identify their content.
@@ -67,15 +69,15 @@ def of_run(run: Run) -> RunData:
     is_built_in = bool(name) and name not in USER_DATASETS
     dataset = {DATASET: name * is_built_in} if name else {}
 
-    if run.study is not None and settings is not None:
-        present = [site for site in run.study.sites if site.state != OTHER_SETTINGS and (site.report or site.step)]
+    if (study := sites.of_run(run)) is not None and settings is not None:
+        present = [site for site in study.sites if site.state != OTHER_SETTINGS and (site.report or site.step)]
         by_site = {
             site.name: SiteData(
                 site.report.data if site.report else None, dataset | _reported(site), name * is_built_in, fold
             )
             for site in present
         }
-        idle = left_out(run.study, settings) | {
+        idle = left_out(study, settings) | {
             site.name
             for site in present
             if not (settings.run.evaluate_only or settings.is_test_site(site.worker)) and _has_not_trained(site)

@@ -24,7 +24,7 @@ def render_row(name: str, run: Run, now: RunState) -> Markup:
     points = facts.curve(run, metric)
     last = points[-1].value if points else None
     best = chosen.value if (chosen := facts.best(run, metric)) else None
-    if run.study is not None:
+    if run.polled is not None:
         # The organiser polls the sites at different steps.
         span = facts.last_value_range(run, metric)
         last = best = (span[-1] if metrics.is_lower_better(metric) else span[0]) if span else None

@@ -99,7 +99,7 @@ def subtitle(run: Run) -> str:
     """The mode, the networks, the data, the loss, the workers and the seed."""
     experiment = run.experiment
     size = many(run.size, Labels.of(experiment).worker) + (f" ({run.seen} in this folder)" if run.absent else "")
-    if run.study is not None:
+    if run.polled is not None:
         size = many(run.size, "site")
     if experiment is None:
         return size

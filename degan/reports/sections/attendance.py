@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from degan.features.study.records import contributors
 from degan.reports.labels import Labels
 from degan.reports.text import count
-from degan.storage.runs import attendance
+from degan.storage.runs import attendance, contributors
 from degan.storage.runs.attendance import Attendance, Spans
 from degan.storage.runs.folder import Run
 
@@ -17,7 +16,7 @@ def sentences(run: Run) -> list[str]:
     """A few sentences for each worker whose records are in the folder."""
     settings = run.experiment
     # The organiser's folder has only the records that it has polled; the study's sections use the sites' own records.
-    if settings is None or not attendance.has_dynamic_membership(settings) or run.study is not None:
+    if settings is None or not attendance.has_dynamic_membership(settings) or run.polled is not None:
         return []
 
     labels = Labels(settings.seats, settings.unit)

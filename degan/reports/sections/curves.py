@@ -37,7 +37,7 @@ HEIGHT_BESIDE_SAMPLES = 340
 
 def quality(run: Run) -> list[Block]:
     """Chart the primary metric with its last and best value; a loss if no metric was measured."""
-    if run.study is not None:
+    if run.polled is not None:
         return []
     name = facts.primary_metric(run)
     chart = (
@@ -74,14 +74,14 @@ def training(run: Run) -> list[Block]:
     primary = facts.primary_metric(run) or ""
     shown_at_top = primary, metrics.kind_of(primary).beside
     names = [name for name in facts.metric_names(run) if name not in shown_at_top]
-    if run.study is not None:
+    if run.polled is not None:
         # The sites' own curves are complete, and have their own section.
-        names = [] if any(site.history for site in run.study.sites) else facts.metric_names(run)
+        names = [] if any(site.history is not None for site in run.polled.sites) else facts.metric_names(run)
     others = [_metric_chart(run, name) for name in names]
     figures = [*_training_charts(run), *filter(None, others)]
     if not figures:
         return []
-    note = None if run.study is None else "Only the values that this machine has polled from the relay."
+    note = None if run.polled is None else "Only the values that this machine has polled from the relay."
     return [Heading("Training", switch=Labels.of(run.experiment).step + "s"), note, Grid(figures)]
 
 

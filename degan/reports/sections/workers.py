@@ -36,7 +36,7 @@ def section(run: Run) -> list[Block]:
         return [heading, "No worker has written anything yet."]
     primary = facts.primary_metric(run)
     # The organiser has polled only some evaluations, so their first and best values would be wrong.
-    names = sorted(facts.metric_names(run), key=lambda name: name != primary) if run.study is None else []
+    names = sorted(facts.metric_names(run), key=lambda name: name != primary) if run.polled is None else []
     present = [worker for worker in run.workers.values() if worker.number not in run.absent]
     columns = [(title, show) for title, show in _columns(run, names) if any(show(each) != DASH for each in present)]
 

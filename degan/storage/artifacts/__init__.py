@@ -1,1 +1,1 @@
-"""The products of a run: checkpoints, saved generators, mixtures, images, exports."""
+"""The products of a run: checkpoints, descriptions, images, and the files of exports."""

@@ -25,7 +25,7 @@ from torch import nn
 
 from degan.errors import UsageError
 from degan.storage.artifacts import model_file
-from degan.storage.artifacts.as_called import TracedCall
+from degan.trained.as_called import TracedCall
 from degan.utils.atomic import write_atomically
 
 # The tolerance for rounding errors when outputs are compared.

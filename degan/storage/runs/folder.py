@@ -21,15 +21,15 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from degan.errors import UsageError, without_passwords
-from degan.features.attack.records import FILE as ATTACKS
-from degan.features.attack.records import AttackFinding, read_findings
-from degan.features.study.records import sites
 from degan.settings import Experiment, agreed, build, parse
 from degan.settings.loading import FILE, PRIVATE
-from degan.storage.runs import choice, images
+from degan.storage.runs import choice, images, polled
 from degan.storage.runs.feed import RecordFeed
+from degan.storage.runs.findings import FILE as ATTACKS
+from degan.storage.runs.findings import AttackFinding, read_findings
 from degan.storage.runs.images import RunImage
 from degan.storage.runs.lines import Line, Tail, last_bytes, read_object
+from degan.storage.runs.polled import Polled
 from degan.storage.runs.records import Records, WorkerRecord, as_count, as_finite
 from degan.utils import content_digests
 from degan.utils.content_digests import ContentDigests
@@ -80,7 +80,7 @@ class Run(Records):
         privacy: the content of privacy.json, which states what the noise guarantees.
         students: the final results of each student of a one-shot run.
         verdicts, confusions: each worker's verdict and confusion matrix.
-        study: None except in the folder of a study's organiser.
+        polled: None unless the records were polled from other machines.
         files: the names of the files with the run's settings and records.
         log: the last lines of the launcher's log.
         newest, nearest: each worker's newest samples, and its samples paired with their nearest training images.
@@ -102,7 +102,7 @@ class Run(Records):
     students: dict[int, dict[str, Any]] = field(default_factory=dict)
     verdicts: dict[int, dict[str, Any]] = field(default_factory=dict)
     confusions: dict[int, dict[str, Any]] = field(default_factory=dict)
-    study: sites.Study | None = None
+    polled: Polled | None = None
     files: list[str] = field(default_factory=list)
     log: list[str] = field(default_factory=list)
     sample_grids: list[RunImage] = field(default_factory=list)
@@ -344,7 +344,7 @@ def _read_small_files(run: Run, worker_dirs: Mapping[int, Path]) -> None:
     run.privacy = read_object(run.folder / PRIVACY)
     run.students = _read_per_worker(worker_dirs, STUDENT)
     run.verdicts = _read_per_worker(worker_dirs, VERDICT)
-    run.study = sites.read(run.folder)
+    run.polled = polled.read(run.folder)
     run.confusions = _read_per_worker(worker_dirs, CONFUSION)
     run.log = log_tail(run.folder)
 

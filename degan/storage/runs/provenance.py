@@ -45,6 +45,10 @@ FINGERPRINT_BYTES = 8
 EMPTY: Mapping[str, Any] = MappingProxyType({})
 # What a differentially private model protects.
 Unit = Literal["patient", "image"]
+# The unit of all sites of a run; "mixed" if one is known to have "image", and another has not.
+RunUnit = Literal["patient", "image", "mixed", "unknown"]
+# The key of the weights' digest in the values of a checkpoint that holds a board's model.
+WEIGHTS_KEY = "weights"
 
 
 class Model(msgspec.Struct, frozen=True):

@@ -16,8 +16,8 @@ import degan.settings
 from degan.cli import export
 from degan.errors import UsageError
 from degan.storage.artifacts import formats
-from degan.storage.artifacts.saved import Saved
 from degan.storage.runs import named_classes
+from degan.trained.saved import Saved
 from tests.golden.__main__ import FOLDERS
 from tests.golden.runs import live
 

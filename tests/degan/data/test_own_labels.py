@@ -18,7 +18,7 @@ from degan.data.splitter import Past
 from degan.datasets import dataset
 from degan.errors import UsageError
 from degan.settings.schema.data import Data
-from degan.storage.artifacts.saved import Saved
+from degan.trained.saved import Saved
 from tests.support import tasks
 
 INPUTS = torch.randn(100, 4, generator=torch.Generator().manual_seed(0))

@@ -21,7 +21,7 @@ from degan.models import class_statistics
 from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import ConditionalGenerator
 from degan.storage.artifacts.checkpoints import Checkpoints
-from degan.storage.artifacts.saved import Saved
+from degan.trained.saved import Saved
 from degan.training.encoder import Encoder
 from degan.training.gan_pair import GanPair
 from degan.worker.prepare import check_fit

@@ -13,7 +13,7 @@ import degan.settings
 from degan import user_code
 from degan.cli import predict
 from degan.datasets import load
-from degan.storage.artifacts.saved import Saved
+from degan.trained.saved import Saved
 from tests.golden.runs import live
 from tests.support.pictures import save
 

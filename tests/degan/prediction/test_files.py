@@ -20,7 +20,7 @@ from degan.cli import evaluate, export, generate
 from degan.models import pretrained
 from degan.models.backbone import PretrainedNetwork
 from degan.storage.artifacts import formats, model_file
-from degan.storage.artifacts.saved import Saved
+from degan.trained.saved import Saved
 from tests.degan.prediction.conftest import CLASSES, as_in_training, trained
 from tests.degan.prediction.test_predict import dataset, write_tiff
 from tests.golden.__main__ import FOLDERS

@@ -11,7 +11,7 @@ import degan.settings
 from degan.cli import evaluate, export
 from degan.core.worker.setup import Setup
 from degan.datasets import load
-from degan.storage.artifacts.saved import Saved
+from degan.trained.saved import Saved
 from tests.degan.prediction.conftest import noise, trained
 from tests.golden import runs
 from tests.support.pictures import save, save_dicom

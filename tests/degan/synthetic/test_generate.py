@@ -21,15 +21,15 @@ from degan.cli import generate
 from degan.data.base import Batch
 from degan.data.splits import split
 from degan.datasets import load
+from degan.features.cellular.mixture_files import Mixture
 from degan.metrics import utility
 from degan.settings.schema.data import Data
 from degan.storage.artifacts.image_grids import to_uint8
-from degan.storage.artifacts.mixture import Mixture
-from degan.storage.artifacts.saved import Saved
 from degan.synthetic import membership
 from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import StoredGenerator
 from degan.synthetic.reals import RealImages
+from degan.trained.saved import Saved
 from tests.support.workers import Worker
 
 RELEASED = Path(__file__).parents[2] / "golden" / "released" / "format_2"

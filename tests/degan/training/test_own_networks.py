@@ -26,7 +26,7 @@ from degan.features.one_shot.teachers import Teacher
 from degan.models.evaluating import evaluating
 from degan.storage.artifacts import learner_state
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.storage.artifacts.saved import Saved
+from degan.trained.saved import Saved
 from degan.training import build
 from degan.training.protocol import Learner
 from tests.support.learner_views import tensors_of, unlabelled

@@ -26,10 +26,10 @@ import torch
 import degan.settings
 from degan import models
 from degan.errors import UsageError
+from degan.features.cellular import mixture_files
 from degan.features.cellular.coevolution.mixture import normalise
 from degan.settings import Experiment
 from degan.settings.loading import FILE as SETTINGS
-from degan.storage.artifacts import mixture
 from degan.utils import text_files
 
 FILE = "mixture.yml"
@@ -61,13 +61,13 @@ def import_ensemble(folder: Path, out: Path) -> dict[str, float]:
     weights = {name: share for name, share in zip(raw_weights, shares, strict=True) if share}
     settings = degan.settings.build(EXPERIMENT)
     members = [
-        mixture.MixtureMember(weight, number, 0, 0, _load_generator(settings, folder / name))
+        mixture_files.MixtureMember(weight, number, 0, 0, _load_generator(settings, folder / name))
         for number, (name, weight) in enumerate(weights.items())
     ]
     out.mkdir(parents=True, exist_ok=True)
     # The mixture's index file is written last, so its presence marks a complete folder.
     (out / SETTINGS).write_text(degan.settings.dump(settings), encoding="utf-8")
-    mixture.write(out, members, SAMPLE_SHAPE)
+    mixture_files.write(out, members, SAMPLE_SHAPE)
     return weights
 
 

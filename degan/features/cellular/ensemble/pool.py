@@ -20,13 +20,13 @@ import torch
 import degan.settings
 from degan.datasets import dataset
 from degan.errors import UsageError
+from degan.features.cellular import mixture_files
 from degan.features.cellular.coevolution.mixture import Score, evolve, greedy, normalise
 from degan.metrics import frechet
 from degan.metrics.evaluate import Evaluator
 from degan.models.input_forms import latent_of
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.schema.modes.cellular import Cellular
-from degan.storage.artifacts import mixture
 from degan.storage.runs.folder import DATA
 
 # The cell that has a generator, its index in that cell, and the generation of its last training.
@@ -60,7 +60,7 @@ class GeneratorPool:
 
     def __init__(self, run: Path, overrides: Sequence[str], inception: str | None, samples: int | None, seed: int):
         self._run, self._seed = run, seed
-        self._cells = mixture.load_cell_mixtures(run)
+        self._cells = mixture_files.load_cell_mixtures(run)
         self._settings = degan.settings.load(run / SETTINGS, list(overrides), is_start=False)
         self._rules = self._settings.mode_as(Cellular).mixture
         evaluator = Evaluator(dataset, self._settings, inception)
@@ -111,7 +111,7 @@ class GeneratorPool:
     def write(self, folder: Path, found: WeightedGenerators) -> None:
         """Write an ensemble to its own folder. Raises OSError."""
         members = [
-            mixture.MixtureMember(weight, *origin, self.generators[origin].state_dict())
+            mixture_files.MixtureMember(weight, *origin, self.generators[origin].state_dict())
             for origin, weight in found.weights.items()
             if weight
         ]
@@ -121,4 +121,4 @@ class GeneratorPool:
         # The dataset record names the classes and identifies the data; runs of early versions have none.
         for record in sorted(self._run.glob(f"w[0-9]*/{DATA}"))[:1]:
             shutil.copy(record, folder / DATA)
-        mixture.write(folder, members, self._cells[0].sample_shape, score=found.score)
+        mixture_files.write(folder, members, self._cells[0].sample_shape, score=found.score)

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 
 from scipy.special import betaincinv
 
-from degan.features.attack.records import CONTROL, AttackFinding, TprCounts
+from degan.storage.runs.findings import CONTROL, AttackFinding, TprCounts
 
 # The chance that any limit of a run is wrong.
 RISK = 0.05

@@ -18,7 +18,6 @@ from degan.features.study import invitation
 from degan.features.study.kinds import TRAIN
 from degan.features.study.organiser import study_folder
 from degan.features.study.organiser.queue_folder import QueueFolder
-from degan.features.study.records import contributors
 from degan.features.study.site import allowed
 from degan.features.study.site.policy import sites_at_start
 from degan.features.study.study_code import StudyCode
@@ -28,7 +27,7 @@ from degan.settings.across_sites import check_model_given
 from degan.settings.loading import FILE
 from degan.settings.schema.models import Pretrained
 from degan.settings.script import START_TIMEOUT_S
-from degan.storage.runs import initial_weights
+from degan.storage.runs import contributors, initial_weights
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import seats_of
 from degan.utils.logs import Log

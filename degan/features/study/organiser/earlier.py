@@ -14,7 +14,7 @@ from typing import Any
 import degan.settings
 from degan.features.study.records import sites
 from degan.settings import Experiment
-from degan.storage.runs import provenance
+from degan.storage.runs import polled, provenance
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.storage.runs.lines import read_object
 
@@ -72,7 +72,7 @@ def _move(folder: Path, paths: Sequence[Path]) -> Path:
     candidates = (folder / FOLDER / str(number) for number in itertools.count(1))
     target = next(candidate for candidate in candidates if not candidate.exists())
     # Move the identifying files last, so that after an interruption they still describe what remains.
-    for path in sorted(paths, key=lambda path: path.name in (sites.FILE, SETTINGS)):
+    for path in sorted(paths, key=lambda path: path.name in (polled.FILE, SETTINGS)):
         moved = target / path.relative_to(folder)
         moved.parent.mkdir(parents=True, exist_ok=True)
         path.rename(moved)

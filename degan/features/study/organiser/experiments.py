@@ -14,10 +14,10 @@ from degan.features.study.kinds import TRAIN
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import study_folder
 from degan.features.study.organiser.commands import ExperimentProgress
-from degan.features.study.records import sites
 from degan.features.study.reports.comparison import StudyComparison, SubmittedExperiment
 from degan.features.study.reports.results import Results
 from degan.settings import Experiment
+from degan.storage.runs import polled
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.utils.paths import run_folder
 from launch.status import remote
@@ -65,7 +65,7 @@ def read_results(progress: ExperimentProgress, folder: Path) -> SubmittedExperim
     """Read an experiment's results from its folder."""
     results = Results.of(read_run(folder, with_images=False))
     if results is None:
-        raise UsageError(f"{folder} has no readable {SETTINGS} or {sites.FILE}; remove the folder and repeat")
+        raise UsageError(f"{folder} has no readable {SETTINGS} or {polled.FILE}; remove the folder and repeat")
     return SubmittedExperiment(progress.submission.number, progress.state, results)
 
 
@@ -113,5 +113,5 @@ def selected(file: str, numbers: list[int]) -> list[ExperimentProgress]:
 def restore_site_reports(settings: Experiment, folder: Path) -> None:
     """Seed a temporary folder with the site reports stored by the organiser, which the relay may have lost."""
     stored = run_folder(None, f"{settings.name}-study")
-    if (stored / sites.FILE).is_file() and invitation.study_of(stored / SETTINGS) == settings.security.study:
-        shutil.copyfile(stored / sites.FILE, folder / sites.FILE)
+    if (stored / polled.FILE).is_file() and invitation.study_of(stored / SETTINGS) == settings.security.study:
+        shutil.copyfile(stored / polled.FILE, folder / polled.FILE)

@@ -85,7 +85,7 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
         else:
             raise _missing_model_error(settings, votes)
     elif final := published_models.rebuild(bus, settings, learner_for, votes, board):
-        _save(checkpoints, settings, step, final.learner, final.form, {sites.WEIGHTS_KEY: final.weights, **chosen})
+        _save(checkpoints, settings, step, final.learner, final.form, {provenance.WEIGHTS_KEY: final.weights, **chosen})
         if final.alone_steps:
             _warn(f"one site has trained {final.alone_steps} of this model's {step} {settings.unit}s alone")
     elif saved_values is None:
@@ -93,7 +93,9 @@ def fetch(bus: Bus, settings: Experiment, run: Path, board: str = provenance.RES
 
     if best_vote.step and best_vote.step < step:
         if best := published_models.rebuild(bus, settings, learner_for, best_vote, provenance.BEST):
-            _save(checkpoints, settings, best_vote.step, best.learner, best.form, {sites.WEIGHTS_KEY: best.weights})
+            _save(
+                checkpoints, settings, best_vote.step, best.learner, best.form, {provenance.WEIGHTS_KEY: best.weights}
+            )
         elif best_vote.step not in checkpoints.steps():
             _warn(
                 f"the relay has no model of the best round, {best_vote.step}, on which the sites agree; "

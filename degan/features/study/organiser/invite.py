@@ -30,14 +30,13 @@ from degan.features.study.organiser.study_folder import (
     update_relay_users,
     warn_if_one_dataset,
 )
-from degan.features.study.records import absence
 from degan.features.study.relay import server as relay
 from degan.features.study.study_code import StudyCode
 from degan.settings import Experiment, code_option
 from degan.settings.across_sites import check_model_given
 from degan.settings.loading import for_sites
 from degan.settings.security import CA, CERTIFICATE, KEY, RUN_KEY, user_of
-from degan.storage.runs import initial_weights
+from degan.storage.runs import absence, initial_weights
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import PRIVATE, write_atomically
 from degan.utils.logs import Log

@@ -25,7 +25,7 @@ from degan.reports.pages.run_page import write_report
 from degan.settings import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import OneShot
-from degan.storage.runs import choice, provenance
+from degan.storage.runs import choice, polled, provenance
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.utils import console
 from degan.utils.logs import Log
@@ -135,7 +135,7 @@ def _write_submitted(
 
 
 def _check_folder(folder: Path, settings: Experiment) -> None:
-    is_ours = (folder / sites.FILE).exists() and invitation.study_of(folder / SETTINGS) == settings.security.study
+    is_ours = (folder / polled.FILE).exists() and invitation.study_of(folder / SETTINGS) == settings.security.study
     if not is_ours and folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise UsageError(f"{folder} holds something other than the report of this study; choose another --out")
 
@@ -173,7 +173,7 @@ def update(
     model = folder / "w0" / "checkpoints" / f"{sites.final_step(site_records, settings):06d}"
     best_votes = sites.vote(site_records, provenance.BEST)
     best = model.with_name(f"{best_votes.step:06d}") if best_votes.step else None
-    is_finished = any(site.state in ("finished", sites.OTHER_MODEL) for site in site_records)
+    is_finished = any(site.state in ("finished", polled.OTHER_MODEL) for site in site_records)
     has_restarted = not is_finished and any(site.provenance for site in site_records)
     for stored in earlier.models_in(folder):
         weights = _weights_digest(stored)
@@ -195,11 +195,12 @@ def update(
 
     page = write_report(folder)
     run = read_run(folder)
-    assert run.study is not None, "the mirror has written it"
+    study = sites.of_run(run)
+    assert study is not None, "the mirror has written it"
     if is_brief:
         log.show(f"report: {page}")
     else:
-        log.show(study_table.build_table(run.study, run, settings).markdown())
+        log.show(study_table.build_table(study, run, settings).markdown())
         log.show(f"report: {page}, with its methods, figures and table ({', '.join(study_table.FILES)}) beside it")
     if is_disputed:
         raise UsageError(
@@ -225,7 +226,7 @@ def update(
 
 def _weights_digest(model: Path) -> str:
     """The digest of a fetched model; "" for a mixture, and for a model that degan 0.2.0 has fetched."""
-    return str(earlier.manifest_of(model).get("values", {}).get(sites.WEIGHTS_KEY, ""))
+    return str(earlier.manifest_of(model).get("values", {}).get(provenance.WEIGHTS_KEY, ""))
 
 
 def _why_no_model(settings: Experiment) -> str:

@@ -16,19 +16,16 @@ from degan.features.verdict.records import Verdict
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.runs import provenance
+from degan.storage.runs.folder import Run
 from degan.storage.runs.lines import read_object
+from degan.storage.runs.polled import FILE, OTHER_MODEL, OTHER_SETTINGS
 from degan.storage.runs.provenance import Provenance, Vote
 from degan.storage.runs.values import Count
 from degan.utils.atomic import write_atomically
 from degan.utils.content_digests import ContentDigests
 
-FILE = "sites.json"
-# The key of the weights' digest in the values of the final model's checkpoint.
-WEIGHTS_KEY = "weights"
 # The key of `init_from` in `Study.digests`.
 INITIAL_WEIGHTS = "the initial weights"
-# The states of a site whose metrics do not describe this experiment's result.
-OTHER_SETTINGS, OTHER_MODEL = "other settings", "other model"
 
 
 class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,7 +68,7 @@ class SiteRecord(msgspec.Struct, frozen=True):
     # Taken from the site's report or from its live metrics, whichever is newer.
     history: History | None = None
     by_class: ByClass | None = None
-    # From the site's service; see `degan.features.study.records.contributors`.
+    # From the site's service; see `degan.storage.runs.contributors`.
     contributors: tuple[str, ...] = ()
 
 
@@ -148,8 +145,17 @@ def parse_report(plain: dict[str, Any]) -> SiteReport | None:
 
 def read(folder: Path) -> Study | None:
     """The study in an organiser's folder; None for any other folder."""
+    return _parse(read_object(folder / FILE))
+
+
+def of_run(run: Run) -> Study | None:
+    """Like `read`, for a folder that has been read."""
+    return None if run.polled is None else _parse(run.polled.plain)
+
+
+def _parse(plain: dict[str, Any]) -> Study | None:
     try:
-        return msgspec.convert(read_object(folder / FILE), Study)
+        return msgspec.convert(plain, Study)
     except msgspec.ValidationError:
         return None
 

@@ -32,11 +32,11 @@ from degan.features.study.organiser.study_folder import (
     store_inputs,
     warn_if_one_dataset,
 )
-from degan.features.study.records.absence import others_without, sites_in_a_round
 from degan.features.study.relay import finish_marks
 from degan.features.study.study_code import StudyCode
 from degan.settings import code_option
 from degan.settings.security import RUN_KEY
+from degan.storage.runs.absence import others_without, sites_in_a_round
 from degan.utils.logs import Log
 from launch import processes
 from launch.hosts import nodes

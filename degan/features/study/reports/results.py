@@ -6,13 +6,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from degan.assemble_outgoing import outgoing_of
-from degan.features.study.records.sites import OTHER_MODEL, SiteRecord, Study, final_step
+from degan.features.study.records import sites
+from degan.features.study.records.sites import SiteRecord, Study, final_step
 from degan.features.study.reports import study_table
 from degan.features.verdict.model_tests import ModelTest
 from degan.features.verdict.records import Verdict
 from degan.reports.text import joined
 from degan.settings import Experiment
 from degan.storage.runs.folder import Run
+from degan.storage.runs.polled import OTHER_MODEL
 
 # The setting by which a study asks for each optional message kind.
 SHARE_SETTINGS = {"verdict": "run.share_verdict", "curves": "run.share_curves", "class_metrics": "run.share_classes"}
@@ -29,7 +31,8 @@ class Results:
     @classmethod
     def of(cls, run: Run) -> Results | None:
         """Wrap the folder of a study's organiser; None for any other run folder."""
-        return None if run.study is None or run.experiment is None else cls(run, run.study, run.experiment)
+        study = sites.of_run(run)
+        return None if study is None or run.experiment is None else cls(run, study, run.experiment)
 
     @property
     def counted(self) -> list[SiteRecord]:

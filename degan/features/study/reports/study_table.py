@@ -14,14 +14,14 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 
 from degan.assemble_outgoing import outgoing_of
-from degan.features.study.records import contributors
-from degan.features.study.records.sites import OTHER_MODEL, OTHER_SETTINGS, SiteRecord, Study, final_step, vote
+from degan.features.study.records.sites import SiteRecord, Study, final_step, vote
 from degan.features.verdict import verdict_text
 from degan.reports import text
 from degan.reports.text import printable
 from degan.settings import Experiment
-from degan.storage.runs import facts, metrics
+from degan.storage.runs import contributors, facts, metrics
 from degan.storage.runs.outgoing import has_noise
+from degan.storage.runs.polled import OTHER_MODEL, OTHER_SETTINGS
 from degan.storage.runs.provenance import BEST, training_seats
 from degan.storage.runs.records import Records, as_count
 from degan.storage.runs.values import Comparison

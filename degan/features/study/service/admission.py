@@ -24,7 +24,6 @@ from degan.errors import UsageError
 from degan.features.study.invitation import Invitation
 from degan.features.study.kinds import KINDS, TRAIN
 from degan.features.study.organiser import drafts
-from degan.features.study.records.absence import sites_in_a_round
 from degan.features.study.service import consent
 from degan.features.study.service.folder import ApprovalRequest, ServiceFolder
 from degan.features.study.site import allowed, seat
@@ -34,6 +33,7 @@ from degan.features.study.submission import Submission
 from degan.settings import Experiment
 from degan.settings.schema.models import AnyOwn
 from degan.settings.syntax_trees import parse_source
+from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.provenance import seats_of
 from degan.utils import service_terms

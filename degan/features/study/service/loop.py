@@ -23,14 +23,13 @@ from dataclasses import dataclass
 
 import redis
 
-from degan.features.study.records import contributors
 from degan.features.study.relay.relay_queue import PRESENCE_TTL_S, RelayQueue, SiteState
 from degan.features.study.service import run_keys, schedule
 from degan.features.study.service.admission import ServiceSite, WorkerCommand
 from degan.features.study.service.inbox import DISK_FULL, QueueInbox
 from degan.features.study.service.starter import WorkerStarter
 from degan.features.study.submission import Submission
-from degan.storage.runs import events
+from degan.storage.runs import contributors, events
 from degan.utils import service_terms
 from degan.utils.atomic import write_atomically
 from degan.utils.console import ISOLATED

@@ -13,7 +13,7 @@ from degan.core.runtime.final_model import StopRequestedError
 from degan.core.runtime.sums import SumOverSites
 from degan.errors import UsageError
 from degan.features.study.disclosure import disclosure
-from degan.features.study.records import contributors
+from degan.storage.runs import contributors
 from degan.training.summed import Summed
 from degan.utils import service_terms
 from peers.errors import AbsentError

@@ -14,7 +14,7 @@ from degan.features.attack import copying, module_of
 from degan.features.attack.evidence import MAX_MEMBERS, Evidence
 from degan.features.attack.linkability import ranks_of
 from degan.features.attack.measures import auc
-from degan.features.attack.records import CONTROL
+from degan.storage.runs.findings import CONTROL
 from tests.support.attacked import GAN, make_run, settings_of
 from tests.support.people import femnist, leaf_file, movielens
 

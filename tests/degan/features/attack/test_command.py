@@ -13,7 +13,7 @@ from safetensors.numpy import load_file, save_file
 import config
 from degan.features.attack import KINDS, default_kinds, module_of
 from degan.features.attack import command as attack
-from degan.features.attack.records import FILE, AttackFinding, read_findings, write_findings
+from degan.storage.runs.findings import FILE, AttackFinding, read_findings, write_findings
 from tests.support.attacked import GAN, make_run, settings_of
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import degan
 from degan.algorithms import OnGraph
 from degan.features.attack.command import main
-from degan.features.attack.records import read_findings
+from degan.storage.runs.findings import read_findings
 
 
 class Masked(OnGraph):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from degan.features.attack.records import (
+from degan.storage.runs.findings import (
     CONTROL,
     FILE,
     AttackFinding,

@@ -9,8 +9,8 @@ import re
 import pytest
 
 from degan.cli import compare, report
-from degan.features.attack.records import AttackFinding, write_findings
 from degan.reports.text import short
+from degan.storage.runs.findings import AttackFinding, write_findings
 from tests.support.run_folders import Page, make_run
 
 

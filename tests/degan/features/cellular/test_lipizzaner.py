@@ -12,8 +12,8 @@ from degan.cli import evaluation
 from degan.cli.evaluate import main as evaluate
 from degan.cli.generate import main as generate
 from degan.features.cellular.ensemble.command import main
+from degan.features.cellular.mixture_files import Mixture
 from degan.metrics.metric import Metric
-from degan.storage.artifacts.mixture import Mixture
 
 NAMES = ["generator-127.0.0.1-5000.pkl", "generator-127.0.0.1-5001.pkl", "generator-127.0.0.1-5002.pkl"]
 

@@ -9,7 +9,7 @@ from safetensors.torch import load_file, save_file
 
 from degan.cli.generate import main as generate
 from degan.features.cellular.ensemble.command import main
-from degan.storage.artifacts.mixture import Mixture
+from degan.features.cellular.mixture_files import Mixture
 from tests.golden.__main__ import FOLDERS
 
 

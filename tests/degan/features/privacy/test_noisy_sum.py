@@ -12,9 +12,9 @@ from degan.features.privacy.classifier_recipe import ClassifierRecipe
 from degan.features.privacy.gaussian import mu_of
 from degan.features.privacy.generator_recipe import GeneratorRecipe
 from degan.features.privacy.noisy_sum import NoisySum, Term, clipped_sum, patient_weights, secret_normal
-from degan.features.privacy.private_classifier import PrivateNetwork
-from degan.features.privacy.private_generator import Basis, Generator
 from degan.features.privacy.recipe import NoisedSum, trainable_tensors
+from degan.models.private_classifier import PrivateNetwork
+from degan.models.private_generator import Basis, Generator
 from degan.settings.private_defaults import ROUNDS
 from degan.settings.schema.models import PrivateGenerator
 from tests.support.pretrained import RANDOM, random_resnet

@@ -31,12 +31,12 @@ from degan.features.privacy.outgoing import describe_unnoised
 from degan.features.privacy.private_rounds import SUMS, PrivateRounds
 from degan.features.privacy.site import PrivateSite
 from degan.features.study.disclosure import approver_page
-from degan.features.study.records import contributors
 from degan.features.study.records.sites import FILE as STUDY_FILE
 from degan.features.study.records.sites import SiteRecord, Study
 from degan.metrics import utility
 from degan.settings.loading import for_sites
 from degan.settings.private_defaults import ROUNDS
+from degan.storage.runs import contributors
 from tests.support.pictures import make, save
 from tests.support.pretrained import RANDOM, random_resnet
 

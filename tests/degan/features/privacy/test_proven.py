@@ -9,8 +9,8 @@ import pytest
 from scipy.stats import binom
 
 from degan.features.attack.measures import FPRS, Trial, counted, pool_trials
-from degan.features.attack.records import CONTROL, AttackFinding, TprCounts
 from degan.features.privacy.gossip.proven import epsilon_from, epsilon_lower_bound, lower_limit, upper_limit
+from degan.storage.runs.findings import CONTROL, AttackFinding, TprCounts
 
 
 def findings(random: np.random.Generator, cases: int = 12, workers: int = 2, members: int = 100, leak: float = 0.0):

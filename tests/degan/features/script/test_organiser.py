@@ -16,8 +16,8 @@ from degan.features.script.learner import ScriptLearner
 from degan.features.script.tensors import ScriptTensors
 from degan.features.study.organiser import fetch_result
 from degan.settings import code_option
-from degan.storage.artifacts.saved import Saved
 from degan.storage.runs.provenance import RESULT
+from degan.trained.saved import Saved
 from tests.support.fleets import memory_buses
 from tests.support.gates import open_gate
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import config
-from degan.features.study.records import absence
+from degan.storage.runs import absence
 from degan.storage.runs.folder import SETTINGS
 from launch.local.plan import Limits
 from launch.local.supervise import Supervisor

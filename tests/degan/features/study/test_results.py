@@ -10,9 +10,8 @@ import pytest
 import degan.settings
 from degan.core.runtime import final_model
 from degan.core.runtime.connect import fingerprint
-from degan.features.study.records import sites
 from degan.features.study.site import site_report
-from degan.storage.runs import attendance, provenance
+from degan.storage.runs import attendance, polled, provenance
 from degan.storage.runs.journal import Journal
 from launch.status import remote
 from peers.bus.redis.observer import NodeStatus
@@ -247,10 +246,10 @@ def test_released_results_do_not_pass_for_those_of_a_changed_study(released, cha
 def test_a_released_folder_keeps_its_model_only_for_its_own_settings(released, is_changed):
     released.report()
     released.restart()
-    stored = json.loads((released.out / sites.FILE).read_text())
+    stored = json.loads((released.out / polled.FILE).read_text())
     for site in stored["sites"]:
         del site["provenance"]
-    (released.out / sites.FILE).write_text(json.dumps({"sites": stored["sites"], "digests": {}}))
+    (released.out / polled.FILE).write_text(json.dumps({"sites": stored["sites"], "digests": {}}))
     if is_changed:
         # That release wrote the new settings beside the first model.
         released.edit(optimiser={"lr": 0.01})

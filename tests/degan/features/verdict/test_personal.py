@@ -23,12 +23,12 @@ from degan.cli import export as export_command
 from degan.data.base import ImageSource
 from degan.data.shard import Shard
 from degan.datasets import load
+from degan.features.cellular.mixture_files import Mixture
 from degan.features.study import outgoing as study_outgoing
 from degan.features.verdict import model_advice, personal
 from degan.features.verdict import records as verdict
 from degan.metrics import comparison
 from degan.metrics.rows import Cases, PerCase, Rows, WholeSet
-from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.rebuilding import load_settings
 from degan.storage.runs.metrics import custom_name
 from degan.storage.runs.values import Comparison

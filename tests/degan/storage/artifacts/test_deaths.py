@@ -9,9 +9,9 @@ import torch
 
 import config
 from degan import models
-from degan.features.attack.records import FILE, AttackFinding, read_findings, write_findings
+from degan.features.cellular.mixture_files import Mixture, MixtureMember, write
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.storage.artifacts.mixture import Mixture, MixtureMember, write
+from degan.storage.runs.findings import FILE, AttackFinding, read_findings, write_findings
 from degan.storage.runs.journal import Journal
 from degan.storage.runs.lines import read_lines
 from degan.utils.atomic import write_atomically

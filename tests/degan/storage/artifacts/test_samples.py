@@ -24,7 +24,7 @@ from degan.settings.schema.models import OwnModel
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.image_grids import save_png, to_uint8
 from degan.storage.artifacts.samples import SampleStream, write_array, write_folder, write_grid
-from degan.storage.artifacts.saved import Saved
+from degan.trained.saved import Saved
 
 WRITERS = {"x.png": write_grid, "x.npz": write_array, "x": write_folder}
 SHAPE = (1, 8, 8)

@@ -19,9 +19,9 @@ from config import UsageError
 from degan import models
 from degan.cli import evaluate, generate
 from degan.data.base import ImageSource
-from degan.storage.artifacts import saved
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
-from degan.storage.artifacts.saved import Saved
+from degan.trained import saved
+from degan.trained.saved import Saved
 
 SHAPE = (1, 32, 32)
 

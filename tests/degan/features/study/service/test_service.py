@@ -27,7 +27,6 @@ from degan.features.study import invitation
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import drafts, study_folder
 from degan.features.study.organiser.queue_folder import QueueFolder
-from degan.features.study.records import contributors
 from degan.features.study.relay import finish_marks, relay_queue
 from degan.features.study.relay.relay_queue import RelayQueue
 from degan.features.study.service import admission, inbox, loop, run_keys, serve
@@ -36,6 +35,7 @@ from degan.features.study.site import policy
 from degan.features.study.submission import sign
 from degan.settings import loading
 from degan.settings.credentials import access_of
+from degan.storage.runs import contributors
 from degan.utils import service_terms
 from degan.utils.logs import Log
 from launch.__main__ import main

@@ -13,7 +13,7 @@ from torch.utils._pytree import keystr, tree_flatten, tree_flatten_with_path, tr
 from degan.data.data_set import Reader
 from degan.errors import UsageError
 from degan.storage.artifacts.description import Input
-from degan.storage.artifacts.saved import Saved
+from degan.trained.saved import Saved
 from degan.training import task
 from degan.training.random_generators import CPU
 

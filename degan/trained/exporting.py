@@ -11,10 +11,10 @@ from degan.data.data_set import Reader
 from degan.models.custom import trial_samples
 from degan.models.endings import remove_corrections, without_corrections
 from degan.storage.artifacts import formats, model_file
-from degan.storage.artifacts.as_called import describe_input, trace_call
 from degan.storage.artifacts.description import Description, with_output_type
-from degan.storage.artifacts.saved import Saved, check_no_model_options
 from degan.storage.runs.model_names import Name
+from degan.trained.as_called import describe_input, trace_call
+from degan.trained.saved import Saved, check_no_model_options
 
 # The number of random inputs on which the outputs are compared.
 TRIAL_BATCH_SIZE = 5

@@ -8,7 +8,7 @@ import torch
 import config
 from config import UsageError
 from degan import models
-from degan.storage.artifacts.mixture import BEST, Mixture, MixtureMember, best_cell, write, write_best
+from degan.features.cellular.mixture_files import BEST, Mixture, MixtureMember, best_cell, write, write_best
 from tests.support.cells import experiment
 
 

@@ -15,23 +15,23 @@ import torch
 from degan import models
 from degan.data.base import batch_size_for
 from degan.errors import DamagedError, UsageError
+from degan.features.cellular.mixture_files import Mixture
 from degan.features.script.script_model import WEIGHTS_ONLY_HINT, is_from_script
-from degan.features.study.records import sites
 from degan.features.verdict import own_models
 from degan.features.verdict import records as verdict
 from degan.models.class_mixture import ClassMixture, trained_classes
 from degan.models.conditional import cyclic_labels_per_batch, run_in_batches
 from degan.settings import Experiment
-from degan.storage.artifacts import description, model_file
+from degan.storage.artifacts import model_file
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints, read
 from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.learner_state import strip_prefix
-from degan.storage.artifacts.mixture import Mixture
 from degan.storage.artifacts.rebuilding import load_export, load_settings, load_student, rebuild, run_generator
-from degan.storage.runs import choice, model_names, named_classes
+from degan.storage.runs import choice, model_names, named_classes, polled
 from degan.storage.runs.folder import DATA
 from degan.storage.runs.lines import read_object
 from degan.storage.runs.model_names import Name
+from degan.trained import describing
 from degan.training import device_memory
 from degan.training.names import MIXTURE
 from degan.training.task import has_classes
@@ -83,14 +83,14 @@ class Saved:
         training = TrainingOrigin(
             self.name, self.worker, self.step, settings.mode.algorithm, settings.workers, is_alone
         )
-        return description.from_checkpoint(
+        return describing.from_checkpoint(
             settings, worker_dir, training, self.sample_shape, self.classes, self.class_names
         )
 
     @property
     def label(self) -> str:
         """Its origin in messages: `worker 0 after step 500`, or `paris after round 20`."""
-        is_organisers = isinstance(self.origin, Path) and sites.read(self.origin) is not None
+        is_organisers = isinstance(self.origin, Path) and polled.read(self.origin) is not None
         owner = "the study" if is_organisers else self.settings.name_of(self.worker)
         return f"{owner} after {self.settings.unit} {self.step}"
 
@@ -139,7 +139,7 @@ class Saved:
             return None
         settings = load_settings(run)
         stored = model_names.resolve(settings, model)
-        is_checkpoint = sites.read(run) is not None or settings.mode.mixes_generators
+        is_checkpoint = polled.read(run) is not None or settings.mode.mixes_generators
         return None if stored in ("mixture", "student") and is_checkpoint else stored
 
     @classmethod
@@ -385,7 +385,7 @@ def _missing_model_error(run: Path, settings: Experiment, worker: int | None, na
 
 
 def _why_no_local_model(run: Path, settings: Experiment, worker: int | None, name: Name) -> str:
-    if sites.read(run) is not None:
+    if polled.read(run) is not None:
         return "only its site has it; use --model joint"
     if settings.model is not None:
         return "a GAN has none; train one with mode.name: local"
@@ -413,7 +413,7 @@ def _why_no_best(run: Path, settings: Experiment, worker: int | None) -> str:
     if record := next((one for one in map(choice.read, worker_dirs) if one and one.choice.best), None):
         best = f"the best {settings.unit}, {record.choice.best}"
         return f"the worker was absent at {best}; repeat its command to get that model from the others"
-    if sites.read(run) is not None:
+    if polled.read(run) is not None:
         return "no site has reported a best round, which needs validation data; set data.validation: 0.1 in the study"
     return "no checkpoint has a metric; evaluate where checkpoints are saved, or set data.validation: 0.1"
 
