@@ -28,6 +28,7 @@ from degan.utils.command_names import INVITED
 if TYPE_CHECKING:
     from degan.algorithms import Algorithm
     from degan.core.runtime.context import Context
+    from degan.core.runtime.deployment import Deployment
     from degan.core.runtime.mode import Runner
     from degan.core.runtime.on_rounds.protocol import RoundProtocol
     from degan.core.runtime.program import Program
@@ -73,6 +74,7 @@ def assemble(settings: Experiment) -> Plan:
             context, guard.before_mask if guard else None, budget.private_site if budget else None
         ),
         dry_run=dry_run,
+        deployment=deployment_of(settings),
         hand_over=_hand_over(settings),
         status=_status(settings),
         quorum=_quorum(settings),
@@ -212,6 +214,17 @@ def _quorum(settings: Experiment) -> Quorum:
 # --- the runner -------------------------------------------------------------------------------
 
 
+def deployment_of(settings: Experiment) -> Deployment:
+    """The rules by which a worker meets its peers and finds their results."""
+    if settings.security.study is not None:
+        from degan.features.study.site.deployment import StudyDeployment
+
+        return StudyDeployment(settings)
+    from degan.core.runtime.deployment import Deployment
+
+    return Deployment(settings)
+
+
 def runner_of(mode: ModeSettings) -> type[Runner]:
     """The runner class for a mode; an algorithm's settings derive from the settings of its base class."""
     match mode:
@@ -295,6 +308,7 @@ def build(context: Context, before_mask: BeforeMask | None = None, site: Private
     if not context.learner.size:
         context.log("keep_local names every parameter, so nothing is exchanged: this worker trains alone")
         context = context._replace(settings=effective_settings(context.settings, context.learner))
+    context = context._replace(deployment=deployment_of(context.settings))
     if context.checks_nodes:
         context = context._replace(needs=needs(context.settings, context.learner))
     return runner_of(context.settings.mode).open(program_of(context.settings, before_mask, site), context)

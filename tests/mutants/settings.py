@@ -16,7 +16,7 @@ PARTIAL = "degan/core/runtime/on_all/exchange_options.py"
 CONNECT = "degan/core/runtime/connect.py"
 
 MUTANTS = (
-    Mutant("the norm gate is dropped on the way", CONNECT, '        "norm_gate": norm_gate(settings),\n', "", EXCHANGE),
+    Mutant("the norm gate is dropped on the way", CONNECT, '        "norm_gate": bus.norm_gate,\n', "", EXCHANGE),
     Mutant(
         "a full Redis keeps the entries of a replay as if all workers needed them",
         "peers/exchange/layout.py",

@@ -123,7 +123,7 @@ MUTANTS = (
     Mutant(
         "the gate reaches nothing",
         "degan/core/runtime/connect.py",
-        '        "norm_gate": norm_gate(settings),\n',
+        '        "norm_gate": bus.norm_gate,\n',
         "",
         "tests/degan/training/test_guard.py::test_the_gate_changes_nothing_without_an_attacker_and_leaves_an_attacker_out",
     ),

@@ -16,8 +16,8 @@ MUTANTS = (
     Mutant(
         "each site decides by itself which sites are absent",
         "degan/core/runtime/sums.py",
-        "may_add and self._vote.is_unanimous(workers, self._incarnations)",
-        "may_add",
+        "not self._contributors.are_agreed(workers, self._incarnations)",
+        "False",
         f"{SUMS}::test_sites_that_differ_on_who_is_absent_wait_until_they_agree",
     ),
     Mutant(

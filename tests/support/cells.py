@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 import config
-from degan.assemble import program_of
+from degan.assemble import deployment_of, program_of
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.features.cellular.runner import CellsRunner, grid_of
@@ -87,7 +87,8 @@ class Grid:
             self.lines[worker].append,
             outgoing_of(self.settings),
         )
-        return CellsRunner(program_of(self.settings), context._replace(evaluator=self.evaluator), self.bus(worker))
+        context = context._replace(evaluator=self.evaluator, deployment=deployment_of(self.settings))
+        return CellsRunner(program_of(self.settings), context, self.bus(worker))
 
     def live(self, worker: int, steps: int, checkpoint: tuple[int, Callable] | None = None) -> None:
         """Breed in one cell up to a generation, without an end."""

@@ -30,6 +30,7 @@ def live(settings, out, workers=None, change=lambda worker, mode: None, tell=lam
         context = Context(
             *(settings, worker, setup.learner, setup.facts, setup.peer_info, lambda line: None),
             outgoing_of(settings),
+            deployment=assemble.deployment_of(settings),
             home=home,
             evaluator=setup.evaluator,
             shard=setup.shard,

@@ -29,6 +29,7 @@ def new_runner(settings, learner, bus, peer_info=None, log=silent, facts=None, g
     program = assemble.program_of(settings, unguarded)
     if kind is AloneRunner:
         return AloneRunner(program, bus.worker, learner, log)
+    context["deployment"] = assemble.deployment_of(settings)
     made = Context(settings, bus.worker, learner, facts or {}, peer_info or {}, log, outgoing_of(settings), **context)
     return (
         GraphRunner(program, made, bus, graph or graph_of(settings))

@@ -22,7 +22,7 @@ import numpy as np
 from safetensors.numpy import load_file
 
 import config
-from degan.assemble import build_setup
+from degan.assemble import build_setup, deployment_of
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import connect, final_model
 from degan.core.worker.setup import Setup
@@ -233,6 +233,7 @@ class Site:
     def __init__(self, study: Study, name: str):
         self.study, self.name, self.settings = study, name, study.invite(name)
         self.worker = self.settings.seats.index(name)
+        self.deployment = deployment_of(self.settings)
         self.setup = dataclasses.replace(
             _setup(), settings=self.settings, worker=self.worker, outgoing=outgoing_of(self.settings)
         )
@@ -271,17 +272,19 @@ class Site:
         """Come after the end; returns the weights that the site has got."""
         self.hold(-1)
         with self.bus() as bus:
-            if final_model.take(bus, self.settings, self.setup.learner, self.setup.facts) is None:
+            if self.deployment.take(bus, self.setup.learner, self.setup.facts) is None:
                 return None
             weights = float(self.setup.learner.parameters((0, 1))[0])
-            final_model.mark_fetched(bus, self.settings, self.setup.facts, self.hold(weights))
+            final_model.mark_fetched(
+                bus, self.settings, self.setup.facts, self.hold(weights), None, self.deployment.mark_ttl_s
+            )
             self._report(bus, round(weights), STEPS)
         return weights
 
     def must_wait(self) -> bool:
         """Whether others have finished, so that the site may not train."""
         with self.bus() as bus:
-            return bool(final_model.FinishWatch(bus, self.settings)())
+            return bool(self.deployment.watch(bus)())
 
     def _post(self, bus, models, gives: bool, is_taken: bool = False) -> None:
         if gives:
@@ -294,7 +297,7 @@ class Site:
                 classes=10,
                 outgoing=outgoing_of(self.settings),
             )
-        final_model.mark(bus, self.settings, self.setup.facts, models, is_taken)
+        final_model.mark(bus, self.settings, self.setup.facts, models, is_taken, ttl_s=self.deployment.mark_ttl_s)
 
     def _journal(self, training: int, step: int) -> Journal:
         self.study.lives += 1

@@ -15,7 +15,6 @@ from degan.core.runtime.gate import Gate
 from degan.core.runtime.requirements import Requirements
 from degan.settings.credentials import access_of
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.runs import outgoing_fields
 from degan.storage.runs.outgoing import Outgoing, has_noise
@@ -36,8 +35,6 @@ from peers.wire.header import VERSION
 
 # The timeout for a worker's own Redis with `bus.on_isolation: wait`: effectively unlimited.
 FOREVER_S = 1e7
-# See `norm_gate`.
-SPEED_RATIO = 10
 # How long `open_briefly` retries an unreachable relay.
 BRIEF_TIMEOUT_S = 10.0
 
@@ -183,16 +180,6 @@ def begin_with(settings: Experiment) -> int | None:
     return settings.bus.begin_with
 
 
-def norm_gate(settings: Experiment) -> float:
-    """`bus.norm_gate`, widened for FedAvg with `local_time_s`, where a fast worker's update is legitimately larger."""
-    if settings.has_epsilon:
-        # Disable the update filter: the norms of a recipe's sums vary between rounds.
-        return 0.0
-    mode = settings.mode
-    is_timed_fedavg = isinstance(mode, Federated) and mode.local_time_s and mode.algorithm in ("Federated", "FedAvg")
-    return settings.bus.norm_gate * (SPEED_RATIO if is_timed_fedavg else 1)
-
-
 def limits(settings: Experiment, learner: Learner | None = None) -> dict[str, Any]:
     """The timeouts and limits for dealing with peers, by their names in `peers.options.Options`.
 
@@ -205,7 +192,7 @@ def limits(settings: Experiment, learner: Learner | None = None) -> dict[str, An
     return {
         "begin_with": begin_with(settings),
         "min_peers": bus.min_peers,
-        "norm_gate": norm_gate(settings),
+        "norm_gate": bus.norm_gate,
         "offences": bus.offences,
         "lease_s": bus.lease_s,
         "timeout_s": settings.connect_timeout_s,

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.requirements import Requirements
 from degan.data.shard import Shard
 from degan.metrics.evaluate import Evaluator
@@ -28,6 +29,7 @@ class Context(NamedTuple):
         may_take_over: whether to replace a live worker with this worker's number.
         checks_nodes: whether to check that each node can serve the run; a later incarnation waits for its node instead.
         needs: the requirements of one worker, for these checks; filled in by `degan.assemble.build`.
+        deployment: the rules for meeting the peers; filled in by `degan.assemble.build`.
         home: this worker's folder within the run folder, if it has one.
         evaluator: computes metrics on the test set.
         shard: this worker's samples.
@@ -47,6 +49,7 @@ class Context(NamedTuple):
     may_take_over: bool = False
     checks_nodes: bool = False
     needs: Requirements | None = None
+    deployment: Deployment | None = None
     home: Path | None = None
     evaluator: Evaluator | TaskEvaluator | None = None
     shard: Shard | None = None

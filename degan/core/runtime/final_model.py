@@ -1,8 +1,7 @@
 """Keeps a run's final model on the workers' nodes, for workers that were absent at the end.
 
 Each worker that finishes writes a mark (a small record in Redis) with the digest of its weights, and some also publish
-the model. A worker that arrives later, or is still waiting, finishes with that model. In a study the mark outlives the
-model: sites that see it wait until a finished site offers the model again, and do not train a second one.
+the model. A worker that arrives later, or is still waiting, finishes with that model.
 
 No single site decides the result. A model is accepted only if its weights have the digest that most finished sites
 report (`degan.storage.runs.provenance`). If the sites end with slightly different models, as on a graph, the medoid of
@@ -19,7 +18,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from degan.core.runtime.connect import agreed_values, fingerprint
-from degan.core.runtime.mode import Arrays
 from degan.core.runtime.on_graph.outgoing_pipeline import state_to_send
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance, provenance
@@ -27,15 +25,13 @@ from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.provenance import EMPTY, FinishMark, Model, Provenance, Unit, Vote
 from degan.training import names
 from degan.training.protocol import Learner
-from peers.board import Board, live_leases
+from peers.board import Board
 from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError
 from peers.session.states import Vectors, state_layout
 from peers.wire.layout import WholeVectors
 
 BOARD = provenance.RESULT
-# The time to live of a site's mark in a study.
-STUDY_MARK_TTL_S = 10 * 365 * 86_400
 # The poll interval for the marks.
 POLL_S = 1.0
 # The medoid is computed from at most this many models, on about this many values of each vector.
@@ -89,7 +85,9 @@ def weights_digest(settings: Experiment, learner: Learner) -> str:
     return _digest(settings, learner.state(model_sizes(learner))[0])
 
 
-def models_of(settings: Experiment, learner: Learner, saved: Arrays, step: int, board: str = BOARD) -> dict[str, Model]:
+def models_of(
+    settings: Experiment, learner: Learner, saved: Vectors, step: int, board: str = BOARD
+) -> dict[str, Model]:
     """The learner's model for `mark`; empty if noise forbids sending it. `saved` is as in `give`."""
     state = state_to_send(settings, learner, model_sizes(learner), saved)
     return {} if state is None else {board: Model(step, _digest(settings, state[0]))}
@@ -158,21 +156,27 @@ def mark(
     models: Mapping[str, Model] = EMPTY,
     is_taken: bool = False,
     unit: Unit | None = None,
+    *,
+    ttl_s: float,
 ) -> None:
-    """Mark this worker as finished. The arguments are those of `provenance.of`. Raises BusError."""
-    ttl_s = STUDY_MARK_TTL_S if settings.security.study else settings.bus.keep_result_h * 3600
+    """Mark this worker as finished for `ttl_s`. The other arguments are those of `provenance.of`. Raises BusError."""
     if ttl_s:
         record = provenance.of(settings, bus.worker, facts, models, is_taken, unit)
         bus.mark_finished(provenance.encode_mark(settings, bus.incarnation, record), ttl_s)
 
 
 def mark_fetched(
-    bus: Bus, settings: Experiment, facts: Mapping[str, Any], models: Mapping[str, Model], unit: Unit | None = None
+    bus: Bus,
+    settings: Experiment,
+    facts: Mapping[str, Any],
+    models: Mapping[str, Model],
+    unit: Unit | None,
+    ttl_s: float,
 ) -> None:
     """Like `mark`, after `take`. Keeps an earlier mark for the same weights, which may point to the model."""
     previous = own_provenance(bus, settings) if bus.worker in marks(bus, settings) else None
     if previous is None or previous.models and models and previous.models.get(BOARD) != models.get(BOARD):
-        mark(bus, settings, facts, models, is_taken=True, unit=unit)
+        mark(bus, settings, facts, models, is_taken=True, unit=unit, ttl_s=ttl_s)
 
 
 # --- publishing -----------------------------------------------------------------------------------------
@@ -183,7 +187,7 @@ def give(
     settings: Experiment,
     learner: Learner,
     facts: dict[str, Any],
-    saved: Arrays,
+    saved: Vectors,
     alone_steps: int = 0,
     classes: int = 1,
     board: str = BOARD,
@@ -282,10 +286,6 @@ def take(
     Args:
         prepare: called when a model has been found, before it is loaded.
     """
-    # Outside a study, a result that exists while workers are training is from an earlier run of the same name.
-    if not settings.security.study and _is_anyone_training(bus):
-        return None
-
     by_slot = _matching_marks(bus, settings)
     layout = _layout(settings, learner, facts)
     publishers = {slot: one.incarnation for slot, one in by_slot.items()}
@@ -403,39 +403,33 @@ def _sketch(vectors: Vectors) -> np.ndarray:
 # --- waiting --------------------------------------------------------------------------------------------
 
 
-def _is_anyone_training(bus: Bus) -> bool:
-    return any(lease.phase == "training" for lease in live_leases(bus).values())
-
-
 class FinishWatch:
-    """Ends the wait of a worker, which may last for days, when the run has finished or was stopped.
+    """Ends the wait of a worker, which may last for days, when the run has finished.
 
     Create it before calling `take`, so that it does not miss a result that arrives in between.
+
+    Attributes:
+        marks: the workers that had finished then, with their incarnations.
     """
 
     def __init__(self, bus: Bus, settings: Experiment):
         self._bus = bus
         self._settings = settings
-        self._is_site = settings.security.study is not None
         self._is_enabled = attendance.has_dynamic_membership(settings)
-        self._marks = self._finished() if self._is_enabled else {}
+        self.marks = self._finished() if self._is_enabled else {}
         self._next_poll_s = 0.0
 
     def __call__(self) -> Collection[int]:
-        """Return the sites that have finished the study; it must not start again without them.
+        """A `watch` of `peers.session.rendezvous.Rendezvous`, by which the run may restart without any worker.
 
         Raises:
             LeaseExpiredError: a worker has just finished; the next incarnation takes its model.
-            StopRequestedError: the organiser has stopped the study.
         """
-        if self._is_site and self._bus.is_asked_to_stop:
-            raise StopRequestedError("the organiser has stopped the study")
-
         if self._is_enabled and time.monotonic() >= self._next_poll_s:
-            for worker, _ in self._finished().items() - self._marks.items():
+            for worker, _ in self._finished().items() - self.marks.items():
                 raise LeaseExpiredError(f"worker {worker} has finished the run")
             self._next_poll_s = time.monotonic() + POLL_S
-        return self._marks.keys() if self._is_site else ()
+        return ()
 
     def _finished(self) -> dict[int, str]:
         by_worker = _marks_by_worker(self._settings, _matching_marks(self._bus, self._settings))

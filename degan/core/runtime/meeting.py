@@ -8,21 +8,15 @@ soon as the pattern has started.
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
 from degan.core.runtime.connect import fingerprint, node_addresses
 from degan.core.runtime.context import Context
-from degan.core.runtime.failure_notice import failed_peers
-from degan.core.runtime.final_model import FinishWatch
 from degan.core.runtime.first_weights import InitialWeights
 from degan.core.runtime.sums import SumOverSites
-from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.training.summed import Summed
-from degan.utils.command_names import INVITED
-from degan.utils.service_terms import absent_workers
 from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
 from peers.exchange.exchange import Exchange
@@ -33,11 +27,6 @@ from peers.session.lease import LeaseKeeper
 from peers.session.rendezvous import Rendezvous, Start
 
 Pattern = TypeVar("Pattern", bound=Exchange | Neighbours | LeaderRounds)
-
-
-def changed_at_site(settings: Experiment) -> list[str] | None:
-    """The agreed settings in which a site differs from its invitation; None outside a study."""
-    return None if settings.security.study is None else os.environ.get(INVITED, "").split()
 
 
 def step_to_load(start: Start, checkpoints: list[int]) -> int:
@@ -81,7 +70,8 @@ class Meeting(Generic[Pattern]):
         is_awaited: bool = True,
         sum_of: Callable[[Context, Bus, dict[str, Any], Summed], SumOverSites] = SumOverSites,
     ):
-        settings = context.settings
+        assert context.deployment is not None, "assemble has chosen one"
+        settings, deployment = context.settings, context.deployment
         self._bus, self._log, self._is_awaited = bus, context.log, is_awaited
         self._options, self._follows_all = options, follows_all
         self._first = (
@@ -97,9 +87,7 @@ class Meeting(Generic[Pattern]):
                 "data: warning: this worker scales its images by their own range, which with mode.noise it does not "
                 "compare with its peers'; declare data.window, so that all scale alike"
             )
-        # A learner with a loop of its own has a long timeout. A study still waits, as a refused site may start again.
-        skips_refused = context.learner.own_pass is not None and settings.security.study is None
-        finished = FinishWatch(bus, settings) if is_awaited or settings.security.study else tuple
+        finished = deployment.watch(bus, is_awaited)
 
         def watch() -> Collection[int]:
             context.check_cancelled()
@@ -117,9 +105,9 @@ class Meeting(Generic[Pattern]):
             workers=None if follows_all else settings.workers,
             peers=near,
             watch=watch,
-            changed=changed_at_site(settings),
-            absent=bus.with_notice if skips_refused else absent_workers,
-            failed=lambda: failed_peers(bus, settings),
+            changed=deployment.changed,
+            absent=lambda: deployment.absent(bus, context.learner),
+            failed=lambda: deployment.failed(bus),
         )
 
     @property

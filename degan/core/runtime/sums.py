@@ -6,17 +6,14 @@
 A worker that cannot read all others takes the total from one that can, such as a leader. On a graph the workers pass
 the terms on. A worker that joins late or restarts takes the total that the others have.
 
-Under a site's service a total may omit the seats that are absent (`contributors.may_omit_seats`). It then has at
-least `bus.begin_with` terms, on which the workers vote (`degan.core.runtime.contributors_vote`).
-
-Invariants: any other total has exactly one term from every seat. Nobody trains without a total: a worker waits, logs
-whom it waits for, and fails at its deadline. Terms and totals are float64, and are sent losslessly.
+Invariants: a total has exactly one term from each of its `degan.core.runtime.deployment.Contributors`. Nobody trains
+without a total: a worker waits, logs whom it waits for, and fails at its deadline. Terms and totals are float64, and
+are sent losslessly.
 """
 
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable
 from typing import Any
 
@@ -24,13 +21,10 @@ import numpy as np
 
 from degan.core.runtime.connect import begin_with, fingerprint
 from degan.core.runtime.context import Context
-from degan.core.runtime.contributors_vote import ContributorsVote
 from degan.core.runtime.final_model import StopRequestedError
 from degan.errors import UsageError
-from degan.storage.runs import contributors
 from degan.storage.runs.provenance import training_seats
 from degan.training.summed import Summed, Total, digest_of
-from degan.utils.service_terms import ABSENT, absent_workers
 from peers.board import Board, Wait, live_leases
 from peers.bus.interface import Bus
 from peers.errors import AbsentError
@@ -53,6 +47,7 @@ class SumOverSites:
 
     def __init__(self, context: Context, bus: Bus, agreed: dict[str, Any], summed: Summed):
         assert summed.term is not None, "there is something to add"
+        assert context.deployment is not None, "assemble has chosen one"
         self._context, self._bus, self._summed, self._own = context, bus, summed, summed.term
         self._seats = training_seats(context.settings)
         self._layout = state_layout(fingerprint(agreed), {VECTOR: 2 * self._own.size})
@@ -63,27 +58,20 @@ class SumOverSites:
         self._forwards = context.settings.mode.traits.gossips
         self._incarnations: dict[int, str] = {}
         self._first_beats: dict[str, int] = {}
-
-        settings = context.settings
-        self._is_served = ABSENT in os.environ
-        self._least = begin_with(settings) or len(self._seats)
-        may_omit = self._is_served and contributors.may_omit_seats(settings) and self._least < len(self._seats)
-        self._vote = ContributorsVote(bus, self._layout.fingerprint) if may_omit else None
+        self._contributors = context.deployment.contributors(bus, self._layout.fingerprint, context.home)
 
     def offer(self, is_resumed: bool) -> None:
         """Post this worker's term or saved total. Call it after the claim. Raises BusError, UsageError."""
         home = self._context.home
-        # After a vote the total holds even without a checkpoint, because another site may have trained with it.
-        stored = Total.read(home) if (is_resumed or self._vote) and home is not None else None
+        # A total that may omit seats holds even without a checkpoint, because another site may have trained with it.
+        stored = Total.read(home) if (is_resumed or self._contributors.may_omit) and home is not None else None
         if stored is not None and stored.values.shape == self._own.shape:
             self._total = stored
-            self._post_total(stored)
+        self._contributors.begin(self._total is not None, self._sees_all)
+        if self._total is not None:
+            self._post_total(self._total)
         else:
-            if self._is_served and home is not None:
-                contributors.write(home, [] if self._vote else self._seats, contributors.AWAITED)
             self._post_own_term()
-        if self._vote and not self._sees_all:
-            self._vote.abstain()
 
     def _post_own_term(self) -> None:
         self._post(f"{BOARD}.{self._bus.worker}", self._own, {})
@@ -104,17 +92,11 @@ class SumOverSites:
         """
         self._incarnations = dict(start.incarnations)
         if self._total is None:
-            self._total = self._await(start.kind == "together" and not self._vote, check)
+            self._total = self._await(start.kind == "together" and not self._contributors.may_omit, check)
             self._keep(self._total)
-        elif self._vote and (theirs := self._fetch_peer_total()) and theirs.terms.keys() != self._total.terms.keys():
-            raise UsageError(
-                f"{self._summed.what} are over {', '.join(self._total.terms)} here, and over "
-                f"{', '.join(theirs.terms)} at the other sites; ask the organiser to submit the experiment again"
-            )
-        if self._is_served and (home := self._context.home) is not None:
-            if self._vote:
-                contributors.write(home, [seat for seat in self._seats if seat in self._total.terms])
-            (home / contributors.AWAITED).unlink(missing_ok=True)
+        else:
+            self._contributors.check_saved(self._summed.what, self._total, self._fetch_peer_total)
+        self._contributors.end(self._total)
         self._summed.take(self._total.values)
 
     def _await(self, begins_together: bool, check: Callable[[], None]) -> Total:
@@ -158,9 +140,8 @@ class SumOverSites:
                 self._incarnations[peer] = lease.incarnation
 
     def _sum_terms(self) -> Total | None:
-        """The total of the terms; None while one is missing, or the vote is open. Raises UsageError."""
-        absent = set(absent_workers()) - {self._bus.worker} if self._vote else set()
-        workers = [worker for worker in range(len(self._seats)) if worker not in absent]
+        """The total of the terms; None while one is missing, or the contributors are not agreed. Raises UsageError."""
+        workers = self._contributors.proposed()
         for worker in workers if self._sees_all or self._forwards else ():
             holders = self._incarnations if self._forwards else self._incarnations.keys() & {worker}
             for peer in sorted(holders, key=lambda peer: peer != worker):
@@ -170,8 +151,7 @@ class SumOverSites:
                         self._post(f"{BOARD}.{worker}", posted[0], {})
         if not self._terms.keys() >= set(workers):
             return None
-        may_add = self._sees_all and len(workers) >= self._least
-        if self._vote and not (may_add and self._vote.is_unanimous(workers, self._incarnations)):
+        if not self._contributors.are_agreed(workers, self._incarnations):
             return None
 
         values = np.zeros_like(self._own)

@@ -17,6 +17,7 @@ import msgspec
 import torch
 
 from degan.core.runtime import final_model
+from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import Arrays, HasRounds, Mode
 from degan.core.worker.best_round import BestRound
 from degan.core.worker.hooks import Site
@@ -42,6 +43,7 @@ class HandOver:
         self,
         site: Site,
         mode: Mode,
+        deployment: Deployment,
         checkpoints: Checkpoints,
         best: BestRound,
         alone_steps: Callable[[], int],
@@ -49,6 +51,7 @@ class HandOver:
         self._workload = site.workload
         self._settings = site.workload.settings
         self._mode = mode
+        self._deployment = deployment
         self._checkpoints = checkpoints
         self._best = best
         self._home = site.home
@@ -88,9 +91,7 @@ class HandOver:
             if best != step and (is_needed or is_publisher or not holders):
                 self._publish(bus, learner, {}, BEST)
             if best_models := final_model.models_of(self._settings, learner, {}, best, BEST):
-                final_model.mark(
-                    bus, self._settings, self._workload.facts, self._model_digests(step, {}) | best_models, is_taken
-                )
+                self._mark(bus, self._model_digests(step, {}) | best_models, is_taken)
 
     def _publish_final(self, step: int, saved: Arrays, is_needed: bool, is_taken: bool = False) -> None:
         """Publish the final model. See `publish_best` for the flags, and `final_model.give` for `saved`."""
@@ -101,9 +102,11 @@ class HandOver:
         with self._logging_bus_errors("a worker that was away will not get the final model from this one"):
             if settings.bus.keep_result_h and (is_needed or len(bus.servers) > 1):
                 self._publish(bus, self._workload.learner, saved, RESULT, self._alone_steps())
-            final_model.mark(
-                bus, settings, self._workload.facts, self._model_digests(step, saved), is_taken, self._unit()
-            )
+            self._mark(bus, self._model_digests(step, saved), is_taken, self._unit())
+
+    def _mark(self, bus: Bus, models: dict[str, Model], is_taken: bool = False, unit: Unit | None = None) -> None:
+        ttl_s = self._deployment.mark_ttl_s
+        final_model.mark(bus, self._settings, self._workload.facts, models, is_taken, unit, ttl_s=ttl_s)
 
     def _publish_site_model(self, bus: Bus) -> None:
         """Publish this site's model, if the sites end with different models and the organiser can use them."""
@@ -178,7 +181,7 @@ class HandOver:
         return origin, steps
 
     def _take_final(self, bus: Bus, restore: Callable[[], object] | None) -> tuple[final_model.ModelOrigin | None, int]:
-        origin = final_model.take(bus, self._settings, self._workload.learner, self._workload.facts, restore)
+        origin = self._deployment.take(bus, self._workload.learner, self._workload.facts, restore)
         return origin, final_model.vote(bus, self._settings).step or self._settings.run.steps
 
     def _describe_taken(self, bus: Bus, origin: final_model.ModelOrigin, is_new: bool) -> str:
@@ -192,15 +195,14 @@ class HandOver:
             return
         # Local tensors stay as this worker has trained them.
         learner = self._learner_at(last_step)
-        if learner is not None and final_model.take(bus, self._settings, learner, self._workload.facts, board=BEST):
+        if learner is not None and self._deployment.take(bus, learner, self._workload.facts, board=BEST):
             self._checkpoints.save(self._workload.with_learner(learner).checkpoint(best, ({}, {}), is_taken=True))
 
     def mark_fetched(self, bus: Bus, step: int) -> None:
         """Write the finish mark, after the fetched models have been saved."""
         with contextlib.suppress(BusError):
-            final_model.mark_fetched(
-                bus, self._settings, self._workload.facts, self._model_digests(step, {}), self._unit()
-            )
+            models, ttl_s = self._model_digests(step, {}), self._deployment.mark_ttl_s
+            final_model.mark_fetched(bus, self._settings, self._workload.facts, models, self._unit(), ttl_s)
 
     def _unit(self) -> Unit | None:
         """`Provenance.unit`, for a reader of the finish mark who has no access to the run folder."""

@@ -75,8 +75,10 @@ class Loop:
         status = plan.status(workload.outgoing, workload.worker, site.run)
         self._monitor = Monitor(site, mode, self._best, status, report, evaluating)
         workload.watch(self._monitor.record)
-        self._membership = Membership(workload.settings, mode, plan.quorum, site.home, log)
-        self._hand_over = plan.hand_over(site, mode, checkpoints, self._best, lambda: self._membership.alone_steps)
+        self._membership = Membership(workload.settings, mode, plan.deployment, plan.quorum, site.home, log)
+        self._hand_over = plan.hand_over(
+            site, mode, plan.deployment, checkpoints, self._best, lambda: self._membership.alone_steps
+        )
         self._cores = Cores(log, pool_threads=workload.settings.bus.threads)
         # Time in steps and synchronisations, over all incarnations; without evaluations and saves.
         self._trained_s = 0.0

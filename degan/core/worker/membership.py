@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from degan.core.runtime import final_model
+from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import HasRounds, Mode
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance
@@ -49,16 +50,25 @@ class Membership:
         home: the worker's folder.
     """
 
-    def __init__(self, settings: Experiment, mode: Mode, quorum: Quorum, home: Path, log: Callable[[str], None]):
+    def __init__(
+        self,
+        settings: Experiment,
+        mode: Mode,
+        deployment: Deployment,
+        quorum: Quorum,
+        home: Path,
+        log: Callable[[str], None],
+    ):
         self._settings = settings
         self._mode = mode
+        self._deployment = deployment
         self._quorum = quorum
         self._home = home
         self._log = log
         self._is_tracked = attendance.has_dynamic_membership(settings)
         self._record = attendance.read(home, settings.run.log_every) if self._is_tracked else attendance.Attendance()
         self._is_changed = self._had_peers = False
-        self._watch: final_model.FinishWatch | None = None
+        self._watch: Callable[[], object] | None = None
 
     @property
     def alone_steps(self) -> int:
@@ -77,7 +87,7 @@ class Membership:
                 # The run starts again, so the finish mark is outdated.
                 with contextlib.suppress(BusError):
                     bus.mark_finished(b"", 0)
-            self._watch = final_model.FinishWatch(bus, self._settings)
+            self._watch = self._deployment.watch(bus)
 
     def wait(self, step: int, save: Callable[[int], None], is_stopped: Callable[[], bool]) -> bool:
         """Between steps, wait for a peer if the worker must not train alone; returns False if the user stops it.

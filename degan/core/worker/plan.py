@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from degan.core.runtime.context import Context
+from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.mode import Runner
 from degan.core.worker.hand_over import HandOver
 from degan.core.worker.hooks import Outcome, Site, WorkerHook
@@ -45,6 +46,7 @@ class Plan(NamedTuple):
         hooks: in the order of their calls.
         open_runner: as `Runner.open`.
         dry_run: rehearses the algorithm, and checks that it fits its runner. Raises UsageError.
+        deployment: the rules for meeting the peers and finding their results.
         hand_over: passes the result on.
         status: builds the status that the worker publishes while it trains.
         quorum: what a worker without enough peers waits for.
@@ -58,6 +60,7 @@ class Plan(NamedTuple):
     hooks: tuple[WorkerHook, ...]
     open_runner: Callable[[Context], Runner]
     dry_run: Callable[[Experiment, Learner], None]
+    deployment: Deployment
     hand_over: type[HandOver]
     status: type[Status]
     quorum: Quorum

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from degan.core.runtime import final_model
 from degan.core.worker.hand_over import HandOver
 from degan.storage.runs.provenance import RESULT
 from peers.bus.interface import Bus
@@ -11,4 +10,4 @@ from peers.bus.interface import Bus
 class CellHandOver(HandOver):
     def _publish_site_model(self, bus: Bus) -> None:
         self._publish(bus, self._workload.learner, {}, RESULT)
-        final_model.mark(bus, self._settings, self._workload.facts)
+        self._mark(bus, {})

@@ -169,6 +169,10 @@ class PrivateProtocol(RoundProtocol):
         members = {MEMBERS: self.settings.workers} if self.settings.bus.begin_with else {}
         return Rehearsal({MODEL: model_size, STAGE: 1, STATE: state_size, **members}, answer={SUMS: recipe.answer_size})
 
+    def norm_gate(self) -> float:
+        """No update filter: the norms of a recipe's sums vary between rounds."""
+        return 0.0
+
     def has_quorum(self, live: Collection[int], shared: SharedVectors) -> bool:
         """Whether these workers can complete the next stage, which needs all its members."""
         has_members = set(live) >= set(members_of(shared.by_name(), self.settings.workers))

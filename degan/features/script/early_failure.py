@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 
-from degan.core.runtime import connect, failure_notice
+from degan.core.runtime import connect
 from degan.errors import UsageError
 from degan.features.script import environment
 from degan.features.script.site import ScriptSite
@@ -28,12 +27,12 @@ def announce(site: ScriptSite) -> None:
         with contextlib.closing(connect.open_briefly(settings, site.worker, site.home, outgoing=site.outgoing)) as bus:
             if site.outgoing.sends("report"):
                 site_report.send_failure(bus, settings, site.home)
-            bus.leave_notice(failure_notice.of(settings, site.worker), _lifetime_s(site))
+            bus.leave_notice(site.deployment.failure_notice(site.worker), _lifetime_s(site))
 
 
 def withdraw(site: ScriptSite) -> None:
     """Delete a site's notice of an earlier start, so that the others wait while the script reads its data."""
-    if site.settings.security.study is None or not _has_peers(site):
+    if site.deployment.notice_ttl_s is None or not _has_peers(site):
         return
     with (
         contextlib.suppress(PeersError, UsageError),
@@ -48,7 +47,7 @@ def _has_peers(site: ScriptSite) -> bool:
 
 def _lifetime_s(site: ScriptSite) -> int | None:
     """How long the notice lasts; None for a few seconds. A lasting notice would mislead the next attempt."""
-    if site.settings.security.study is not None:
-        return math.ceil(site.settings.connect_timeout_s)
+    if site.deployment.notice_ttl_s is not None:
+        return site.deployment.notice_ttl_s
     # A launcher's Redis ends with the run.
     return int(MAX_PASS_S) if site.console.is_launched or environment.LAUNCHED in os.environ else None

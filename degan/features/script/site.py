@@ -61,7 +61,7 @@ class ScriptSite:
 
     Attributes:
         settings, worker, console: the worker's settings, number and log.
-        home: the worker's folder.
+        home, deployment: the worker's folder, and its rules for meeting the peers.
         folder, began_s: where the script was started, and when (seconds since 1970).
         step: the step of the current pass, or of the final model.
         learner: set by `prepare`.
@@ -78,6 +78,7 @@ class ScriptSite:
 
     def __init__(self, first: Incarnation, command: Sequence[str], startup_lock: StartupLock, is_dry: bool = False):
         self.settings, self.worker, self.console, self.home = first.settings, first.worker, first.console, first.folder
+        self.deployment = first.plan.deployment
         self.command = list(command)
         self.folder = Path.cwd()
         self.began_s = time.time()

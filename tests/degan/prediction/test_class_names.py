@@ -52,7 +52,7 @@ def organiser(tmp_path_factory) -> Path:
             final_model.give(
                 bus, site.settings, setup.learner, setup.facts, {}, classes=3, outgoing=outgoing_of(site.settings)
             )
-            final_model.mark(bus, site.settings, setup.facts, models)
+            final_model.mark(bus, site.settings, setup.facts, models, ttl_s=600)
     assert study.report() == 0
     (study.out / "experiment.yaml").write_text(degan.settings.dump(study.settings))
     assert export.main([str(study.out), "--out", str(study.out / "model.safetensors")]) == 0

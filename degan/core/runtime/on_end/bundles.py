@@ -4,8 +4,7 @@
     publish   our folder -> our node, where the bundle stays readable for a day after our end
     gather    the others' nodes -> our folder, until all are there, or enough at the deadline (`quorum`)
 
-In a study a bundle stays for `bus.keep_result_h`, and a mark (`degan.core.runtime.final_model`) points to it: a site
-that comes after the others have finished finds their bundles, and so does the organiser.
+`degan.core.runtime.deployment.BundleDelivery` says whether a bundle also reaches readers that its worker has not met.
 
 Weights are sent with the configured codec; running statistics and metadata are sent raw. A bundle that is damaged, has
 a different architecture, or is not finite is dropped and counted.
@@ -28,7 +27,6 @@ from typing import Any
 import numpy as np
 
 from degan.algorithms import Received
-from degan.core.runtime import final_model
 from degan.core.runtime.connect import agreed_values, fingerprint
 from degan.core.runtime.context import Context
 from degan.core.runtime.on_end.bundle import FOLDER, Bundle, BundleError
@@ -43,13 +41,12 @@ from degan.training.names import BUFFERS, split
 from degan.training.protocol import stepped
 from degan.utils.atomic import write_atomically
 from degan.utils.integer_vectors import holds_integers
-from peers.board import live_leases
+from peers.board import Board, live_leases
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec, round_trip
 from peers.errors import BusError, MessageError
 from peers.session.session import names
-from peers.session.states import METADATA_KIND, fetch_state, post_state
-from peers.types import RoundQuery
+from peers.session.states import METADATA_KIND
 from peers.vectors.reduce import weighted_sum
 from peers.wire.layout import WholeVectors
 
@@ -120,7 +117,9 @@ class Bundles:
     """
 
     def __init__(self, context: Context, layout: BundleLayout, record: dict[str, Any]):
+        assert context.deployment is not None, "assemble has chosen one"
         self._context, self._layout, self._record = context, layout, record
+        self._delivery = context.deployment.bundles
         self._mode = context.settings.mode_as(AtTheEnd)
         self._log = context.log
         self.counts = Counter[str]()
@@ -180,36 +179,28 @@ class Bundles:
         """Write our bundle to our node."""
         own = self.own()
         context = self._context
-        settings = self._context.settings
-        is_site = settings.security.study is not None
-        shape = {"sample_shape": list(context.learner.sample_shape), "classes": _classes(context)} if is_site else {}
         facts = own.facts
         if not context.outgoing.sends("summary"):
             facts = outgoing_fields.without_summary(facts, context.outgoing.sends("samples"))
-        post_state(bus, self._board_layout, BOARD, 0, own.vectors, facts | shape)
-        bus.keep(BOARD, context.outgoing.terms.retention_s)
-        if is_site:
-            final_model.mark(bus, settings)
 
-    @property
-    def _board_layout(self) -> WholeVectors:
-        return self._layout.board_layout(bytes.fromhex(run_digest(self._context)), self._mode)
+        def post(more: dict[str, Any]) -> None:
+            self._board(bus).post(facts | more, own.vectors, keep_s=context.outgoing.terms.retention_s)
+
+        shape = {"sample_shape": list(context.learner.sample_shape), "classes": _classes(context)}
+        self._delivery.publish(bus, post, shape)
+
+    def _board(self, bus: Bus) -> Board:
+        return Board(bus, BOARD, self._layout.board_layout(bytes.fromhex(run_digest(self._context)), self._mode))
 
     # --- the peers' bundles -------------------------------------------------------------------
 
     def has_finished_site(self, bus: Bus) -> bool:
-        """Whether another site of the study has published a compatible bundle. Raises BusError."""
-        for peer, incarnation in self._marks(bus).items():
+        """Whether a peer that this worker need not meet has published a compatible bundle. Raises BusError."""
+        for peer, incarnation in self._delivery.publishers(bus).items():
             with contextlib.suppress(BundleError, MessageError):
                 if self._fetch(bus, peer, incarnation) is not None:
                     return True
         return False
-
-    def _marks(self, bus: Bus) -> dict[int, str]:
-        """In a study: the other sites that have published a bundle, each with that incarnation."""
-        settings = self._context.settings
-        marks = final_model.marks(bus, settings) if settings.security.study else {}
-        return {peer: incarnation for peer, incarnation in marks.items() if peer != bus.worker}
 
     def gather(self, bus: Bus, incarnations: dict[int, str]) -> None:
         """Read the bundles of the others, or only some of them if this worker is asked to stop.
@@ -219,7 +210,7 @@ class Bundles:
 
         Raises:
             UsageError: too few have arrived in time.
-            StopRequestedError: a site is asked to stop; its local networks must not be mistaken for the study's result.
+            StopRequestedError: as in `BundleDelivery.gives_up`.
         """
         started_s = time.monotonic()
         me = self._context.worker
@@ -232,7 +223,7 @@ class Bundles:
         lease_s = self._context.settings.bus.lease_s
         while missing:
             _poll_leases(bus, missing, incarnations, gone_since)
-            incarnations.update(self._marks(bus))
+            incarnations.update(self._delivery.publishers(bus))
             for peer in sorted(missing & incarnations.keys()):
                 try:
                     bundle = self._fetch(bus, peer, incarnations[peer])
@@ -262,9 +253,7 @@ class Bundles:
                     f"(mode.deadline_s), and mode.quorum requires {quorum}; worker {names(missing)} is missing. "
                     "Raise the deadline, or lower the quorum"
                 )
-            if self._context.settings.security.study and (self._context.is_leaving() or bus.is_asked_to_stop):
-                raise final_model.StopRequestedError(f"the bundle of worker {names(missing)} has not come yet")
-            if self._context.is_leaving():
+            if self._delivery.gives_up(bus, self._context.is_leaving(), names(missing)):
                 return
             self._context.tell(f"waiting for the bundle of worker {names(missing)}")
             time.sleep(POLL_S if missing else 0.0)
@@ -277,11 +266,13 @@ class Bundles:
 
     def _fetch(self, bus: Bus, peer: int, incarnation: str) -> Bundle | None:
         """Fetch a worker's bundle; None if it is not published yet. Raises BusError, MessageError, BundleError."""
-        state = fetch_state(bus, self._board_layout, peer, RoundQuery(incarnation, 0, None, BOARD))
+        post = self._board(bus).fetch(peer, incarnation)
         context = self._context
-        if state is None:
+        if post is None:
             return None
-        return Bundle.checked(peer, *state, self._layout.sizes, _classes(context), _channels(context))
+        return Bundle.checked(
+            peer, post.vectors, post.fields, self._layout.sizes, _classes(context), _channels(context)
+        )
 
     # --- for the algorithm --------------------------------------------------------------------
 

@@ -34,6 +34,7 @@ from degan.core.runtime.requirements import Requirements, leader_outbox_bytes, l
 from degan.core.runtime.sums import SumOverSites
 from degan.errors import UsageError
 from degan.settings.schema.modes import as_round_settings
+from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.training import names
 from degan.training.codecs import build_codec, codec_for
@@ -42,6 +43,9 @@ from degan.training.summed import Summed
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout
+
+# See `RoundProtocol.norm_gate`.
+SPEED_RATIO = 10
 
 
 class Side(NamedTuple):
@@ -80,6 +84,14 @@ class RoundProtocol(Program, ABC):
     @abstractmethod
     def side(self, context: Context) -> Side:
         """Create a worker's side, before the rendezvous. Raises UsageError."""
+
+    def norm_gate(self) -> float:
+        """`bus.norm_gate`, widened for FedAvg with `local_time_s`, where a fast worker's update is rightly larger."""
+        mode = self.settings.mode
+        is_timed_fedavg = (
+            isinstance(mode, Federated) and mode.local_time_s and mode.algorithm in ("Federated", "FedAvg")
+        )
+        return self.settings.bus.norm_gate * (SPEED_RATIO if is_timed_fedavg else 1)
 
     def has_quorum(self, live: Collection[int], shared: SharedVectors) -> bool:
         """Whether the algorithm can take its next round with these workers."""

@@ -137,7 +137,8 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
             facts = facts | {"mode (vectors)": str(rehearsal)}
         agreed = agreed_values(settings, learner, facts)
         leaders = leaders_of(settings)
-        options = Options(**limits(settings))
+        values: dict[str, Any] = limits(settings) | {"norm_gate": self._protocol.norm_gate()}
+        options = Options(**values)
         kinds = self._protocol.message_kinds(learner, rehearsal)
         states = state_kinds(settings, learner, rehearsal)
         maps = frozenset({"stop", WANT, swaps.WANT, DECLINE, *self._protocol.control_kinds})

@@ -11,7 +11,7 @@ from collections import Counter
 
 import numpy as np
 
-from degan.core.runtime.connect import begin_with, norm_gate
+from degan.core.runtime.connect import begin_with
 from degan.core.runtime.on_rounds import swaps
 from degan.core.runtime.on_rounds.aggregator import Aggregation, Aggregator
 from degan.core.runtime.on_rounds.layout import (
@@ -120,7 +120,7 @@ class SimulatedRounds:
         self._cohort_policy = CohortPolicy(settings, dict(enumerate(peer_infos)))
         self._deadline = deadline_of(settings)
         update_filter = UpdateFilter(
-            0, norm_gate(settings), settings.bus.offences, gates_early=begin_with(settings) is not None
+            0, protocol.norm_gate(), settings.bus.offences, gates_early=begin_with(settings) is not None
         )
         self._aggregation = Aggregation(settings, world.rehearsed, update_filter, self._cohort_policy, BufferPool())
         self._unmerged = Counter[str]()

@@ -199,7 +199,7 @@ class EvaluatingSite:
         self._reload_data()
         setup = self.setup
         settings = self.setup.settings
-        if final_model.take(bus, settings, setup.learner, setup.facts) is None:
+        if self._plan.deployment.take(bus, setup.learner, setup.facts) is None:
             return None
         step = final_model.vote(bus, settings).step or settings.run.steps
         best = final_model.vote(bus, settings, BEST).step
@@ -207,7 +207,7 @@ class EvaluatingSite:
         self._checkpoints.forget_after(0)
         if best is not None and best != step:
             learner = model_testing.scratch_learner(setup)
-            if final_model.take(bus, settings, learner, setup.facts, board=BEST):
+            if self._plan.deployment.take(bus, learner, setup.facts, board=BEST):
                 best_setup = setup.with_learner(learner)
                 self._checkpoints.save(best_setup.checkpoint(best, ({}, {}), is_taken=True, **{RUN_STEPS_KEY: None}))
             else:
@@ -263,4 +263,5 @@ class EvaluatingSite:
     def _mark_finished(self, bus: Bus, test: ModelTest) -> None:
         """Write the finish mark. This worker's model is a copy, so the majority vote on the final model excludes it."""
         models = {RESULT: Model(test.step, test.weights)}
-        final_model.mark(bus, self.setup.settings, self.setup.facts, models, is_taken=True)
+        ttl_s = self._plan.deployment.mark_ttl_s
+        final_model.mark(bus, self.setup.settings, self.setup.facts, models, is_taken=True, ttl_s=ttl_s)

@@ -14,6 +14,7 @@ from degan.core.worker.hooks import Outcome, Site, WorkerHook
 from degan.core.worker.workload import Workload
 from degan.features.study.records.sites import SiteReport
 from degan.features.study.site import data_tags
+from degan.features.study.site.deployment import MARK_TTL_S
 from degan.features.study.site.site_details import SiteDetails
 from degan.features.verdict import model_tests
 from degan.features.verdict import records as verdict
@@ -97,9 +98,7 @@ def send_failure(bus: Bus, settings: Experiment, home: Path, facts: Mapping[str,
 
 
 def _store(bus: Bus, report: SiteReport, own_provenance: provenance.Provenance) -> None:
-    bus.leave_report(
-        msgspec.json.encode(msgspec.structs.replace(report, provenance=own_provenance)), final_model.STUDY_MARK_TTL_S
-    )
+    bus.leave_report(msgspec.json.encode(msgspec.structs.replace(report, provenance=own_provenance)), MARK_TTL_S)
 
 
 def _failure_report(home: Path, log_every: int) -> SiteReport:

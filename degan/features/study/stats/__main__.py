@@ -16,7 +16,6 @@ import degan.settings
 from degan import user_code
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime import connect
-from degan.core.runtime.final_model import STUDY_MARK_TTL_S
 from degan.core.runtime.gate import Gate
 from degan.core.worker.console import Console
 from degan.data.data_set import DataSet
@@ -27,6 +26,7 @@ from degan.features.secure_sum.masks import BeforeMask, Keyring
 from degan.features.secure_sum.sum_guard import SumGuard, present_seats
 from degan.features.secure_sum.sum_record import SumRecord
 from degan.features.study.outgoing import of_statistics
+from degan.features.study.site.deployment import MARK_TTL_S
 from degan.features.study.stats import messages as statistics
 from degan.features.study.stats.contribution import accepted_cohort, contribution_of
 from degan.features.study.stats.masked_sum import Answers, MaskedSum
@@ -63,7 +63,7 @@ class RelayBoard:
     def post(self, answer: StatsAnswer) -> None:
         # By the most that it reveals.
         kind = "stats" if answer.summary else "masked_stats" if answer.masked or answer.total else "stats_offer"
-        self._gate.leave_statistics(kind, msgspec.msgpack.encode(answer), STUDY_MARK_TTL_S)
+        self._gate.leave_statistics(kind, msgspec.msgpack.encode(answer), MARK_TTL_S)
 
     def read(self) -> Answers:
         answers = {worker: statistics.decode(message) for worker, message in sorted(self._gate.finished().items())}

@@ -4,8 +4,9 @@ import contextlib
 import uuid
 
 import degan.settings
+from degan import assemble
 from degan.assemble_outgoing import outgoing_of
-from degan.core.runtime import connect, failure_notice
+from degan.core.runtime import connect
 
 
 def test_a_notice_counts_for_its_experiment_until_it_is_withdrawn(redis_url):
@@ -19,11 +20,11 @@ def test_a_notice_counts_for_its_experiment_until_it_is_withdrawn(redis_url):
 
         def seen():
             reader.leases(0)
-            return [failure_notice.failed_peers(reader, settings) for settings in (ours, later)]
+            return [assemble.deployment_of(settings).failed(reader) for settings in (ours, later)]
 
         failed.leave_notice("it has other layers")
         assert seen() == [[], []]
-        failed.leave_notice(failure_notice.of(ours, 1), 600)
+        failed.leave_notice(assemble.deployment_of(ours).failure_notice(1), 600)
         assert seen() == [[1], []]
         failed.withdraw_notice()
         assert seen() == [[], []]

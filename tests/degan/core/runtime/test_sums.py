@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import config
+from degan import assemble
 from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.core.runtime.final_model import StopRequestedError
@@ -64,6 +65,7 @@ class Site:
             {},
             self.lines.append,
             outgoing_of(settings),
+            deployment=assemble.deployment_of(settings),
             home=home,
             is_leaving=lambda: self.is_leaving,
         )
@@ -144,7 +146,8 @@ def has_total(site):
         return False
 
 
-MAJORITY = {"bus": {"begin_with": 3}}
+STUDY = {"security": {"study": "study-1"}}
+MAJORITY = STUDY | {"bus": {"begin_with": 3}}
 
 
 @pytest.mark.parametrize("mode", ["partial_exchange", "federated"])
@@ -187,7 +190,7 @@ def test_under_services_too_few_sites_have_no_total_and_say_whom_they_need(tmp_p
 
 def test_a_stored_total_over_other_sites_than_the_peers_is_refused(tmp_path, absent):
     for away in ((2, 3, 4), (0, 1, 4)):
-        hub, more = MemoryHub(), {"bus": {"begin_with": 2}}
+        hub, more = MemoryHub(), STUDY | {"bus": {"begin_with": 2}}
         absent(*away)
         in_threads([Site(hub, tmp_path, worker, more=more).gather for worker in range(WORKERS) if worker not in away])
     with pytest.raises(UsageError, match="over 0, 1 here, and over 2, 3"):

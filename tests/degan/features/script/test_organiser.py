@@ -40,7 +40,7 @@ def led(tmp_path, monkeypatch):
     learner = ScriptLearner(ScriptTensors(networks(1), settings.keep_local), 5, dict)
     site, organiser = (open_gate(bus, settings) for bus in memory_buses(2))
     final_model.give(site, settings, learner, {}, {}, outgoing=outgoing_of(settings))
-    final_model.mark(site, settings, {}, final_model.models_of(settings, learner, {}, 3))
+    final_model.mark(site, settings, {}, final_model.models_of(settings, learner, {}, 3), ttl_s=600)
 
     run = tmp_path / "led"
     run.mkdir()
