@@ -260,6 +260,11 @@ def scale_pixels(pixels: torch.Tensor) -> torch.Tensor:
     return pixels.to(torch.float32).div_(127.5).sub_(1.0)
 
 
+def stars(labels: torch.Tensor) -> torch.Tensor:
+    """Convert class labels to float32 ratings: class 0 is half a star, class 9 five stars."""
+    return (labels + 1) / 2
+
+
 def batch_size_for(most: int, sample_shape: Sequence[int]) -> int:
     """Return a batch size of at most `most`, reduced for samples of more than 3 x 128 x 128 values."""
     return max(1, min(most, most * _LARGE_SAMPLE_VALUES // math.prod(sample_shape)))

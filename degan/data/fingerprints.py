@@ -61,7 +61,7 @@ def digest_of_name(name: str) -> int:
 
 
 def released_names(volume: np.ndarray, dtype: np.dtype) -> Iterator[str]:
-    """Yield the content digests that these values would have in a small image, DICOM, NIfTI or .npz file.
+    """Yield the content digests that these values would have in a small image, medical or .npz file.
 
     Args:
         volume: (slices, height, width, 1 or 3).

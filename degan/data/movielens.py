@@ -45,11 +45,6 @@ _TEST_FRACTION = 0.3
 _SEED = 20234
 
 
-def stars(labels: torch.Tensor) -> torch.Tensor:
-    """Convert class labels to float32 ratings: class 0 is half a star, class 9 five stars."""
-    return (labels + 1) / 2
-
-
 class RatingSource(Source):
     """Ratings by cell.
 

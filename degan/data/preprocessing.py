@@ -89,7 +89,7 @@ def derive_for_run(
     Args:
         history, found: the worker's history and dataset summary; None if the run folder lacks them, as a study
             organiser's folder does.
-        is_current: without a history, whether the sites are known to use the latest DICOM and NIfTI rules.
+        is_current: without a history, whether the sites are known to use the latest decoding rules.
     """
     origin: Origin = "files" if data.name == "folder" else "dataset" if data.name == "own" else "built_in"
     scales = dict(history.scales) if history else _parse_scales(found.scales if found else {})

@@ -19,9 +19,8 @@ import torch
 from torch import nn
 
 from degan import user_code
-from degan.data.base import Source, batch_size_for
+from degan.data.base import Source, batch_size_for, stars
 from degan.data.data_set import Reader
-from degan.data.movielens import stars
 from degan.errors import UsageError
 from degan.metrics import measures
 from degan.metrics.custom import CustomMetrics

@@ -15,7 +15,6 @@ from torch import nn
 
 from degan import models, user_code
 from degan.data.base import Batch, Source
-from degan.data.custom import raw_labels
 from degan.data.names import few
 from degan.errors import UsageError
 from degan.models.custom import trial_samples
@@ -66,6 +65,8 @@ def shared_classes(learner: GradientLearner, settings: Experiment, source: Sourc
 
 
 def _ignores_labels(learner: GradientLearner, settings: Experiment, source: Source) -> bool:
+    from degan.data.custom import raw_labels
+
     if settings.data.label_column == NONE:
         return True
     with seeded(0):

@@ -18,8 +18,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from degan import user_code
-from degan.data.base import Batch
-from degan.data.movielens import stars
+from degan.data.base import Batch, stars
 from degan.errors import UsageError
 from degan.models import endings, lightning
 from degan.settings.schema.experiment import Experiment

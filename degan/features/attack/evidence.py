@@ -17,8 +17,7 @@ import numpy as np
 import torch
 
 import degan.settings
-from degan.data.base import Batch, Source
-from degan.data.movielens import stars
+from degan.data.base import Batch, Source, stars
 from degan.data.splits import split
 from degan.datasets import load, prepare
 from degan.errors import UsageError

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from degan.data.movielens import CLASSES, stars
+from degan.data.base import stars
+from degan.data.movielens import CLASSES
 from degan.datasets import load, prepare
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data
