@@ -33,10 +33,8 @@ if TYPE_CHECKING:
     from degan.core.runtime.on_rounds.protocol import RoundProtocol
     from degan.core.runtime.program import Program
     from degan.core.runtime.requirements import Requirements
-    from degan.core.worker.hand_over import HandOver
     from degan.core.worker.hooks import WorkerHook
     from degan.core.worker.membership import Quorum
-    from degan.core.worker.monitor import Status
     from degan.core.worker.plan import Job, Plan
     from degan.core.worker.setup import BuildLearner, Setup
     from degan.core.worker.workload import Workload
@@ -47,24 +45,41 @@ if TYPE_CHECKING:
 
 def assemble(settings: Experiment) -> Plan:
     """The parts of one worker; `settings` are its own, as `Experiment.at_site` returns them."""
+    from degan.core.worker.hand_over import HandOver
+    from degan.core.worker.monitor import Status
     from degan.core.worker.plan import Plan
     from degan.core.worker.training_job import TrainingJob
 
     job: Callable[..., Job] = TrainingJob
+    hand_over, status = HandOver, Status
     guard = budget = None
-    if settings.data.is_test_only:
+    is_site = settings.security.study is not None
+    trains = not settings.data.is_test_only
+    if is_site:
+        from degan.features.study.site.hand_over import SiteHandOver
+        from degan.features.study.site.site_details import SiteDetails
+
+        hand_over, status = SiteHandOver, SiteDetails
+    if settings.mode.traits.evolves:
+        from degan.features.cellular.hand_over import CellHandOver
+
+        hand_over = CellHandOver
+    if settings.mode.traits.distils:
+        from degan.features.one_shot.hand_over import StudentHandOver
+
+        hand_over = StudentHandOver
+    if not trains:
         from degan.features.study.site.evaluating_site import EvaluatingSite
 
         job = EvaluatingSite
-    else:
-        if settings.security.study is not None or settings.privacy.has_secure_sum:
-            from degan.features.secure_sum.sum_guard import SumGuardHook
+    if trains and (is_site or settings.privacy.has_secure_sum):
+        from degan.features.secure_sum.sum_guard import SumGuardHook
 
-            guard = SumGuardHook()
-        if settings.has_epsilon:
-            from degan.features.privacy.hook import BudgetHook
+        guard = SumGuardHook()
+    if trains and settings.has_epsilon:
+        from degan.features.privacy.hook import BudgetHook
 
-            budget = BudgetHook()
+        budget = BudgetHook()
 
     return Plan(
         workload=_workload,
@@ -75,10 +90,9 @@ def assemble(settings: Experiment) -> Plan:
         ),
         dry_run=dry_run,
         deployment=deployment_of(settings),
-        hand_over=_hand_over(settings),
-        status=_status(settings),
+        hand_over=hand_over,
+        status=status,
         quorum=_quorum(settings),
-        may_stop_others=settings.security.study is None,
         hides_best=settings.has_epsilon or settings.mode.traits.has_noise or settings.privacy.has_secure_sum,
         outgoing=outgoing_of(settings),
     )
@@ -169,34 +183,6 @@ def _last_steps(settings: Experiment) -> Iterator[WorkerHook]:
         yield VerdictHook()
     if reports and trains and (run.share_verdict or run.cross_test):
         yield LaterReport()
-
-
-def _hand_over(settings: Experiment) -> type[HandOver]:
-    if settings.mode.traits.evolves:
-        from degan.features.cellular.hand_over import CellHandOver
-
-        return CellHandOver
-    if settings.mode.traits.distils:
-        from degan.features.one_shot.hand_over import StudentHandOver
-
-        return StudentHandOver
-    if settings.security.study is not None:
-        from degan.features.study.site.hand_over import SiteHandOver
-
-        return SiteHandOver
-    from degan.core.worker.hand_over import HandOver
-
-    return HandOver
-
-
-def _status(settings: Experiment) -> type[Status]:
-    if settings.security.study is not None:
-        from degan.features.study.site.site_details import SiteDetails
-
-        return SiteDetails
-    from degan.core.worker.monitor import Status
-
-    return Status
 
 
 def _quorum(settings: Experiment) -> Quorum:

@@ -124,7 +124,7 @@ def _run(
     backend_flags.apply_inherited()
     settings = settings.of_run(out / f"w{number}").at_site(number)
     incarnation = Incarnation(
-        settings, number, assemble(settings), out, signals, console, origin, arguments.resume, arguments.takeover
+        settings, number, assemble, out, signals, console, origin, arguments.resume, arguments.takeover
     )
     if is_script:
         from degan.features.script import run

@@ -264,10 +264,7 @@ class World:
     def _run(self) -> None:
         if self.settings.workers == 1 or self.settings.mode.__struct_config__.tag == "local":
             return self._run_command()
-        jobs = [
-            Incarnation(self.settings, n, assemble(self.settings), self.out, Signals(), Console()).live
-            for n in self.workers
-        ]
+        jobs = [Incarnation(self.settings, n, assemble, self.out, Signals(), Console()).live for n in self.workers]
         codes = in_threads(jobs, timeout_s=100)
         assert codes == [0] * len(codes)
         return None

@@ -145,7 +145,7 @@ def run_sites(folder, more_overrides=(), begin=lambda number: None):
         PerProcess.begin(SITES[number])
         home, console = folder / f"run/w{number}", Console(stream=io.StringIO())
         console.adopt(home)
-        first = Incarnation(settings, number, assemble(settings), home.parent, ThreadSignals(Signals()), console)
+        first = Incarnation(settings, number, assemble, home.parent, ThreadSignals(Signals()), console)
         site.install(own := site.ScriptSite(first, [str(file)], StartupLock(home)))
         script(SITES[number])
         ended.wait()

@@ -74,7 +74,10 @@ class Deployment:
         mark_ttl_s: how long a finish mark lasts; 0 to write none.
         notice_ttl_s: how long a `failure_notice` lasts, if its worker withdraws it at the next start; else None.
         changed: see `peers.session.rendezvous.Rendezvous`.
+        may_stop_others: whether a stop request ends the run for all workers; otherwise only this worker leaves.
     """
+
+    may_stop_others = True
 
     def __init__(self, settings: Experiment):
         self._settings = settings

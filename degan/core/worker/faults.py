@@ -28,11 +28,11 @@ LOAD_METHODS = ("load_parameters", "load", "generator_gradient")
 GRADIENT_METHODS = ("gradients", "feedback", "discriminator_gradient")
 
 
-def script(environment: Mapping[str, str], settings: Experiment) -> Faults:
-    """Parse the fault script in `DEGAN_FAULTS`; empty if the variable is not set.
+def parse(environment: Mapping[str, str], settings: Experiment) -> Faults:
+    """Parse the faults in `DEGAN_FAULTS`; empty if the variable is not set.
 
     Raises:
-        UsageError: the script is invalid; the message quotes the bad item.
+        UsageError: they are invalid; the message quotes the bad item.
     """
     try:
         return Faults.parse(environment.get(ENV_VARIABLE, ""), settings.places)
@@ -82,7 +82,7 @@ class FaultInjector:
         """Inject the faults of a save; called after each file of a checkpoint, before its folder is renamed.
 
         Raises:
-            OSError: the script asks for a full disk.
+            OSError: the faults ask for a full disk.
         """
         for fault in self._plan.due(self._step, SAVING):
             if fault.action == "disk_full":

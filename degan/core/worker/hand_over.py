@@ -4,8 +4,7 @@ If the workers end alike (partial exchange, a graph, rounds), each publishes the
 and a late worker fetches both. Where each ends with its own model, a subclass says what it publishes.
 
 A worker that has finished writes a finish mark to its node, with the digests of its models.
-`degan.core.runtime.final_model` is the protocol at the nodes, and `degan.features.study.organiser.fetch_result` the
-organiser's side.
+`degan.core.runtime.final_model` is the protocol at the nodes.
 """
 
 from __future__ import annotations

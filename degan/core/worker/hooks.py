@@ -3,7 +3,7 @@
     prepare -> dry_run
             -> running [ lock the folder, meet the peers, joined, steps, disconnect, finished | failed ]
 
-Hooks do not run inside a step, and do not call each other. The same hooks serve all incarnations of a process.
+Hooks do not run inside a step, and do not call each other. Each incarnation has its own.
 """
 
 from __future__ import annotations

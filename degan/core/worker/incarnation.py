@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 from degan.core.runtime.final_model import StopRequestedError
@@ -26,14 +28,14 @@ class Incarnation:
     """One attempt of a worker. Its process starts another when the lease expires.
 
     Attributes:
-        plan: what `degan.assemble.assemble` returns for these settings.
+        assemble: `degan.assemble.assemble`, which the core may not import.
         out: the run folder.
         resume, may_take_over, is_first: see `Site`.
     """
 
     settings: Experiment
     worker: int
-    plan: Plan
+    assemble: Callable[[Experiment], Plan]
     out: Path
     signals: Signals | ThreadSignals
     console: Console
@@ -41,6 +43,11 @@ class Incarnation:
     resume: str | None = None
     may_take_over: bool = False
     is_first: bool = True
+
+    @functools.cached_property
+    def plan(self) -> Plan:
+        """This incarnation's own plan: its parts keep the settings, and its hooks have state."""
+        return self.assemble(self.settings)
 
     @property
     def folder(self) -> Path:
@@ -96,7 +103,7 @@ class Incarnation:
             self.signals.check_cancelled()
 
             # Install the handlers before writing the pid, whose reader may send a signal.
-            self.signals.install(plan.may_stop_others)
+            self.signals.install(plan.deployment.may_stop_others)
             stack.enter_context(home.locked(self.folder, self.worker, self.console))
             try:
                 with contextlib.closing(site.workload):
@@ -113,7 +120,7 @@ class Incarnation:
         settings = self.settings
         trackers.check(settings)
         # Invalid faults are refused before the data is read.
-        faults.script(os.environ, settings)
+        faults.parse(os.environ, settings)
         workload = self.plan.workload(settings, self.worker, self.origin)
         site = Site(workload, self.out, self.console, self.signals, self.resume, self.may_take_over, self.is_first)
         warnings = workload.check()

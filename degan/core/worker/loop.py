@@ -70,7 +70,7 @@ class Loop:
         self._checkpoints = checkpoints
         self._resume_from = resume_from
         self._before_step = before_step
-        self._stop = Stop(workload.settings, mode, signals, log, plan.may_stop_others)
+        self._stop = Stop(workload.settings, mode, signals, log, plan.deployment.may_stop_others)
         self._best = BestRound(workload, mode, site.home, log, lambda: signals.is_leaving)
         status = plan.status(workload.outgoing, workload.worker, site.run)
         self._monitor = Monitor(site, mode, self._best, status, report, evaluating)

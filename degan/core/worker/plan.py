@@ -50,7 +50,6 @@ class Plan(NamedTuple):
         hand_over: passes the result on.
         status: builds the status that the worker publishes while it trains.
         quorum: what a worker without enough peers waits for.
-        may_stop_others: whether a stop request ends the run for all workers; otherwise only this worker leaves.
         hides_best: see `degan.storage.artifacts.checkpoints.Checkpoints`.
         outgoing: what the worker may send, also if it fails before it has a workload.
     """
@@ -64,6 +63,5 @@ class Plan(NamedTuple):
     hand_over: type[HandOver]
     status: type[Status]
     quorum: Quorum
-    may_stop_others: bool
     hides_best: bool
     outgoing: Outgoing

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import degan.settings
 from degan.core.runtime.mode import Runner
-from degan.core.worker.faults import FaultInjector, script
+from degan.core.worker.faults import FaultInjector, parse
 from degan.core.worker.hooks import Outcome, Site
 from degan.core.worker.loop import Loop
 from degan.core.worker.plan import Plan
@@ -36,7 +36,7 @@ class TrainingJob:
         self._progress = WorkerProgress(site.console, settings)
         self._mode: Runner | None = None
 
-        faults = script(os.environ, settings).for_worker(site.workload.worker)
+        faults = parse(os.environ, settings).for_worker(site.workload.worker)
         self._injector = FaultInjector(faults)
         if faults.faults:
             log("this worker injects faults into itself, as DEGAN_FAULTS says: " + ", ".join(map(str, faults.faults)))

@@ -50,7 +50,7 @@ def _run(script_site: ScriptSite, first: Incarnation, command: Sequence[str], st
     site.install(script_site)
 
     handlers = {number: signal.getsignal(number) for number in SIGNALS}
-    first.signals.install(first.plan.may_stop_others)
+    first.signals.install(first.plan.deployment.may_stop_others)
     _reset_signals_in_forks(handlers)
     first.console.write("stage", f"starting: running {Path(script).name}")
     other_ranks = OtherRanks(script_site)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import signal
 from types import SimpleNamespace
@@ -18,7 +19,9 @@ from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.core.runtime.split_step import SplitStep
 from degan.core.worker import setup, training_job
-from degan.core.worker.faults import GRADIENT_METHODS, LOAD_METHODS, FaultInjector, script
+from degan.core.worker.console import Console
+from degan.core.worker.faults import GRADIENT_METHODS, LOAD_METHODS, FaultInjector, parse
+from degan.core.worker.incarnation import Incarnation
 from degan.core.worker.isolation import IsolatedError
 from degan.core.worker.process.origin import ProcessContext
 from degan.core.worker.process.signals import Signals
@@ -184,8 +187,8 @@ def test_a_worker_with_faults_logs_them_and_has_its_hooks(begin, monkeypatch):
     incarnations.before_step(6)
     assert list(map(str, acted)) == ["w1@step6:kill"]
     with pytest.raises(UsageError, match="0 to 2"):
-        script({"DEGAN_FAULTS": "w3@step6:kill"}, config.build(plain("seed", peers=3)))
-    assert script({}, config.build(plain("seed"))).faults == ()
+        parse({"DEGAN_FAULTS": "w3@step6:kill"}, config.build(plain("seed", peers=3)))
+    assert parse({}, config.build(plain("seed"))).faults == ()
 
 
 # --- signals -----------------------------------------------------------------------------------
@@ -387,3 +390,12 @@ def test_a_poisoned_step_sends_no_number(name):
         made.begin(step)
         gradient, loss = getattr(pair, name)(0, 0)
         assert (np.isnan(gradient).all(), np.isnan(gradient).any(), loss) == (expected, expected, 1.0)
+
+
+def test_the_plan_follows_settings_that_change_after_the_start(tmp_path):
+    """A script names its number of rounds only when its loop begins, and the final model's fingerprint covers that."""
+    settings = config.load("smoke", ["run.steps=3"])
+    first = Incarnation(settings, 0, assemble.assemble, tmp_path, Signals(), Console())
+    later = dataclasses.replace(first, settings=config.load("smoke", ["run.steps=7"]))
+    assert [one.plan.outgoing.settings.run.steps for one in (first, later)] == [3, 7]
+    assert later.plan is later.plan and later.next().plan is not later.plan

@@ -31,6 +31,8 @@ MARK_TTL_S = 10 * 365 * 86_400
 class StudyDeployment(Deployment):
     """The rules of one site."""
 
+    may_stop_others = False
+
     def __init__(self, settings: Experiment):
         super().__init__(settings)
         self.mark_ttl_s = MARK_TTL_S

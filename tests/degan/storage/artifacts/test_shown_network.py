@@ -106,7 +106,7 @@ def test_a_run_measures_draws_and_saves_the_average(tmp_path):
 
     (tmp_path / "w0").mkdir()
     checkpoints = Checkpoints(tmp_path / "w0" / "checkpoints", keep=3)
-    mode = Noted(settings, 0, setup.learner, lines.append)
+    mode = Noted(program_of(settings), 0, setup.learner, lines.append)
     assert new_loop(setup, mode, tmp_path, checkpoints, [], lines.append).run() == 3
     # Every evaluation, before the first step and after each, has the same latents.
     assert len(gauge.seen) == len(moments) == 4
