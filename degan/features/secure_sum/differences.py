@@ -13,7 +13,8 @@ the site cannot know. So a site compares each new `Contribution` with its earlie
 
 Any two different cohorts need approval, however many sites differ, because three or more sums can isolate a site even
 if no two do. A cohort or a set of samples that has been released before needs no approval, since it gives no new
-difference. Sums with differential privacy are not exact; the ledger accounts for them.
+difference. A seat's name identifies a site only within a study; across studies, another weight shows another site, or
+other data. Sums with differential privacy are not exact; the ledger accounts for them.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True):
         is_masked: whether only the total of the cohort can be read.
         seats: the experiment's training seats, sorted.
         cohort: those that contribute, sorted.
+        weights: their weights in a masked sum, by seat; empty until the sites have met.
         samples: the samples that it is computed from. None if they are unknown, or if it is not exact, as the updates
             of batches in a secret order.
         data: all of the site's samples, in whichever part; None if they are unknown.
@@ -61,6 +63,7 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True):
     is_masked: bool
     seats: tuple[str, ...]
     cohort: tuple[str, ...]
+    weights: dict[str, int] = {}
     samples: Samples | None = None
     data: Samples | None = None
     min_change: int = 0
@@ -180,12 +183,12 @@ def _not_compared(released: Sequence[Contribution], repeated: Sequence[Contribut
 
 def _compare_cohorts(new: Contribution, released: Sequence[Contribution]) -> tuple[tuple[str, ...], str]:
     """The sites that the new cohort would expose, and why; none if it is safe."""
-    same_cohort = [one for one in released if (one.is_masked, one.cohort) == (new.is_masked, new.cohort)]
+    same_cohort = [one for one in released if one.is_masked == new.is_masked and not _other_seats(new, one)]
     unmasked = {seat for one in (*released, new) if not one.is_masked for seat in one.cohort}
     exposures = []
     for one in _not_compared(released, same_cohort):
         if one.is_masked and new.is_masked:
-            exposures.append((set(one.cohort) ^ set(new.cohort), one))
+            exposures.append((_other_seats(new, one), one))
         elif one.is_masked or new.is_masked:
             exposures.append((set((one if one.is_masked else new).cohort) - unmasked, one))
     exposures = [(seats, one) for seats, one in exposures if seats]
@@ -196,11 +199,25 @@ def _compare_cohorts(new: Contribution, released: Sequence[Contribution]) -> tup
     seats, closest = min(exposures, key=lambda pair: (len(pair[0]), pair[1].kind != new.kind))
     exposed = tuple(sorted({seat for seats, _ in exposures for seat in seats}))
     others = ", ".join(seat for seat in exposed if seat not in seats)
+    if closest.cohort == new.cohort and closest.is_masked == new.is_masked:
+        return exposed, (
+            f"in {closest.experiment} of another study, {', '.join(sorted(seats))} had another number of samples, as "
+            f"another site would: the difference of the {_describe(new)} gives away that change"
+        )
     return exposed, (
         f"the {_describe(closest)} of {closest.experiment} were over {', '.join(closest.cohort)}, and these "
         f"{_describe(new)} would be over {', '.join(new.cohort)}: their difference gives away the part of "
         f"{', '.join(sorted(seats))}" + f" (with other earlier sums, also of {others})" * bool(others)
     )
+
+
+def _other_seats(new: Contribution, other: Contribution) -> set[str]:
+    """The seats that are in only one cohort, or that another study gives to another site."""
+    seats = set(new.cohort) ^ set(other.cohort)
+    # If this site's own weight differs, the settings weight the sites differently.
+    if new.study != other.study and new.weights.get(new.seat) == other.weights.get(other.seat):
+        seats |= {seat for seat, weight in new.weights.items() if other.weights.get(seat, weight) != weight}
+    return seats
 
 
 def _changes(new: Contribution, other: Contribution) -> dict[str, int]:

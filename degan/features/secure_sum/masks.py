@@ -108,7 +108,7 @@ class Keyring:
     Args:
         weight: the weight of this site's answers.
         log: called with each log message.
-        before_mask: called with the seats of a cohort before masks are made for it; raises UsageError to refuse it.
+        before_mask: called with a cohort's weights by seat before its masks are made; raises UsageError to refuse it.
 
     Attributes:
         card: this process's card.
@@ -177,7 +177,7 @@ class Keyring:
         for card in others:
             self.verify(card)
         self.log_fingerprint()
-        self._before_mask(seats)
+        self._before_mask({card.seat: card.weight for card in cards})
         context = sha256(json.dumps(["degan mask 1", [card.text(self._study) for card in cards], facts]).encode())
         return [self._pair_mask(card, context) for card in others]
 

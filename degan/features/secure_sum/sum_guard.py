@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 import msgspec
@@ -44,12 +44,24 @@ class SumGuard:
 
     def check(self) -> None:
         """Check early, so that no other site waits for a sum that this one will refuse."""
-        self._ask(SumRecord.check, self._contribution)
+        new = self._contribution
+        self._ask(SumRecord.check, new)
+        related = [one for one in SumRecord().contributions() if one.is_released and differences.is_related(new, one)]
+        if related and all(one.study != new.study for one in related):
+            self._warn(
+                f"warning: this site's samples were in {related[-1].experiment} of another study; if one of the seats "
+                f"{', '.join(new.cohort)} is another site here, the difference of the sums gives away its part"
+            )
 
     def release(self, cohort: Collection[str]) -> None:
-        """Check and record the contribution to a sum over these seats, just before it leaves."""
+        """Check and record the contribution to a sum over these seats, just before it leaves.
+
+        Args:
+            cohort: for a masked sum, a mapping to the seats' weights.
+        """
         if (seats := tuple(sorted(cohort))) not in self._released:
-            self._ask(SumRecord.release, msgspec.structs.replace(self._contribution, cohort=seats))
+            weights = dict(cohort) if isinstance(cohort, Mapping) else {}
+            self._ask(SumRecord.release, msgspec.structs.replace(self._contribution, cohort=seats, weights=weights))
             self._released.add(seats)
 
     def _ask(self, method: Callable[[SumRecord, Contribution, Collection[str]], None], new: Contribution) -> None:

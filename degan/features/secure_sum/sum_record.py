@@ -71,14 +71,17 @@ class SumRecord:
 
     def compare(self, new: Contribution, approved: Collection[str]) -> Difference:
         """What a contribution needs besides these approvals."""
+        return find_difference(new, self.contributions()).without(approved)
+
+    def contributions(self) -> list[Contribution]:
+        """All contributions with their samples, oldest first."""
         entries = self._entries()
         digests = {digest for entry in entries for digest in (entry.samples, entry.data) if digest}
         sets = {digest: self._read(self._samples_file(digest), dict[str, frozenset[str]]) for digest in digests}
-        record = [
+        return [
             msgspec.structs.replace(entry.contribution, samples=sets.get(entry.samples), data=sets.get(entry.data))
             for entry in entries
         ]
-        return find_difference(new, record).without(approved)
 
     def check(self, new: Contribution, approved: Collection[str]) -> None:
         """Raise HeldError if a contribution needs approval; later ones are then compared with it, too."""

@@ -269,3 +269,28 @@ def test_a_record_that_cannot_be_used_stops_only_a_masked_sum(tmp_path, monkeypa
     monkeypatch.setenv("DEGAN_LEDGER", str(entry))
     with pytest.raises(UsageError, match="DEGAN_LEDGER"):
         sum_guard.SumGuard(contribution("abc"), tmp_path, print).check()
+
+
+@pytest.mark.parametrize(
+    ("study", "weights", "exposed"),
+    [("2", (10, 40, 30), ()), ("2", (10, 26, 30), ("b",)), ("2", (1, 1, 1), ()), ("1", (10, 26, 30), ())],
+    ids=["the same sites", "another site as b", "uniform weights", "the same study, where b compares its samples"],
+)
+def test_a_seat_of_the_same_name_in_another_study_may_be_another_site(tmp_path, monkeypatch, study, weights, exposed):
+    root, warnings = Site(tmp_path / "a").root, []
+
+    def release(study, weights):
+        setup = build_setup(settings_of(root, study=study), 0)
+        sum_guard.guard_training(setup, tmp_path, False, warnings.append)(dict(zip("abc", weights, strict=True)))
+
+    release("1", (10, 40, 30))
+    if exposed:
+        with pytest.raises(HeldError) as raised:
+            release(study, weights)
+        assert raised.value.difference.exposed == exposed
+        monkeypatch.setenv(service_terms.APPROVED, "a+b+c")
+    release(study, weights)
+    assert bool(warnings) == (study == "2")
+
+    monkeypatch.delenv(service_terms.APPROVED, raising=False)
+    release(study, weights)
