@@ -30,9 +30,9 @@ from degan.storage.runs.folder import worker_folders
 from degan.storage.runs.model_names import Name
 from degan.trained.as_called import OUTPUTS
 from degan.utils.atomic import write_atomically
+from degan.utils.pacing import Pacer
 
 # Without a terminal, the interval between progress lines.
-LINE_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -249,12 +249,10 @@ def _progress() -> Iterator[Callable[[float, int], None]]:
             task = bar.add_task("predicting", total=1)
             yield lambda done, count: bar.update(task, completed=done, description=f"{count:,} samples")
         return
-    next_s = time.monotonic() + LINE_S
+    pacer = Pacer(time.monotonic)
 
     def line(done: float, count: int) -> None:
-        nonlocal next_s
-        if time.monotonic() >= next_s:
-            next_s = time.monotonic() + LINE_S
+        if pacer.is_due():
             print(f"predicting: {done:.0%}, {count:,} samples", file=sys.stderr, flush=True)
 
     yield line

@@ -109,7 +109,9 @@ class DiscriminantHead(Summed):
         next_log_s = time.monotonic() + LOG_INTERVAL_S
         for samples, labels in _batches(shard, batch_size_for(BATCH_SIZE, shard.source.sample_shape)):
             if time.monotonic() > next_log_s:
-                log.info("starting: computing the features, %d of %d images", done, len(shard))
+                log.info(
+                    "starting: computing the features, %d of %d images", done, len(shard), extra={"topic": "features"}
+                )
                 next_log_s += LOG_INTERVAL_S
             done += len(labels)
             yield self._network.pretrained_features(samples.to(device)).cpu().numpy(), labels.numpy()

@@ -106,6 +106,20 @@ class PipeFormatter(logging.Formatter):
         return "\n".join(WARNING_PREFIX + line if record.levelno >= logging.WARNING else line for line in lines)
 
 
+def with_name(text: str, name: str) -> str:
+    """Prefix each line with a site's name, if there is one."""
+    return "\n".join(f"{name}: {line}" for line in text.split("\n")) if name else text
+
+
+class _NameFormatter(logging.Formatter):
+    def __init__(self, name: str):
+        super().__init__()
+        self._name = name
+
+    def format(self, record: logging.LogRecord) -> str:
+        return with_name(record.getMessage(), self._name)
+
+
 class TerminalHandler(logging.Handler):
     """Prints warnings and errors to stderr, and all other records to stdout.
 
@@ -211,6 +225,15 @@ class Log:
         # Not `Logger.log`: user code may call `logging.disable`.
         self._logger.handle(self._record(kind, text, fields))
 
+    def write_counter(self, topic: str, text: str) -> None:
+        """Write a stage that is repeated with a growing number. A worker's screen shows only some of these lines.
+
+        A module's logger marks such a line with `extra={"topic": ...}`.
+        """
+        record = self._record("stage", text, {})
+        record.topic = topic
+        self._logger.handle(record)
+
     def log(self, text: str) -> None:
         """Show and log an event."""
         self.write("event", text)
@@ -260,6 +283,16 @@ class Log:
         self._file.handle(self._record("event", text, {}))
 
     @contextlib.contextmanager
+    def named(self, name: str) -> Iterator[None]:
+        """A context in which each text line on the screen begins with a name, since sites may share a terminal."""
+        formatter = self._terminal.formatter
+        self._terminal.setFormatter(formatter or _NameFormatter(name))
+        try:
+            yield
+        finally:
+            self._terminal.setFormatter(formatter)
+
+    @contextlib.contextmanager
     def taking_over(self, is_thread_only: bool = False) -> Iterator[None]:
         """A context in which degan's module loggers and captured Python warnings write to this log.
 
@@ -287,7 +320,11 @@ class _Forward(logging.Handler):
         self._log, self._thread = log, thread
 
     def emit(self, record: logging.LogRecord) -> None:
-        if self._thread in (None, record.thread):
+        if self._thread not in (None, record.thread):
+            return
+        if topic := getattr(record, "topic", ""):
+            self._log.write_counter(topic, record.getMessage())
+        else:
             self._log.write("warning" if record.levelno >= logging.WARNING else "stage", record.getMessage())
 
 

@@ -60,6 +60,7 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
     from launch.local.folder import RunFolder
     from launch.output import Output
     from launch.status import table
+    from launch.status.display import open_display
     from launch.status.progress import ProgressBoard
 
     open_streams()
@@ -72,7 +73,7 @@ def run_all(settings: Experiment, folder: Path, resume: bool) -> None:
         with _serving_redis(settings) as file, _warnings_shown():
             workers = [_Thread(number, file, folder, resume, signals, errors) for number in range(settings.places)]
             board = ProgressBoard(RunFolder(folder), workers, settings.run.steps, settings)
-            with table.display(board, log, PLAIN_OUTPUT_INTERVAL_S) as display:
+            with open_display(board, log, PLAIN_OUTPUT_INTERVAL_S) as display:
                 for worker in workers:
                     worker.start()
                 is_interrupted = _wait(workers, signals, display.update)

@@ -44,7 +44,7 @@ from launch.local.folder import RunFolder
 from launch.local.plan import Limits, PlannedWorker, check_no_run, check_same_settings, format_plan, load_experiment
 from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
-from launch.status import table
+from launch.status.display import open_display
 from launch.status.progress import ProgressBoard
 
 MIN_FREE_BYTES = 400_000_000
@@ -180,7 +180,7 @@ def _watch(
     fleet.start()
     try:
         board = ProgressBoard(RunFolder(plan.out), workers, plan.experiment.run.steps, plan.experiment)
-        with table.display(board, log, plan.limits.plain_every_s) as display:
+        with open_display(board, log, plan.limits.plain_every_s) as display:
             survives_errors = plan.experiment.is_script
             least = sites_in_a_round(plan.experiment)
             supervisor = Supervisor(fleet, None, interrupts, log, plan.limits, display.update, survives_errors, least)

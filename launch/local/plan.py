@@ -61,7 +61,7 @@ def format_plan(tasks: Sequence[PlannedWorker]) -> str:
 
 @dataclass(frozen=True)
 class Limits:
-    """The launcher's timeouts, and the interval of its plain progress lines."""
+    """The launcher's timeouts, and the first interval of its plain progress lines."""
 
     prepare_s: float = 3600.0
     together_s: float = 60.0

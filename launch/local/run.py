@@ -27,6 +27,7 @@ from launch.local.servers import Servers
 from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
 from launch.status import table
+from launch.status.display import open_display
 from launch.status.progress import ProgressBoard
 
 
@@ -76,7 +77,7 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
                 folder.discard()
                 raise
             board = ProgressBoard(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
-            with table.display(board, log, plan.limits.plain_every_s) as display:
+            with open_display(board, log, plan.limits.plain_every_s) as display:
                 # With a secure sum, the others would wait forever for the failed site.
                 survives_errors = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
                 outcome = Supervisor(

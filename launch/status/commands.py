@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
 
 from rich.live import Live
 from rich.text import Text
@@ -31,18 +30,11 @@ from launch import processes
 from launch.hosts import places
 from launch.status import table
 from launch.status.progress import WorkerRow
+from launch.status.watch import ChangePrinter, Snapshot, Summary
 
 WATCH_S = 2.0
 # The table's width when the output is not a terminal.
 WIDTH = 120
-
-
-class Snapshot(NamedTuple):
-    """A snapshot of a run, as text and as JSON; `is_over` once no worker is training."""
-
-    text: str
-    plain: dict[str, Any]
-    is_over: bool
 
 
 def show(target: str, as_json: bool, is_watched: bool, log: Log, numbers: Sequence[int] = ()) -> int:
@@ -56,22 +48,24 @@ def show(target: str, as_json: bool, is_watched: bool, log: Log, numbers: Sequen
     Raises:
         UsageError: the target is neither, its nodes cannot be queried, or the relay of a study does not answer.
     """
-    with _screen(is_watched and not as_json, log) as display:
+    with _screen(as_json, is_watched, log) as display:
         for snapshot in _snapshots(target, is_watched, numbers):
-            display(json.dumps(snapshot.plain, indent=None if is_watched else 2) if as_json else snapshot.text)
+            display(snapshot)
             if snapshot.is_over:
                 break
     return 0
 
 
 @contextlib.contextmanager
-def _screen(is_live: bool, log: Log) -> Iterator[Callable[[str], None]]:
-    """Yield a function that shows text: redrawn in place on a terminal, and appended elsewhere."""
-    if not (is_live and sys.stdout.isatty()):
-        yield log.show
-        return
-    with Live(auto_refresh=False) as live:
-        yield lambda text: live.update(Text(text, no_wrap=True), refresh=True)
+def _screen(as_json: bool, is_watched: bool, log: Log) -> Iterator[Callable[[Snapshot], None]]:
+    """Yield a function that shows a snapshot: redrawn in place on a terminal, and as its changes elsewhere."""
+    if as_json:
+        yield lambda snapshot: log.show(json.dumps(snapshot.plain, indent=None if is_watched else 2))
+    elif is_watched and sys.stdout.isatty():
+        with Live(auto_refresh=False) as live:
+            yield lambda snapshot: live.update(Text(snapshot.text, no_wrap=True), refresh=True)
+    else:
+        yield ChangePrinter(log.show).update
 
 
 def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterator[Snapshot]:
@@ -99,7 +93,8 @@ def _snapshots(target: str, is_watched: bool, numbers: Sequence[int]) -> Iterato
             if settings.security.study is not None:
                 # The sites of a study may return, even after days.
                 is_over = is_over and not states.isdisjoint({"finished", polled.OTHER_MODEL})
-            yield Snapshot(remote_table.as_text(snapshot, settings, WIDTH), snapshot, is_over)
+            text = remote_table.as_text(snapshot, settings, WIDTH)
+            yield Snapshot(text, snapshot, remote_table.summary(snapshot, settings), is_over)
             if not is_watched and remote.is_unreachable(snapshot) and (settings.security.study or settings.seats):
                 raise UsageError(f"the relay does not answer: {snapshot['workers'][0]['why']}")
 
@@ -114,11 +109,10 @@ def _queue_snapshots(file: str, is_watched: bool, numbers: Sequence[int]) -> Ite
     from launch.status import queue
 
     while True:
-        text, data, is_over = queue.status(file, numbers, WIDTH)
-        # Without the relay the states are the last known ones, so a watch continues.
-        yield Snapshot(text, data, is_over and not data["why"])
-        if not is_watched and data["why"]:
-            raise UsageError(data["why"])
+        snapshot = queue.status(file, numbers, WIDTH)
+        yield snapshot
+        if not is_watched and snapshot.plain["why"]:
+            raise UsageError(snapshot.plain["why"])
         if not is_watched:
             return
         time.sleep(WATCH_S)
@@ -148,7 +142,8 @@ def _run_snapshot(run: Run) -> Snapshot:
         text += f"\n{run_state.why}"
     workers = [{"worker": row.worker, "state": row.state, **row.record.line} for row in rows]
     data = {"run": run.name, "steps": run.planned_steps, "workers": workers}
-    return Snapshot(text, data, all(row.state != "training" for row in rows))
+    summary = Summary.of(run_state.why).join(table.summary(rows))
+    return Snapshot(text, data, summary, all(row.state != "training" for row in rows))
 
 
 def stop(target: str, log: Log) -> int:

@@ -21,6 +21,7 @@ from degan.storage.runs.records import Records, WorkerRecord
 from launch.local.folder import RunFolder
 
 EVALUATING, FINISHING = "evaluating", "finishing"
+BASELINE = f"{EVALUATING} the baseline"
 
 
 class TrackedWorker(Protocol):
@@ -145,7 +146,7 @@ def _stage_of(row: WorkerRow, activity: ActivityTracker) -> str:
     if row.state != "training":
         return ""
     if activity.name == "baseline":
-        return f"{EVALUATING} the baseline" + ("" if activity.done is None else f" ({activity.done:.0%})")
+        return BASELINE + ("" if activity.done is None else f" ({activity.done:.0%})")
     if activity.name == "evaluation":
         return EVALUATING
     return FINISHING if row.record.step == row.total else ""

@@ -9,16 +9,18 @@ from degan.features.study.kinds import TRAIN
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import experiments
 from degan.features.study.organiser.commands import ExperimentProgress, Overview
+from degan.features.study.relay.relay_queue import describe_state
 from degan.features.study.reports.comparison import number_ranges
 from degan.reports.text import printable
 from launch.status import remote, remote_table
+from launch.status.watch import Snapshot, Summary
 
 # The states of a site that need more than one word.
 STATE_LABELS = {"waiting": "waiting for approval", "unseen": "not seen"}
 
 
-def status(file: str, numbers: Sequence[int], width: int) -> tuple[str, dict[str, Any], bool]:
-    """Return the status as text and as JSON, and whether everything has ended.
+def status(file: str, numbers: Sequence[int], width: int) -> Snapshot:
+    """Take a snapshot of the queue.
 
     If the relay does not answer, the JSON's `why` gives the reason.
 
@@ -35,6 +37,7 @@ def status(file: str, numbers: Sequence[int], width: int) -> tuple[str, dict[str
     shown = [one for one in overview.experiments if not numbers or one.submission.number in numbers]
     texts = [as_text(overview._replace(experiments=shown))]
     entries = [to_dict(one) for one in shown]
+    summary = _summary(overview._replace(experiments=shown))
 
     for progress, entry in zip(shown, entries, strict=True):
         if progress.submission.kind == TRAIN and not overview.why and (numbers or progress.state == "running"):
@@ -42,16 +45,39 @@ def status(file: str, numbers: Sequence[int], width: int) -> tuple[str, dict[str
             snapshot = experiments.snapshot(file, progress, settings)
             entry |= {"steps": snapshot["steps"], "workers": snapshot["workers"]}
             texts.append(f"experiment {progress.submission.label}:\n{remote_table.as_text(snapshot, settings, width)}")
+            summary = summary.join(
+                remote_table.summary(snapshot, settings), f"experiment {progress.submission.label}, "
+            )
 
     # Sites may also train the experiment in the study's file, with `degan join`.
     (join_snapshot,) = remote.looks(file)
     is_joined = experiments.has_records(join_snapshot) and not numbers
     if is_joined:
-        texts.append(f"by degan join:\n{remote_table.as_text(join_snapshot, remote.settings_of(file), width)}")
+        settings = remote.settings_of(file)
+        texts.append(f"by degan join:\n{remote_table.as_text(join_snapshot, settings, width)}")
+        summary = summary.join(remote_table.summary(join_snapshot, settings), "by degan join, ")
     is_training = is_joined and any(one["state"] not in remote.DISCONNECTED for one in join_snapshot["workers"])
-    is_over = all(one.is_over for one in shown) and not is_training
+    # Without the relay the states are the last known ones, so a watch continues.
+    is_over = all(one.is_over for one in shown) and not is_training and not overview.why
     queue = {"experiments": entries, "online": sorted(overview.online), "why": overview.why}
-    return "\n\n".join(texts), join_snapshot | queue, is_over
+    return Snapshot("\n\n".join(texts), join_snapshot | queue, summary, is_over)
+
+
+def _summary(overview: Overview) -> Summary:
+    """Who is online, and the state of each experiment and of each site in it, with the reasons."""
+    if overview.why:
+        return Summary.of(overview.why)
+    lines = []
+    for one in overview.experiments:
+        name = f"experiment {one.submission.label}"
+        lines += [f"{seat}: {'online' if seat in overview.online else 'offline'}" for seat in one.sites]
+        lines.append(f"{name}: {one.state}" + f": {one.detail}" * bool(one.detail))
+        for seat, site in one.sites.items():
+            if site.state != "unseen" and site.reason != "offline":
+                lines.append(f"{name}, {seat}: {describe_state(site.state, site.reason)}")
+            if site.contributors and seat not in site.contributors:
+                lines.append(f"{name}, {seat} is not in the sums")
+    return Summary.of(*map(printable, lines))
 
 
 def to_dict(progress: ExperimentProgress) -> dict[str, Any]:
@@ -104,7 +130,7 @@ def _reasons(shown: Sequence[ExperimentProgress]) -> Iterator[str]:
         reasons = [f"{progress.state}: {progress.detail}"] * bool(progress.detail)
         for seat, site in progress.sites.items():
             if site.reason and site.reason != "offline":
-                reasons.append(f"{seat} {site.state}: {site.reason}")
+                reasons.append(f"{seat} {describe_state(site.state, site.reason)}")
             if site.contributors and seat not in site.contributors:
                 reasons.append(f"{seat} is not in the sums")
         for reason in reasons:

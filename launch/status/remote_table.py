@@ -12,13 +12,40 @@ from degan.reports.text import byte_size, count, duration, short
 from degan.settings import Experiment
 from degan.settings.schema.bus import Security
 from degan.storage.runs.records import Records, WorkerRecord
-from launch.status import remote
+from launch.status import remote, table
 from launch.status.progress import WorkerRow
 from launch.status.table import STATE, VIOLATIONS, WORKER, Column, format_or_dash, format_table
+from launch.status.watch import Summary
 
 
 def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
     """The table, a line for each unreachable node, and for a study the sites' results."""
+    workers = {one["worker"]: one for one in look["workers"]}
+    records, rows = _rows(look, settings)
+    errors = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
+    lines = [format_table(rows, _columns(workers), width), *errors]
+    if remote.is_unreachable(look) and settings.seats and settings.security == Security():
+        lines.append("in a study the organiser needs FILE.study beside the file, and a site must pass its run folder")
+    has_results = any(one["metrics"] or one.get("report") or one.get("provenance") for one in workers.values())
+    if settings.security.study is not None and has_results:
+        study = Study(remote.with_service_states(remote.sites_of(look), look))
+        lines += ["", study_table.build_table(study, records, settings).markdown().rstrip()]
+    return "\n".join(lines)
+
+
+def summary(look: Mapping[str, Any], settings: Experiment) -> Summary:
+    """The workers' states and steps, and why a node does not answer."""
+    states = table.summary(_rows(look, settings)[1]).states
+    labels = Labels.of(settings)
+    positions = tuple(
+        f"{labels.short(one['worker'])} at {labels.step} {one['step']}/{look['steps']}"
+        for one in look["workers"]
+        if one["state"] == "training"
+    )
+    return Summary(states, positions).join(Summary.of(*(one["why"] for one in look["workers"])))
+
+
+def _rows(look: Mapping[str, Any], settings: Experiment) -> tuple[Records, list[WorkerRow]]:
     workers = {one["worker"]: one for one in look["workers"]}
     records = Records({number: WorkerRecord(number) for number in workers})
     for number, one in workers.items():
@@ -31,15 +58,7 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
     rows = [WorkerRow(records.workers[number], look["steps"], records, state) for number, state in states.items()]
     for row in rows:
         row.labels = Labels.of(settings)
-    errors = dict.fromkeys(one["why"] for one in workers.values() if one["why"])
-    lines = [format_table(rows, _columns(workers), width), *errors]
-    if remote.is_unreachable(look) and settings.seats and settings.security == Security():
-        lines.append("in a study the organiser needs FILE.study beside the file, and a site must pass its run folder")
-    has_results = any(one["metrics"] or one.get("report") or one.get("provenance") for one in workers.values())
-    if settings.security.study is not None and has_results:
-        study = Study(remote.with_service_states(remote.sites_of(look), look))
-        lines += ["", study_table.build_table(study, records, settings).markdown().rstrip()]
-    return "\n".join(lines)
+    return records, rows
 
 
 def _columns(workers: Mapping[int, Mapping[str, Any]]) -> tuple[Column, ...]:

@@ -1,4 +1,4 @@
-"""The progress table of a run: live on a terminal, plain lines elsewhere, and a summary at the end.
+"""The progress table of a run, a worker's line, and the summary at the end; `launch.status.display` shows them.
 
 A column appears if its key is in the workers' records, so the table does not depend on the mode.
 """
@@ -8,40 +8,23 @@ from __future__ import annotations
 import shutil
 import sys
 import textwrap
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from rich.console import Console, Group, RenderableType
-from rich.live import Live
-from rich.progress_bar import ProgressBar
-from rich.table import Table
-from rich.text import Text
-
 from degan.reports.labels import Labels
-from degan.reports.text import byte_size, count, duration, short
+from degan.reports.text import byte_size, count, short
 from degan.storage.runs import facts, metrics, symptoms
 from degan.storage.runs.facts import MetricSummary
-from degan.utils.console import redirect_to_devnull
-from launch.output import Output
-from launch.status.notebook import NotebookDisplay, is_kernel
-from launch.status.progress import ProgressBoard, RunProgress, WorkerRow
+from launch.status.progress import ProgressBoard, WorkerRow
+from launch.status.watch import Summary
 
-REDRAW_S = 0.5
-# Without a terminal, the interval at which a stalled worker's line is repeated.
-REPEAT_S = 10.0
 UNKNOWN = "-"
 # A line width that fits every terminal.
 WIDTH = 80
-COLOURS = {"starting": "yellow", "training": "cyan", "finished": "green", "alone": "magenta", "died": "bold red"}
-COLOURS |= {"stopped": "yellow"}
 # The maximum length of a stage's text.
 STAGE_WIDTH = 48
 # A longer title takes two lines, so that it pushes no other column out.
 TITLE_WIDTH = 10
-# The lines of a live table other than rows: progress, two title lines, the count of hidden workers, the cursor.
-FRAME_LINES = 5
-MAX_STAGES = 4
 
 
 @dataclass(frozen=True)
@@ -111,10 +94,10 @@ def _violations(row: WorkerRow) -> str:
     offences = facts.offences(row.record)
     banned = facts.banned(row.record)
     notes = [f"{row.labels.short(peer)}: {'banned' if peer in banned else count}" for peer, count in offences.items()]
-    return _first_few(notes) or UNKNOWN
+    return first_few(notes) or UNKNOWN
 
 
-def _first_few(texts: list[str]) -> str:
+def first_few(texts: list[str]) -> str:
     """The first three of a list: `w0, w1, w2, and 5 more`."""
     return ", ".join(texts[:3]) + (f", and {len(texts) - 3} more" if len(texts) > 3 else "")
 
@@ -268,6 +251,25 @@ def symptoms_of(rows: Sequence[WorkerRow]) -> list[symptoms.Symptom]:
     return symptoms.detect(rows[0].records, rows[0].settings) if rows else []
 
 
+def state_of(row: WorkerRow) -> tuple[Hashable, ...]:
+    """The part of a worker's row whose change is worth a line: its state, and the peers that it suspects or bans."""
+    return row.state, frozenset(facts.offences(row.record)), frozenset(facts.banned(row.record))
+
+
+def summary(rows: Sequence[WorkerRow]) -> Summary:
+    """The states, violations and warnings in a table of these rows, and the steps."""
+    states: dict[Hashable, str] = {}
+    for row in rows:
+        text = f"{WORKER.show(row)}: {row.state}"
+        states[text] = text
+        if facts.offences(row.record):
+            states[row.worker, state_of(row)[1:]] = f"{WORKER.show(row)}: {VIOLATIONS.title} {_violations(row)}"
+    states |= {caveat: caveat for row in rows[:1] for caveat in facts.metric_caveats(row.records)}
+    states |= {symptom.what: symptom.sentence for symptom in symptoms_of(rows)}
+    active = [row for row in rows if row.state == "training"]
+    return Summary(states, tuple(f"{WORKER.show(row)} at {row.labels.step} {_step(row)}" for row in active))
+
+
 def line(row: WorkerRow, columns: Sequence[Column] = LIVE_COLUMNS) -> str:
     """Format a worker as one line: `w0 training  step 10/60  steps/s 3.1 ...`; unknown values are left out."""
     cells = [
@@ -276,14 +278,14 @@ def line(row: WorkerRow, columns: Sequence[Column] = LIVE_COLUMNS) -> str:
     values = [f"{title} {text}" for title, text in cells if text != UNKNOWN]
     head = f"{WORKER.show(row)} {row.state}"
     if row.state == "starting":
-        head += _stage(row)
+        head += stage_suffix(row)
     else:
         # After the step, so that all lines of a training worker begin alike.
         values.insert(1, row.stage)
     return "  ".join(filter(None, [head, *values, remark(row)]))
 
 
-def _stage(row: WorkerRow) -> str:
+def stage_suffix(row: WorkerRow) -> str:
     """What a worker does instead of training steps: `: reading the data`."""
     stage = row.stage if len(row.stage) <= STAGE_WIDTH else f"{row.stage[: STAGE_WIDTH - 3]}..."
     return f": {stage}" if stage else ""
@@ -305,7 +307,7 @@ def fit_columns(sizes: Mapping[Column, int], width: int) -> list[Column]:
     return columns
 
 
-def _grid(rows: Sequence[WorkerRow], sizes: Mapping[Column, int], width: int) -> tuple[list[str], list[str]]:
+def grid_lines(rows: Sequence[WorkerRow], sizes: Mapping[Column, int], width: int) -> tuple[list[str], list[str]]:
     """Return the header lines and one line per row, using only the columns that fit."""
     columns = fit_columns(sizes, width)
 
@@ -323,7 +325,7 @@ def format_table(rows: Sequence[WorkerRow], columns: Sequence[Column] = FINAL_CO
     """Format a plain-text table that fits the terminal, or `width` characters if there is no terminal."""
     if sys.stdout.isatty():
         width = shutil.get_terminal_size((width, 0)).columns
-    titles, lines = _grid(rows, column_widths(rows, _relabel(rows, visible_columns(rows, columns))), width)
+    titles, lines = grid_lines(rows, column_widths(rows, _relabel(rows, visible_columns(rows, columns))), width)
     best_notes = [note for row in rows[:1] if columns is FINAL_COLUMNS and (note := facts.best_note(row.records))]
     below = [*remarks(rows), *best_notes, *(symptom.sentence for symptom in symptoms_of(rows))]
     return "\n".join([*titles, *lines, *(textwrap.fill(text, width, break_on_hyphens=False) for text in below)])
@@ -347,158 +349,3 @@ def traffic_summary(board: ProgressBoard) -> str:
         f"all workers sent {byte_size(sent)}; a full exchange takes {byte_size(full)}, "
         f"{short(full / sent)} times as much"
     )
-
-
-class PlainDisplay:
-    """Prints a line for a worker when its state changes, and every `every_s` seconds until it has ended."""
-
-    def __init__(self, board: ProgressBoard, log: Output, every_s: float) -> None:
-        self._board = board
-        self._log = log
-        self._every_s = every_s
-        # By worker: its state, its step and stage, and the time of its last line.
-        self._shown: dict[int, tuple[str, tuple[int | None, str], float]] = {}
-        self._notes: set[str] = set()
-
-    def __enter__(self) -> PlainDisplay:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.update()
-        self._print_symptoms()
-
-    def update(self) -> None:
-        """Read new records, and print the lines that are due."""
-        self._board.update()
-        now = time.monotonic()
-        due = [row for row in self._board.rows if self._is_due(row, now)]
-        for row in due:
-            self._shown[row.worker] = (row.state, (row.record.step, row.stage), now)
-            self._log.progress(line(row))
-        if due:
-            self._print_symptoms()
-
-    def _is_due(self, row: WorkerRow, now: float) -> bool:
-        state, position, since = self._shown.get(row.worker, ("", (None, ""), 0.0))
-        if row.state != state:
-            return True
-        if (row.record.step, row.stage) != position:
-            return now - since >= self._every_s
-        return state in ("starting", "training") and now - since >= REPEAT_S
-
-    def _print_symptoms(self) -> None:
-        for symptom in symptoms_of(self._board.rows):
-            if symptom.what not in self._notes:
-                self._notes.add(symptom.what)
-                self._log.progress(symptom.sentence)
-
-
-class LiveDisplay:
-    """The run's progress and its table on a terminal, drawn twice a second; log lines scroll above.
-
-    A column keeps its place and never becomes narrower, so that the numbers do not shift.
-    """
-
-    def __init__(self, board: ProgressBoard) -> None:
-
-        self._board = board
-        self._drawn = 0.0
-        # Reserve the final width of the step column.
-        self._widths = {STEP: max(len(f"{row.total}/{row.total}") for row in board.rows)}
-        # Only this thread draws: a refreshing thread would collide with the printing of log lines.
-        self._live = Live(auto_refresh=False, transient=True)
-
-    def __enter__(self) -> LiveDisplay:
-        self._live.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._board.update()
-        try:
-            self._live.stop()
-        except OSError:
-            redirect_to_devnull(sys.__stdout__ or sys.stdout)
-
-    def update(self) -> None:
-        """Read new log records and redraw, at most every `REDRAW_S` seconds."""
-        now = time.monotonic()
-        if now - self._drawn < REDRAW_S:
-            return
-        self._drawn = now
-        self._board.update()
-        try:
-            self._live.update(self._table(), refresh=True)
-        except OSError:
-            # The terminal was closed; the workers still have to save.
-            redirect_to_devnull(sys.__stdout__ or sys.stdout)
-
-    def _table(self) -> RenderableType:
-        rows = self._board.rows
-        console = self._live.console
-        needed_widths = column_widths(rows, visible_columns(rows, LIVE_COLUMNS))
-        self._widths = {column: max(width, self._widths.get(column, 0)) for column, width in needed_widths.items()}
-        notes = self._notes()
-        note_lines = sum(len(text.wrap(console, console.width)) for text in notes)
-        visible = _most_relevant(rows, max(1, console.height - note_lines - FRAME_LINES))
-        titles, lines = _grid(visible, self._widths, console.width)
-
-        table = [Text(title, "dim", no_wrap=True) for title in titles]
-        for row, text in zip(visible, lines, strict=True):
-            table.append(Text(text, no_wrap=True))
-            table[-1].highlight_words([row.state], COLOURS[row.state])
-        if len(visible) < len(rows):
-            table.append(Text(f"and {len(rows) - len(visible)} more workers", "dim"))
-        return Group(self._progress(), *table, *notes)
-
-    def _notes(self) -> list[Text]:
-        """The stages, remarks and symptoms below the table."""
-        rows = self._board.rows
-        # Stages go below the table, because one worker's text would shift the columns of all rows.
-        stages: dict[str, list[str]] = {}
-        for row in rows:
-            if row.stage:
-                stages.setdefault(_stage(row), []).append(WORKER.show(row))
-        notes = [
-            Text(f"{_first_few(workers)}{stage}", "dim", overflow="ellipsis", no_wrap=True)
-            for stage, workers in list(stages.items())[:MAX_STAGES]
-        ]
-        notes += [Text(text, "dim") for text in remarks(rows)]
-        notes += [Text(symptom.sentence, "yellow") for symptom in symptoms_of(rows)]
-        return notes
-
-    def _progress(self) -> RenderableType:
-        progress = self._board.progress()
-        grid = Table.grid(padding=(0, 2, 0, 0))
-        # The longest text leaves 8 characters of 80.
-        bar = ProgressBar(progress.total, progress.step, width=min(24, max(4, self._live.console.width - 72)))
-        grid.add_row(bar, Text(_progress_text(progress), no_wrap=True, overflow="ellipsis"))
-        return grid
-
-
-def _progress_text(progress: RunProgress) -> str:
-    if progress.stage:
-        return f"{progress.stage}  step {progress.step:,} of {progress.total:,}  {duration(progress.elapsed_s)} so far"
-    left = (
-        ""
-        if progress.left_s is None or progress.step >= progress.total
-        else f", about {duration(progress.left_s)} left"
-    )
-    text = f"{progress.step / progress.total:.0%}  step {progress.step:,} of {progress.total:,}"
-    return f"{text}  {duration(progress.elapsed_s)} so far{left}"
-
-
-def _most_relevant(rows: Sequence[WorkerRow], max_rows: int) -> list[WorkerRow]:
-    """At most `max_rows` rows, in worker order, preferring workers in trouble and then the slowest."""
-    ranked = sorted(rows, key=lambda row: (row.state not in ("died", "alone"), row.record.step or 0))
-    return sorted(ranked[:max_rows], key=lambda row: row.worker)
-
-
-def display(board: ProgressBoard, log: Output, plain_every_s: float) -> LiveDisplay | NotebookDisplay | PlainDisplay:
-    """The live table on a terminal and in a notebook, plain lines elsewhere."""
-    if is_kernel():
-        return NotebookDisplay(
-            board, lambda: f"{_progress_text(board.progress())}\n{format_table(board.rows, LIVE_COLUMNS, 100)}"
-        )
-    if sys.stdout.isatty() and not (Console().is_dumb_terminal or log.is_quiet or log.is_json):
-        return LiveDisplay(board)
-    return PlainDisplay(board, log, plain_every_s)

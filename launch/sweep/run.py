@@ -37,6 +37,7 @@ from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import LOG, Log
+from degan.utils.pacing import Pacer
 from degan.utils.paths import run_folder
 from launch import processes
 from launch.cluster import slurm
@@ -51,6 +52,8 @@ from launch.sweep.grid import GridPoint
 JOURNAL, PAGE = "sweep.jsonl", "compare.html"
 # The time a signalled run gets to save, copy its folders from the hosts and write its report, before it is killed.
 GRACE_S = 3600.0
+# When a sweep first shows which runs are still running.
+FIRST_REMINDER_S = 60.0
 
 
 class RunLauncher(NamedTuple):
@@ -212,6 +215,7 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
     waiting = deque(point for point in sweep.cells if point.name not in finished)
     log.log(f"{len(sweep.cells)} runs in {sweep.out}, {len(waiting)} to go, {sweep.at_once} at once")
     running: list[_RunningProcess] = []
+    pacer = Pacer(first_s=FIRST_REMINDER_S)
     with Interrupts() as interrupts:
         try:
             while (waiting or running) and not interrupts.count:
@@ -221,6 +225,8 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
                 for child in [child for child in running if child.process.poll() is not None]:
                     running.remove(child)
                     _record_result(sweep, child, log)
+                if running and pacer.is_due():
+                    log.write("progress", _describe_running(running, len(waiting)))
                 interrupts.wait(processes.POLL_S)
             if interrupts.count:
                 log.log(f"{interrupts.name}: the runs save and exit; a second Ctrl-C kills them")
@@ -235,6 +241,11 @@ def _run_missing(sweep: Sweep, log: Log) -> int:
             log.log(f"to resume, run the same command with --resume; {len(sweep.finished)} runs are finished")
             return interrupts.exit_code
     return _conclude(sweep, log)
+
+
+def _describe_running(running: list[_RunningProcess], waiting: int) -> str:
+    runs = ", ".join(f"{child.cell.name} for {duration(time.monotonic() - child.began_s)}" for child in running)
+    return f"running: {runs}; {waiting} more to go"
 
 
 def _start(sweep: Sweep, point: GridPoint) -> _RunningProcess:

@@ -6,7 +6,8 @@ import contextlib
 import logging
 import os
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TextIO
 
@@ -16,22 +17,29 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from degan.settings.seats import with_seat_names
-from degan.utils.logs import EVENTS, LEVELS, LOG, JsonLines, Kind, Log, add_timestamps, ignoring_write_errors
+from degan.utils.logs import EVENTS, LEVELS, LOG, JsonLines, Kind, Log, add_timestamps, ignoring_write_errors, with_name
+from degan.utils.pacing import Pacer
 
 BAR_COLUMNS = 24
+EVALUATING = "evaluating"
+# A worker without a new step for this long is shown at once; shorter pauses are part of normal training.
+STALL_S = 60.0
 
 
 class _StderrHandler(logging.Handler):
-    """The logging handler for a worker's standard error.
+    """The logging handler for a worker's standard error. As text, it paces progress lines and counters.
 
     Attributes:
-        is_log: whether the stream goes to the worker's log.txt.
+        is_log: whether the stream goes to the worker's log.txt, which gets every line.
+        site: the name before each line of text, if the worker has one.
     """
 
-    def __init__(self, is_quiet: bool, is_json: bool, stream: TextIO | None):
+    def __init__(self, is_quiet: bool, is_json: bool, stream: TextIO | None, now: Callable[[], float]):
         super().__init__(LEVELS["event" if is_quiet else "stage"])
         self.json_lines = JsonLines()
         self.is_log = False
+        self.site = ""
+        self._pacer = Pacer(now)
         self._is_json = is_json
         self._own_stream = stream
         self._bar: Live | None = None
@@ -53,10 +61,12 @@ class _StderrHandler(logging.Handler):
         if record.levelname == "error" and not self.is_log:
             # Like the error of every other command.
             return f"{text}\n"
-        return add_timestamps(text)
+        return add_timestamps(text if self.is_log else with_name(text, self.site))
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelname == "progress" and self.has_bar:
+            return
+        if not (self._is_json or self.is_log) and (state := _state_of(record)) and not self._pacer.is_due(state):
             return
         lines = self.format(record)
         with ignoring_write_errors(self.stream):
@@ -97,10 +107,17 @@ class Console(Log):
         is_quiet: no stages and no progress on standard error; log.txt has all lines.
         is_json: each line on standard error is a JSON object.
         stream: replaces standard error, for a worker that is a thread of its process.
+        now: a monotonic clock, in seconds.
     """
 
-    def __init__(self, is_quiet: bool = False, is_json: bool = False, stream: TextIO | None = None):
-        self._stderr = _StderrHandler(is_quiet, is_json, stream)
+    def __init__(
+        self,
+        is_quiet: bool = False,
+        is_json: bool = False,
+        stream: TextIO | None = None,
+        now: Callable[[], float] = time.monotonic,
+    ):
+        self._stderr = _StderrHandler(is_quiet, is_json, stream, now)
         super().__init__(self._stderr)
         self._is_json = is_json
         self._seats: list[str] = []
@@ -117,6 +134,7 @@ class Console(Log):
         """Set the worker number for JSON lines, and the seat names that replace worker numbers in messages."""
         self._stderr.json_lines.worker = worker
         self._seats = seats
+        self._stderr.site = seats[worker] if 0 <= worker < len(seats) else ""
 
     def log_to(self, path: Path) -> None:
         """Append all lines to a file, the earlier ones included, unless standard error goes to that file."""
@@ -178,6 +196,16 @@ class Console(Log):
         finally:
             if self._is_json:
                 logging.captureWarnings(False)
+
+
+def _state_of(record: logging.LogRecord) -> tuple[object, ...]:
+    """What a repeated line says apart from its numbers; empty for a line that is always shown."""
+    if record.levelname != "progress":
+        return (topic,) if (topic := getattr(record, "topic", "")) else ()
+    fields = getattr(record, "fields", {})
+    # Evaluations recur, so they count as training.
+    stage = fields.get("stage", EVALUATING)
+    return stage, fields.get("idle_s", 0.0) >= STALL_S
 
 
 def _is_same_file(path: Path, stream: TextIO) -> bool:

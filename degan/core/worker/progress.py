@@ -1,4 +1,4 @@
-"""Shows a worker's progress: a log line every ten seconds, and a bar on a terminal.
+"""Shows a worker's progress: a log line every ten seconds, which `Console` paces, and a bar on a terminal.
 
 The loop only accumulates each step's losses. A separate thread formats the output, so a slow terminal does not block
 training, and a long evaluation or wait is still shown. The thread also warns of each symptom once per incarnation.
@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from degan.core.worker.console import Console
+from degan.core.worker.console import EVALUATING, Console
 from degan.reports.text import duration
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics, symptoms
@@ -187,7 +187,7 @@ class WorkerProgress:
         now = self._now()
         fields: dict[str, Any] = {"step": step, "steps": self._steps}
         if self._is_evaluating:
-            fields["stage"] = "evaluating"
+            fields["stage"] = EVALUATING
         elif step > last and at_s > last_s:
             fields["steps_per_s"] = (step - last) / (at_s - last_s)
             # Averaged over the incarnation, because evaluations and waits recur.

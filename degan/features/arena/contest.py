@@ -38,6 +38,7 @@ from degan.settings.schema.modes.federated import Federated
 from degan.storage.runs.metrics import UTILITY, kind_of
 from degan.training.random_generators import seeded
 from degan.utils import forking
+from degan.utils.pacing import Pacer
 from degan.utils.seeds import libraries_seeded
 
 # Added to the task's seed for the trials.
@@ -306,7 +307,11 @@ class Contest:
         reused = len(distinct) - len(missing)
         log(f"{stage}: {len(distinct)} runs, {reused} of them finished before")
 
+        pacer = Pacer()
         for count, job in enumerate(self._run_jobs(missing, parallel, log), start=reused + 1):
+            # The first run and the last change the state.
+            if not pacer.is_due(count == len(distinct)):
+                continue
             cell = self._cell_of(job)
             log(f"{stage}: {count} of {len(distinct)}: {cell.label}, rate {cell.rate:.3g}, seed {cell.settings.seed}")
         results = [result for job in jobs if (result := self._cell_of(job).read(folder))]

@@ -235,7 +235,9 @@ class PrivateSite:
         size = batch_size_for(BATCH_SIZE, shard.source.sample_shape)
         for start in range(0, len(shard), size):
             if time.monotonic() > next_log_s:
-                log.info("starting: computing the features, %d of %d images", start, len(shard))
+                log.info(
+                    "starting: computing the features, %d of %d images", start, len(shard), extra={"topic": "features"}
+                )
                 next_log_s += LOG_INTERVAL_S
             rows.append(self.recipe.inputs(shard.take(np.arange(start, min(start + size, len(shard)))).samples))
         return np.concatenate(rows)

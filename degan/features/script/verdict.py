@@ -231,7 +231,7 @@ class _Reruns:
                 if time.monotonic() >= next_log_s:
                     next_log_s = time.monotonic() + LINE_S
                     done = min(1.0, self.progress().passes / passes)
-                    self._site.console.write("stage", f"computing the {purpose}: {done:.0%}")
+                    self._site.console.write_counter(purpose, f"computing the {purpose}: {done:.0%}")
                     self._site.console.record_activity("baseline", done)
                 time.sleep(POLL_S)
         finally:

@@ -44,7 +44,7 @@ def conclude(setup: Setup, run: Path, step: int, console: Console, signals: Sign
             raise _StoppedError("the worker was asked to stop")
         if time.monotonic() >= next_line_s:
             next_line_s = time.monotonic() + LINE_S
-            console.write("stage", f"computing the verdict: {done:.0%}")
+            console.write_counter("verdict", f"computing the verdict: {done:.0%}")
             console.record_activity("baseline", done)
 
     console.record_activity("baseline")

@@ -16,6 +16,7 @@ from degan.storage.runs.folder import NEAREST, read_run
 from launch.__main__ import main
 from launch.dashboard import run_cache
 from launch.status import table
+from launch.status.display import LiveDisplay, PlainDisplay
 from launch.status.progress import RunProgress, WorkerRow
 from tests.support.run_folders import Page, make_run, stats_line, write_lines
 
@@ -96,13 +97,13 @@ def test_the_tables(folder, monkeypatch):
     board = SimpleNamespace(rows=rows, progress=lambda: RunProgress(500, 1000, 1.0, 1.0), update=lambda: None)
     console = Console(width=80, force_terminal=False)
     with console.capture() as capture:
-        console.print(table.LiveDisplay(board)._table())
+        console.print(LiveDisplay(board)._table())
     for text in (table.format_table(rows), capture.get()):
         assert max(map(len, text.splitlines())) <= 80 and "1,101" in text and "classifier" not in text
         assert " ".join(text.split()).endswith(f"FD-DINOv2 of 500 samples, floor 146 {SEARCHED} {COPIES}")
 
     lines = []
-    with table.PlainDisplay(board, SimpleNamespace(progress=lines.append), 0.0) as display:
+    with PlainDisplay(board, SimpleNamespace(progress=lines.append, is_json=False), 0.0) as display:
         display.update()
     assert lines.count(COPIES) == 1
 

@@ -103,7 +103,7 @@ from launch.local import plan
 call = {role: (sys.executable, sys.argv[1], role) for role in ("worker", "prepare", "forks")}
 plan.make = functools.partial(plan.make, commands=plan.Commands(**call), limits=plan.Limits(plain_every_s=0.0))
 if "report" in os.environ["STAND_IN"]:
-    from degan.reports import run_page
+    from degan.reports.pages import run_page
     run_page.write_report = lambda folder: 1 / 0
 sys.exit(commands.main(sys.argv[2:]))
 """

@@ -23,6 +23,7 @@ from launch.interrupts import Interrupts
 from launch.local import plan, servers
 from launch.local.folder import RunFolder
 from launch.status import table
+from launch.status.display import LiveDisplay
 from launch.status.progress import RunProgress, WorkerRow
 from tests.support.node_urls import split_socket
 
@@ -190,7 +191,7 @@ def test_columns_stand_still(monkeypatch):
 
     rows = [row_of(0, total=2000, step=5, d_loss=0.5, staleness_mean=1.0, live_peers=12_345)]
     board = SimpleNamespace(rows=rows, progress=lambda: RunProgress(500, 2000, 61.0, 183.0))
-    shown = table.LiveDisplay(board)
+    shown = LiveDisplay(board)
     console = Console(width=100, force_terminal=False)
 
     def drawn() -> list[str]:

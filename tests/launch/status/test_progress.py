@@ -20,6 +20,7 @@ from launch.local.folder import RunFolder
 from launch.local.plan import Commands, LocalPlan
 from launch.local.servers import Program
 from launch.status import table
+from launch.status.display import LiveDisplay, _progress_text
 from launch.status.progress import ProgressBoard, RunProgress, WorkerRow
 
 STATS = {"step": 12, "time_s": 9.0, "images": 99, "d_loss": 0.25, "g_loss": 1.5, "step_s": 0.5, "wait_s": 0.125}
@@ -286,27 +287,6 @@ def test_the_bytes_beside_a_full_exchange(run):
     assert table.traffic_summary(ProgressBoard(RunFolder(run.path), run.workers, 60)) == ""
 
 
-def test_a_starting_worker_shows_what_it_does(run, monkeypatch):
-    clock = SimpleNamespace(now_s=100.0)
-    monkeypatch.setattr(table.time, "monotonic", lambda: clock.now_s)
-    said: list[str] = []
-    shown = table.PlainDisplay(run.board, SimpleNamespace(progress=said.append), 5.0)
-    run.workers[0].doing = "importing torch"
-    shown.update()
-    assert said == ["w0 starting: importing torch  step 0/60", "w1 starting  step 0/60"]
-    # A stage is printed as seldom as a step.
-    run.workers[0].doing = f"waiting for worker {'1, ' * 40}to start"
-    for seconds in (4.9, 0.2):
-        said.clear()
-        clock.now_s += seconds
-        shown.update()
-    (line,) = said
-    assert line.startswith("w0 starting: waiting for worker 1, 1, 1") and "...  step 0/60" in line and len(line) < 80
-    run.workers[0].write(step=1)
-    run.board.update()
-    assert run.board.rows[0].stage == ""
-
-
 def training(run, step: int) -> list[Log]:
     """The logs of the run's workers, which have all reached a step."""
     logs = [Log() for _ in run.workers]
@@ -331,7 +311,7 @@ def test_the_table_says_evaluating_exactly_while_workers_evaluate(run):
     assert table.line(run.board.rows[0]).startswith("w0 training  step 30/60  evaluating")
     second.record_activity("evaluation")
     assert stages(run) == stages(run) == ("evaluating",) * 3
-    assert table._progress_text(run.board.progress()).startswith("evaluating  step 30 of 60")
+    assert _progress_text(run.board.progress()).startswith("evaluating  step 30 of 60")
 
     first.record_activity(None)
     # This worker was killed during its evaluation, and is restarted.
@@ -342,7 +322,7 @@ def test_the_table_says_evaluating_exactly_while_workers_evaluate(run):
 def test_after_the_last_step_the_table_names_the_stage_and_no_remaining_time(run):
     first, _ = training(run, step=60)
     assert stages(run) == ("finishing",) * 3
-    assert "left" not in table._progress_text(run.board.progress())
+    assert "left" not in _progress_text(run.board.progress())
 
     first.record("finished")
     first.record_activity("baseline", 0.4)
@@ -375,29 +355,6 @@ def test_numbers_stand_to_the_right_and_words_to_the_left():
     ]
 
 
-def test_a_line_is_printed_when_a_state_changes_or_a_step_is_due(run, monkeypatch):
-    clock = SimpleNamespace(now_s=100.0)
-    monkeypatch.setattr(table.time, "monotonic", lambda: clock.now_s)
-    said: list[str] = []
-    shown = table.PlainDisplay(run.board, SimpleNamespace(progress=said.append), 5.0)
-
-    def after(seconds: float) -> list[str]:
-        clock.now_s += seconds
-        said.clear()
-        shown.update()
-        return list(said)
-
-    assert after(0) == ["w0 starting  step 0/60", "w1 starting  step 0/60"] and after(9) == []
-    run.workers[1].write(step=1)
-    assert after(1) == ["w0 starting  step 0/60", "w1 training  step 1/60"]
-    run.workers[1].write(step=2)
-    assert after(4.5) == [] and after(0.5) == ["w1 training  step 2/60"]
-    # A worker that stands still is told every ten seconds, and one that has ended only once.
-    assert after(10) == ["w0 starting  step 0/60", "w1 training  step 2/60"]
-    run.workers[0].state = lambda seen: "died"
-    assert after(1) == ["w0 died  step 0/60"] and after(50) == ["w1 training  step 2/60"]
-
-
 @pytest.mark.parametrize("width", [80, 120])
 def test_a_table_is_as_wide_as_the_terminal(monkeypatch, width):
     monkeypatch.setenv("COLUMNS", str(width))
@@ -416,7 +373,7 @@ def test_a_live_table_of_many_workers_fits_a_small_terminal(monkeypatch):
     board = SimpleNamespace(rows=rows, progress=lambda: RunProgress(100_000, 200_000, 40_000.0, 40_000.0))
     console = Console()
     with console.capture() as capture:
-        console.print(table.LiveDisplay(board)._table())
+        console.print(LiveDisplay(board)._table())
     progress, *lines, last = capture.get().splitlines()
     assert progress.strip().endswith("50%  step 100,000 of 200,000  11 h 7 min so far, about 11 h 7 min left")
     assert [line.split()[0] for line in lines[2:]] == ["w3", *(f"w{worker}" for worker in range(14, 32))]

@@ -285,7 +285,13 @@ def progress(
         # An idle site is about to fetch or test the result.
         idle = [seat for seat in online if all(site.state != "running" for site in states.get(seat, {}).values())]
         is_pending = any(site.state in ("unseen", "accepted") for seat, site in sites.items() if seat in idle)
-        return ExperimentProgress(one, "running" if is_pending and not is_stopped else "finished", "", sites)
+        if is_pending and not is_stopped:
+            return ExperimentProgress(one, "running", "", sites)
+        # A training has its result once one site has finished, but statistics lack each site that holds its answer.
+        held = [seat for seat, site in sites.items() if site.state == "waiting"]
+        if held and one.kind != TRAIN and not is_stopped and now < one.expires:
+            return ExperimentProgress(one, "blocked", f"no answer from {', '.join(held)} until an operator acts", sites)
+        return ExperimentProgress(one, "finished", "", sites)
     if is_stopped:
         return ExperimentProgress(one, "stopped", "", sites)
     if now >= one.expires or "expired" in site_states and len(dropped_out) == len(trainers):

@@ -38,6 +38,8 @@ PRESENCE_TTL_S = 20.0
 CHUNK_BYTES = 2**19
 MAX_STATES_BYTES = 8 * 2**20
 MAX_REASON_LENGTH = 300
+# How the reason of a site begins that waits for `degan approve`.
+FOR_APPROVAL = "for approval of "
 
 State = Literal[
     "unseen", "waiting", "accepted", "running", "finished", "declined", "failed", "missed", "stopped", "expired"
@@ -72,6 +74,12 @@ class SiteState(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 States = Mapping[str, Mapping[int, SiteState]]
+
+
+def describe_state(state: State, reason: str) -> str:
+    """`declined: its policy ...`, or `waiting for approval of the code ...`."""
+    separator = " " if reason.startswith(FOR_APPROVAL) else ": "
+    return f"{state}{separator}{reason}" if reason else state
 
 
 def user_of(seat: str) -> str:

@@ -13,7 +13,7 @@ import redis
 
 from degan.errors import UsageError
 from degan.features.secure_sum.sum_record import SumRecord
-from degan.features.study.relay.relay_queue import MAX_REASON_LENGTH, RelayQueue, State
+from degan.features.study.relay.relay_queue import FOR_APPROVAL, MAX_REASON_LENGTH, RelayQueue, State, describe_state
 from degan.features.study.service.admission import DeclinedError, ServiceSite, WorkerCommand, admit
 from degan.features.study.service.folder import ApprovalRequest, ExperimentRecord
 from degan.features.study.site import policy as policies
@@ -180,7 +180,7 @@ class QueueInbox:
         record.state = state
         record.reason = reason
         label = self.queue[number].label if number in self.queue else number
-        line = f"experiment {label}: {state}" + f": {reason}" * bool(reason) + f" ({cause})" * bool(cause)
+        line = f"experiment {label}: {describe_state(state, reason)}" + f" ({cause})" * bool(cause)
         write = self._log.warn if state in ("declined", "failed", "missed") else self._log.log
         write("".join(filter(str.isprintable, line)))
 
@@ -290,4 +290,4 @@ def _describe_request(request: ApprovalRequest) -> str:
     items = [f"the code {request.digest[:16]}"] * bool(request.digest)
     items += [f"sending {', '.join(request.kinds)}"] * bool(request.kinds)
     items += [ADDITIONS[key] for key in request.additions]
-    return f"for approval of {' and of '.join(items) or 'this experiment'}"
+    return FOR_APPROVAL + (" and of ".join(items) or "this experiment")

@@ -29,11 +29,13 @@ from degan.features.study.service.admission import ServiceSite, WorkerCommand
 from degan.features.study.service.inbox import DISK_FULL, QueueInbox
 from degan.features.study.service.starter import WorkerStarter
 from degan.features.study.submission import Submission
+from degan.reports.text import duration, printable
 from degan.storage.runs import contributors, events
 from degan.utils import service_terms
 from degan.utils.atomic import write_atomically
 from degan.utils.console import ISOLATED
 from degan.utils.logs import Log
+from degan.utils.pacing import Pacer
 from launch import processes
 
 # How long a waiting worker may be absent from the plan before it is stopped; the sites' views can briefly differ.
@@ -45,6 +47,8 @@ STOP_TIMEOUT_S = 600.0
 # How long the organiser's request for a final model stays valid.
 MODEL_REQUEST_TTL_S = 6 * 3600.0
 MAX_CRASHES = 3
+# When the service first shows that its worker still runs.
+FIRST_REMINDER_S = 60.0
 # With less free space, a worker's failure is attributed to a full disk.
 MIN_FREE_BYTES = 32 * 2**20
 
@@ -68,6 +72,7 @@ class RunningWorker:
     job: WorkerCommand
     process: processes.Process
     is_offer: bool
+    started_s: float
     is_busy: bool = False
     has_trained: bool = False
     is_disturbed: bool = False
@@ -117,6 +122,7 @@ class Service:
         # By experiment, the organiser's last request for its model that this site has served.
         self._offered: dict[int, float] = {}
         self._trimmed: list[int] | None = None
+        self._pacer = Pacer(now, first_s=FIRST_REMINDER_S)
 
     def poll_once(self) -> None:
         self._reap()
@@ -127,6 +133,7 @@ class Service:
                 self.run.is_disturbed = True
             self._connected_s = None
             self.inbox.warn_once("relay", f"the relay does not answer ({self._relay.explain(error)}); trying again")
+        self._show_running()
         self._starter.close_if_idle(self.run is not None)
         self.inbox.save()
 
@@ -244,6 +251,13 @@ class Service:
 
     # --- the worker ---------------------------------------------------------------------------
 
+    def _show_running(self) -> None:
+        """Show now and then that the worker still runs; its own log.txt has its progress."""
+        run = self.run
+        started_s = None if run is None else run.started_s
+        if self._pacer.is_due(started_s) and run and (elapsed_s := self._now() - run.started_s) >= FIRST_REMINDER_S:
+            self._log.show(f"experiment {printable(run.submission.label)}: running for {duration(elapsed_s)}")
+
     def _next_model_request(self) -> int | None:
         """A finished experiment whose model the organiser has asked for."""
         for number, requested_at in self.inbox.index.wanted.items():
@@ -280,7 +294,7 @@ class Service:
             }
             job = admitted._replace(environment=admitted.environment | terms)
             process = self._starter.start(job, folder.output(number))
-            self.run = RunningWorker(submission, worker, admitted, job, process, is_offer)
+            self.run = RunningWorker(submission, worker, admitted, job, process, is_offer, self._now())
         except OSError as error:
             self.inbox.postpone(number, error)
             return

@@ -109,7 +109,7 @@ def serve(
             log.show(unit(invited, arguments).rstrip("\n"))
             return 0
 
-        with lock.held(folder.path, log.warn), degan_wording(is_site=True):
+        with lock.held(folder.path, log.warn), degan_wording(is_site=True), log.named(invited.site):
             service_id = folder.open(invited, secrets.token_hex(8))
             log.log_to(folder.path / LOG)
             init_policy(site, is_check, log)
@@ -188,7 +188,7 @@ def init_policy(site: ServiceSite, is_check: bool, log: Log) -> None:
     service_folder.record_earlier_sums(site, log)
     own = policy.read(path)
     stats = {"site": "for this site", "sum": "only as a sum over the sites", "none": "not at all"}[own.stats_shared]
-    log.log(f"{site.invited.site} {'can serve' if is_check else 'serves'} the study {site.invited.study}.")
+    log.log(f"This site {'can serve' if is_check else 'serves'} the study {site.invited.study}.")
     log.log(
         f"Its policy is {path}. Without approval, an experiment may run no new code, and send only: "
         f"{', '.join(own.send) or 'control messages'}. Statistics of the data are shared {stats}. The organiser and "

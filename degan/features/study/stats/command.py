@@ -11,7 +11,7 @@ import msgspec
 from degan.errors import UsageError
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import study_folder
-from degan.features.study.relay.relay_queue import SiteState
+from degan.features.study.relay.relay_queue import FOR_APPROVAL, SiteState
 from degan.features.study.stats import messages as statistics
 from degan.features.study.stats import statistics_page
 from degan.features.study.stats.messages import Statistics, StatsAnswer
@@ -20,6 +20,7 @@ from degan.reports.page import write_page
 from degan.settings import Experiment
 from degan.settings.peers_wording import degan_wording
 from degan.utils.logs import Log
+from degan.utils.pacing import Pacer
 from degan.utils.paths import run_folder
 from peers.bus.redis.observer import RunObserver
 
@@ -87,13 +88,14 @@ def _wait_for_sites(file: str, number: int, wait_s: float, log: Log) -> dict[str
     """Wait for the sites that are online; returns each seat's state in words."""
     deadline_s = time.monotonic() + wait_s
     awaited: list[str] = []
+    pacer = Pacer()
     while True:
         overview = organiser.overview(file)
         sites = overview.experiments[number - 1].sites
         # While the relay restarts, the same sites are awaited.
         if not overview.why:
             pending = [seat for seat, site in sites.items() if site.state in PENDING and seat in overview.online]
-            if not set(pending) <= set(awaited):
+            if pending and pacer.is_due(pending):
                 log.log(f"waiting for {', '.join(pending)}")
             awaited = pending
         if not awaited or time.monotonic() >= deadline_s:
@@ -106,8 +108,10 @@ def _describe_state(site: SiteState, is_online: bool) -> str:
         return "it has not answered yet" if is_online else "its service is not online"
     if site.state == "finished":
         return "the relay no longer has its answer"
+    if site.reason.startswith(FOR_APPROVAL):
+        return f"it waits for its operator's approval of {site.reason.removeprefix(FOR_APPROVAL)}"
     descriptions = {
-        "waiting": "it waits for its operator's approval",
+        "waiting": "it waits for its operator",
         "declined": "it has declined",
         "failed": "it has failed",
     }

@@ -221,3 +221,35 @@ def test_the_same_file_is_found_by_its_number(tmp_path, monkeypatch):
         )
         os.link(tmp_path / "log.txt", tmp_path / "other.txt")
         assert module._is_same_file(tmp_path / "other.txt", file)
+
+
+def test_a_pipe_gets_changes_and_ever_fewer_progress_lines_and_the_log_gets_all(tmp_path, capsys):
+    clock = [0.0]
+    console = Console(now=lambda: clock[0])
+    console.set_worker(1, ["hamburg", "paris"])
+    console.log_to(tmp_path / "log.txt")
+    for step in range(20):
+        clock[0] += 10
+        console.write("progress", f"step {step}", **({"stage": "evaluating"} if step % 2 else {}))
+    console.warn("an odd thing")
+    console.write("progress", "no new step", idle_s=60.0)
+    for percent in range(5):
+        clock[0] += 10
+        console.write_counter("verdict", f"{percent}%")
+    shown = [*(f"step {step}" for step in (0, 1, 3, 7, 15)), "an odd thing", "no new step", "0%", "1%", "3%"]
+    assert texts(capsys.readouterr().err) == [f"paris: {text}" for text in shown]
+    logged = texts((tmp_path / "log.txt").read_text())
+    assert len(logged) == 27 and logged[0] == "step 0"
+
+
+def test_json_and_a_launchers_log_get_every_progress_line(tmp_path, capsys):
+    with open(tmp_path / "log.txt", "w") as file:
+        launched = Console(stream=file, now=lambda: 0.0)
+        launched.log_to(tmp_path / "log.txt")
+        for console in (launched, Console(is_json=True, now=lambda: 0.0)):
+            console.set_worker(0, ["paris"])
+            for step in range(3):
+                console.write("progress", f"step {step}")
+    expected = ["step 0", "step 1", "step 2"]
+    assert texts((tmp_path / "log.txt").read_text()) == expected
+    assert [json.loads(line)["text"] for line in capsys.readouterr().err.splitlines()] == expected

@@ -6,6 +6,7 @@ import json
 import re
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from starlette.testclient import TestClient
@@ -17,6 +18,7 @@ from degan.features.study.relay.relay_queue import SiteState
 from degan.features.study.submission import Submission
 from degan.reports.pages.run_page import render_sections
 from degan.storage.runs.folder import read_run
+from degan.utils.pacing import Pacer
 from launch.__main__ import main
 from launch.dashboard import server
 from launch.dashboard.follower import Follower
@@ -175,3 +177,29 @@ def test_every_report_names_the_sites_that_the_sums_are_over(queue):
     files = ("0004-study/report.html", "0004-study/table.md", "0004-study/methods.md", "experiments/table.md")
     assert all("of berlin, hamburg, without oslo" in Path(f"runs/lungs-{name}").read_text() for name in files)
     assert "without oslo" not in Path("runs/lungs-0001-study/report.html").read_text()
+
+
+def test_a_watch_into_a_pipe_names_each_change_with_its_site(queue, capsys, monkeypatch):
+    def answer(state, hamburg):
+        queue.progress[2] = queue.progress[2]._replace(
+            state=state, sites=queue.progress[2].sites | {"hamburg": hamburg}
+        )
+
+    script = [
+        *[lambda: None] * 3,
+        lambda: answer("queued", SiteState("waiting", "for approval of a new partner")),
+        lambda: setattr(queue, "why", "the relay does not answer: refused"),
+        lambda: None,
+        lambda: (setattr(queue, "why", ""), answer("blocked", DECLINED)),
+    ]
+    clock = SimpleNamespace(sleep=lambda seconds: script.pop(0)())
+    monkeypatch.setattr("launch.status.commands.time", clock)
+    monkeypatch.setattr(Pacer, "is_due", lambda self, state: False)
+    assert main(["status", "study.yaml", "--watch"]) == 0
+    first, last = capsys.readouterr().out.split("experiment  state")[1:]
+    assert first.splitlines()[-3:] == [
+        "experiment 3, hamburg waiting for approval of the code",
+        "experiment 3, hamburg: waiting for approval of a new partner",
+        "the relay does not answer: refused",
+    ]
+    assert "blocked" in last and not script

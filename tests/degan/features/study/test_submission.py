@@ -107,3 +107,13 @@ def test_nobody_waits_for_a_site_that_is_offline_or_unwilling_but_all_for_an_und
 def test_the_state_of_an_experiment(row, online, is_stopped, now, expected):
     rows = states(**dict(zip("abc", row.split(), strict=True)))
     assert progress(submitted(), rows, set(online), is_stopped, now).state == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_stopped", "expected"),
+    [("stats", False, "blocked"), ("stats", True, "finished"), ("train", False, "finished")],
+)
+def test_statistics_are_not_finished_while_a_site_holds_its_answer(kind, is_stopped, expected):
+    request = msgspec.structs.replace(submitted(needed=0), kind=kind)
+    found = progress(request, states(a="finished", b="waiting", c="declined"), set("abc"), is_stopped, 0)
+    assert found.state == expected and ("from b until" in found.detail) == (expected == "blocked")

@@ -544,3 +544,13 @@ def test_serve_refuses_shared_settings_and_prints_a_unit(study, capsys):
         assert word.partition("=")[0] in capsys.readouterr().err
     assert main(["serve", "a.invite", "--out", "my runs/100%", "--systemd"]) == 0
     assert ' -m degan serve a.invite --out "my runs/100%%"\n' in capsys.readouterr().out
+
+
+def test_a_service_shows_ever_more_rarely_that_its_worker_runs(study, capsys):
+    study.serve(*"ab")
+    study.submit()
+    capsys.readouterr()
+    for _ in range(8):
+        study.poll_once(after_s=60)
+    lines = capsys.readouterr().out.splitlines()
+    assert lines == [f"experiment 1: running for {time}" for time in ("60 s", "3 min", "7 min") for _ in "ab"]
