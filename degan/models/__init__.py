@@ -1,4 +1,4 @@
-"""Generators and discriminators, one file for each pair, selected by the tag of their settings.
+"""Generators and discriminators, one file for each pair, named like the tag of their settings.
 
 Every pair keeps the same contract. Generator: latents (batch, latent) -> samples (batch,
 *sample_shape), images in [-1, 1]; its `latent` is the expected size. Discriminator: samples ->
@@ -8,8 +8,9 @@ Layers are named and initialised in a fixed order, so the same seed gives the sa
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable
-from typing import Any, get_args, get_type_hints
+from typing import get_args, get_type_hints
 
 import msgspec
 from torch import nn
@@ -17,7 +18,7 @@ from torch.nn.utils.parametrizations import spectral_norm
 from torch.nn.utils.parametrize import is_parametrized
 
 from degan.errors import SettingsError
-from degan.models import class_statistics, custom, dcgan, degan, lsgan, mlp, private_generator, projected, resnet, size
+from degan.models import class_statistics, custom, projected, size
 from degan.models.conditional import ConditionalDiscriminator, ConditionalGenerator, LabelledDiscriminator
 from degan.models.evaluating import device_of
 from degan.models.input_forms import latent_of
@@ -27,16 +28,6 @@ from degan.settings.schema.models import AnyModel, OwnModel, PrivateGenerator
 from degan.utils.device_draws import drawn_on_cpu
 
 __all__ = ["build", "latent_of", "pair_of"]
-
-# The builder of each model, by the tag of its settings.
-_BUILDERS: dict[str, Callable[[Any, tuple[int, ...]], tuple[nn.Module, nn.Module]]] = {
-    "lsgan": lsgan.build,
-    "dcgan": dcgan.build,
-    "mlp": mlp.build,
-    "degan": degan.build,
-    "resnet": resnet.build,
-    "projected": projected.build,
-}
 
 
 def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -> tuple[nn.Module, nn.Module]:
@@ -57,6 +48,7 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
     if isinstance(settings, OwnModel):
         return custom.build(settings, tuple(sample_shape), classes)
     name = str(settings.__struct_config__.tag)
+    builder: Callable[..., tuple[nn.Module, nn.Module]] = importlib.import_module(f"{__name__}.{name}").build
     shape = tuple(sample_shape)
     if len(shape) == 1:
         if name != "mlp" or shape != (2,):
@@ -67,8 +59,8 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
         raise SettingsError(f"model.name: {name} makes images of 1 or 3 channels, not samples of shape {shape}")
     else:
         settings = _with_image_size(settings, *shape[1:])
-        size.check(lambda: _BUILDERS[name](settings, shape), shape, f"model.name: {name}")
-    return _BUILDERS[name](settings, shape)
+        size.check(lambda: builder(settings, shape), shape, f"model.name: {name}")
+    return builder(settings, shape)
 
 
 def _with_image_size(settings: AnyModel, height: int, width: int) -> AnyModel:
@@ -97,6 +89,8 @@ def pair_of(settings: Experiment, sample_shape: tuple[int, ...], classes: int) -
         SettingsError, UsageError: as in `build`.
     """
     if isinstance(settings.gan, PrivateGenerator):
+        from degan.models import private_generator
+
         return private_generator.build(sample_shape, classes)
     generator, discriminator = build(settings.gan, sample_shape, classes * settings.conditional)
     if isinstance(generator, projected.Generator) and isinstance(discriminator, projected.Discriminator):

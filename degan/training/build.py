@@ -9,9 +9,7 @@ import torch
 from degan.data.base import Source
 from degan.settings.schema.experiment import Experiment
 from degan.training import device_memory, initial_weights
-from degan.training.gan_pair import GanPair
 from degan.training.learner import GradientLearner
-from degan.training.task_learner import TaskLearner
 
 
 def on_cpu(settings: Experiment, source: Source) -> GradientLearner:
@@ -57,8 +55,12 @@ def build(
     """
     learner: GradientLearner
     if settings.classifier is not None:
+        from degan.training.task_learner import TaskLearner
+
         learner = TaskLearner(settings, sample_shape, classes, device)
     else:
+        from degan.training.gan_pair import GanPair
+
         learner = GanPair(settings, sample_shape, worker, device, classes)
     if learner.passes.is_scaled:
         log(

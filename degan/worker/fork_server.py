@@ -149,14 +149,13 @@ def _serve_run(argv: list[str]) -> int:
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     import torch
 
+    from degan.assemble import assemble
+    from degan.core.worker import incarnation  # noqa: F401
     from degan.core.worker.process.origin import ProcessContext
     from degan.core.worker.process.signals import ThreadSignals
     from degan.storage.runs import environment
     from degan.worker import __main__ as worker
-    from degan.worker import (
-        group,
-        prepare,
-    )
+    from degan.worker import group, prepare
 
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
@@ -176,7 +175,8 @@ def _serve_run(argv: list[str]) -> int:
             f"your code {reason}, so each worker loads the libraries and the data itself, as with --isolated",
             flush=True,
         )
-    # Cache the package versions, so that the forks do not look them up again.
+    # Import the parts of the run and cache the package versions, so that the forks do not repeat that.
+    assemble(settings.at_site(0))
     environment.describe([], {})
 
     def run(calls: Sequence[WorkerRequest], report_exit: ReportExit) -> int:

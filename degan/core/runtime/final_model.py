@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from degan.core.runtime.connect import agreed_values, fingerprint
-from degan.core.runtime.on_graph.outgoing_pipeline import state_to_send
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import attendance, provenance
 from degan.storage.runs.outgoing import Outgoing
@@ -85,11 +84,21 @@ def weights_digest(settings: Experiment, learner: Learner) -> str:
     return _digest(settings, learner.state(model_sizes(learner))[0])
 
 
+def _state_to_send(
+    settings: Experiment, learner: Learner, wanted: Iterable[str], saved: Vectors
+) -> tuple[Vectors, dict[str, int]] | None:
+    if not settings.mode.traits.has_noise:
+        return learner.state(wanted)
+    from degan.core.runtime.on_graph.outgoing_pipeline import state_to_send
+
+    return state_to_send(settings, learner, wanted, saved)
+
+
 def models_of(
     settings: Experiment, learner: Learner, saved: Vectors, step: int, board: str = BOARD
 ) -> dict[str, Model]:
     """The learner's model for `mark`; empty if noise forbids sending it. `saved` is as in `give`."""
-    state = state_to_send(settings, learner, model_sizes(learner), saved)
+    state = _state_to_send(settings, learner, model_sizes(learner), saved)
     return {} if state is None else {board: Model(step, _digest(settings, state[0]))}
 
 
@@ -202,7 +211,7 @@ def give(
         classes: the number of classes that the networks were built for.
     """
     layout = _layout(settings, learner, facts)
-    state = state_to_send(settings, learner, list(layout.kinds), saved)
+    state = _state_to_send(settings, learner, list(layout.kinds), saved)
     if state is None:  # With noise, a model that the neighbours have not seen is not sent.
         return
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from degan.core.runtime.connect import fingerprint, node_addresses
 from degan.core.runtime.context import Context
@@ -19,14 +19,16 @@ from degan.storage.runs.outgoing_fields import has_unchecked_range
 from degan.training.summed import Summed
 from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
-from peers.exchange.exchange import Exchange
-from peers.neighbours.neighbours import Neighbours
 from peers.options import Options
-from peers.rounds.rounds import LeaderRounds
 from peers.session.lease import LeaseKeeper
 from peers.session.rendezvous import Rendezvous, Start
 
-Pattern = TypeVar("Pattern", bound=Exchange | Neighbours | LeaderRounds)
+if TYPE_CHECKING:
+    from peers.exchange.exchange import Exchange
+    from peers.neighbours.neighbours import Neighbours
+    from peers.rounds.rounds import LeaderRounds
+
+Pattern = TypeVar("Pattern", bound="Exchange | Neighbours | LeaderRounds")
 
 
 def step_to_load(start: Start, checkpoints: list[int]) -> int:

@@ -13,8 +13,6 @@ import numpy as np
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from peers.codecs.base import Codec
-from peers.rounds.layout import RoundLayout
-from peers.rounds.rounds import kept_entries
 from peers.wire.layout import payload_sizes
 
 DEFAULT_LEADERS = 3  # The number of workers that may lead, if `mode.leaders` is not set.
@@ -51,16 +49,6 @@ def entry_bytes(size: int, codec: Codec) -> int:
     """The mean payload of the entries of a vector of `size` values, rounded up."""
     sizes = payload_sizes(size, codec)
     return -(-sum(sizes) // len(sizes))
-
-
-def leader_outbox_bytes(layout: RoundLayout, streams: list[tuple[str, ...]]) -> int:
-    """The bytes of a worker's full streams in a leader-based mode.
-
-    Args:
-        streams: for each stream, the kinds of vectors that may fill it.
-    """
-    entries = kept_entries(layout)
-    return sum(entries * max(entry_bytes(*layout.kinds[kind]) for kind in kinds) for kinds in streams if kinds)
 
 
 def float_bytes(arrays: dict[str, np.ndarray] | dict[str, int]) -> int:

@@ -12,6 +12,7 @@ If `merge` uses an optimiser, its moments are on separate boards, which only the
 from __future__ import annotations
 
 from degan.core.runtime.rehearsal import Rehearsal
+from degan.core.runtime.requirements import entry_bytes
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.optional import optional_settings
@@ -20,6 +21,8 @@ from degan.training.codecs import build_codec, codec_for
 from degan.training.protocol import Learner
 from degan.utils.integer_vectors import holds_integers
 from peers.codecs.base import Codec
+from peers.rounds.layout import RoundLayout
+from peers.rounds.rounds import kept_entries
 
 # The message kind of a plain answer.
 RESULT = "result"
@@ -68,3 +71,13 @@ def moment_names(learner: Learner, rehearsal: Rehearsal) -> list[str]:
         return []
     moments = filter(names.is_moment, learner.sizes)
     return [name for name in moments if MODEL in rehearsal.given or names.network_of(name) in rehearsal.given]
+
+
+def leader_outbox_bytes(layout: RoundLayout, streams: list[tuple[str, ...]]) -> int:
+    """The bytes of a worker's full streams in a leader-based mode.
+
+    Args:
+        streams: for each stream, the kinds of vectors that may fill it.
+    """
+    entries = kept_entries(layout)
+    return sum(entries * max(entry_bytes(*layout.kinds[kind]) for kind in kinds) for kinds in streams if kinds)

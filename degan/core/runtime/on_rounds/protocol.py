@@ -22,6 +22,7 @@ from degan.core.runtime.on_rounds.layout import (
     RESULT,
     Kinds,
     answer_codec,
+    leader_outbox_bytes,
     state_kinds,
 )
 from degan.core.runtime.on_rounds.leader import Leader
@@ -30,7 +31,7 @@ from degan.core.runtime.on_rounds.recovery import GIVEN
 from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal
-from degan.core.runtime.requirements import Requirements, leader_outbox_bytes, leaders_of
+from degan.core.runtime.requirements import Requirements, leaders_of
 from degan.core.runtime.sums import SumOverSites
 from degan.errors import UsageError
 from degan.settings.schema.modes import as_round_settings

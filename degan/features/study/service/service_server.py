@@ -19,7 +19,14 @@ from degan.core.worker.process.origin import ProcessContext
 from degan.worker import fork_server
 
 # The first step of a torch.optim optimiser imports torch._dynamo, which takes seconds.
-PRELOADED = ("torch", "torch._dynamo", "degan.core.worker.incarnation")
+PRELOADED = (
+    "torch",
+    "torch._dynamo",
+    "degan.core.worker.incarnation",
+    "degan.core.worker.training_job",
+    "degan.core.worker.setup",
+    "degan.core.runtime.on_rounds.runner",
+)
 
 
 def _run(calls: Sequence[fork_server.WorkerRequest], report: object) -> int:
