@@ -73,6 +73,8 @@ def test_samples_are_those_of_the_average_in_its_evaluation_mode(model, count):
 class Gauge:
     """A stand-in for the evaluator: keeps the samples, three and then two of them."""
 
+    nearest = None
+
     def __init__(self):
         self.seen = []
 
