@@ -93,7 +93,7 @@ def assemble(settings: Experiment) -> Plan:
         hand_over=hand_over,
         status=status,
         quorum=_quorum(settings),
-        hides_best=settings.has_epsilon or settings.mode.traits.has_noise or settings.privacy.has_secure_sum,
+        hides_best=settings.has_noise or settings.privacy.has_secure_sum,
         outgoing=outgoing_of(settings),
     )
 

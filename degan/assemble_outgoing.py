@@ -11,7 +11,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.storage.runs import outgoing_kinds
-from degan.storage.runs.outgoing import MessageKind, Outgoing, OutgoingPolicy, has_noise, in_order
+from degan.storage.runs.outgoing import MessageKind, Outgoing, OutgoingPolicy, in_order
 
 
 def outgoing_of(settings: Experiment) -> Outgoing:
@@ -55,7 +55,7 @@ def _outgoing_policies(settings: Experiment | None) -> Iterator[OutgoingPolicy]:
         from degan.features.secure_sum.outgoing import SecureSumPolicy
 
         yield SecureSumPolicy()
-    if settings is None or has_noise(settings):
+    if settings is None or settings.has_noise:
         from degan.features.privacy.outgoing import NoisePolicy
 
         yield NoisePolicy()

@@ -11,20 +11,17 @@ from pathlib import Path
 from typing import Any
 
 from degan.assemble_outgoing import message_kinds, outgoing_of
+from degan.compat import undescribed_messages
 from degan.errors import UsageError
 from degan.features.privacy import protection, run_units
 from degan.features.secure_sum import identities
 from degan.features.study.outgoing import STATISTICS
 from degan.storage.runs.folder import SENT, SETTINGS, read_run
 from degan.storage.runs.lines import read_lines
-from degan.storage.runs.outgoing import has_noise
+from degan.storage.runs.outgoing_kinds import BY_NAME
 from degan.storage.runs.records import as_count
 from degan.utils import console
 from degan.utils.command_names import rewrite_commands
-
-KINDS = message_kinds()
-# In the records of earlier versions: the metadata sent with a model's vectors.
-LEGACY_METADATA_KIND = "facts"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -51,7 +48,7 @@ def _record(argv: Sequence[str] | None) -> int:
     widths = [max(len(str(row[column])) for row in [header, *rows]) for column in range(len(header))]
     for row in [header, *rows]:
         print("  ".join(str(cell).ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
-    print(f"Not recorded: the relay, or the owner of a Redis, sees {KINDS['connection'].what}.")
+    print(f"Not recorded: the relay, or the owner of a Redis, sees {BY_NAME['connection'].what}.")
     statistics_kinds = {kind.name for kind in STATISTICS}
     if any(line.get("kind") in statistics_kinds for lines in sent.values() for line in lines):
         print("Statistics have no noise, and no epsilon covers them; small counts were suppressed.")
@@ -65,19 +62,9 @@ def _record(argv: Sequence[str] | None) -> int:
 def _row(line: dict[str, Any], names: dict[str, str]) -> tuple[str, ...]:
     counts = (f"{as_count(line.get(name)) or 0:,}" for name in ("messages", "bytes"))
     receiver = str(line.get("to", ""))
-    return str(line.get("day", "")), names.get(receiver, receiver), *counts, _describe_entry(line)
-
-
-def _describe_entry(line: dict[str, Any]) -> str:
-    """Describe an entry. Earlier versions stored no description, and used the algorithm's names for vectors."""
-    name = str(line.get("kind"))
-    if "what" in line:
-        return f"{name}: {line['what']}"
-    if name == "hello":
-        return f"hello: {KINDS[name].what}; in rounds also how many samples it has, in all and of each class"
-    if name == LEGACY_METADATA_KIND:
-        return f"{name}: the counters that go with a model; in one shot {KINDS['summary'].what}, and class counts"
-    return f"{name}: {KINDS[name].what if name in KINDS else 'weights, or other vectors of the training'}"
+    kind = str(line.get("kind"))
+    what = line["what"] if "what" in line else undescribed_messages.describe(kind, message_kinds())
+    return str(line.get("day", "")), names.get(receiver, receiver), *counts, f"{kind}: {what}"
 
 
 def _describe_guarantee(folder: Path) -> str:
@@ -85,7 +72,7 @@ def _describe_guarantee(folder: Path) -> str:
     run = read_run(folder, with_images=False)
     if run.experiment is not None and (run.experiment.has_epsilon or run.experiment.privacy.has_secure_sum):
         return "\n".join(protection.statement(outgoing_of(run.experiment), run_units.read(folder, run.experiment)))
-    if run.privacy or run.experiment is not None and has_noise(run.experiment):
+    if run.privacy or run.experiment is not None and run.experiment.has_noise:
         return rewrite_commands(f"The vectors had noise; python -m degan.privacy {folder} shows what that guarantees.")
     if run.experiment is None:
         return f"{folder} has no readable settings, so it is unknown whether noise was added."

@@ -15,6 +15,7 @@ OF_ACCOUNTS = "tests/degan/features/privacy/test_accounting.py::"
 OF_CAPTURE = "tests/degan/features/privacy/test_capture.py::"
 OF_EXPOSURE = "tests/degan/features/privacy/test_exposure.py::"
 OF_GAUSSIAN = "tests/degan/features/privacy/test_gaussian.py::"
+OF_POLICIES = "tests/degan/test_outgoing_policies.py::"
 OF_PROOFS = "tests/degan/features/privacy/test_proven.py::"
 OF_MEASURES = "tests/degan/features/attack/test_measures.py::"
 OF_SHARING = "tests/peers/neighbours/test_sharing.py::"
@@ -185,5 +186,27 @@ MUTANTS = (
         "            if is_locked(path):",
         "            if False:",
         "tests/degan/features/privacy/test_units.py::test_a_run_holds_its_budget_and_returns_what_it_has_not_spent",
+    ),
+    # --- the outgoing policies ----------------------------------------------------------------------
+    Mutant(
+        "one policy's consent outweighs another's refusal",
+        "degan/storage/runs/outgoing_kinds.py",
+        "if all(one.allows(settings, kind) for one in policies)",
+        "if not policies or any(one.allows(settings, kind) for one in policies)",
+        f"{OF_POLICIES}test_a_restriction_holds_for_the_kinds_of_other_features_in_any_order",
+    ),
+    Mutant(
+        "a secure sum sends a site's step count",
+        "degan/features/secure_sum/outgoing.py",
+        "has_step_counts=False",
+        "has_step_counts=True",
+        f"{OF_POLICIES}test_a_final_model_has_a_sites_own_step_count_only_without_a_secure_sum",
+    ),
+    Mutant(
+        "a test site has the kinds of a training site",
+        "degan/assemble_outgoing.py",
+        "or settings.only_tests:",
+        "or settings.run.evaluate_only:",
+        "tests/pins/test_outgoing.py::test_the_kinds_and_the_statements_of_each_mode_and_protection",
     ),
 )

@@ -17,7 +17,7 @@ from degan.settings.credentials import access_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.optional import optional_settings
 from degan.storage.runs import outgoing_fields
-from degan.storage.runs.outgoing import Outgoing, has_noise
+from degan.storage.runs.outgoing import Outgoing
 from degan.training.protocol import Learner
 from peers.bus.interface import Bus
 from peers.bus.redis.bus import RedisBus
@@ -94,7 +94,7 @@ def open_bus(
         admit=check,
         needs_all=begin_with(settings) is None,
     )
-    if has_noise(settings) and settings.splits_one_dataset:
+    if settings.splits_one_dataset and not outgoing.sends("digest"):
         log("with noise, workers send no digest of their dataset, so they cannot check that they use the same data")
     gate: Bus = Gate(bus, settings, home, outgoing=outgoing)
     return _with_faults(gate, settings) if ENV_VARIABLE in os.environ else gate

@@ -2,13 +2,13 @@
 
     message -> its kind (`degan.storage.runs.outgoing`) -> allowed in this run? -> record -> the bus, which encrypts
 
-A message kind that the run's `Outgoing` does not list is refused. A structured message may contain only
-the fields listed in `degan.storage.runs.outgoing_fields`. With `run.record`, a message is recorded before it is sent,
-and is not sent if it cannot be recorded. The gate forwards only the bus attributes that read or delete, so any new
-method that writes must be added here.
+A message kind that the run's `Outgoing` does not list is refused. A structured message may contain only the fields that
+`degan.storage.runs.outgoing_fields` or its kind lists. With `run.record`, a message is recorded before it is sent, and
+is not sent if it cannot be recorded. The gate forwards only the bus attributes that read or delete, so any new method
+that writes must be added here.
 
-The gate knows no feature: `degan.assemble_outgoing` has applied their restrictions to the run's kinds. It does not
-change vectors. Noise and masks are added before they are encoded, because a worker continues from the noised ones.
+`degan.assemble_outgoing` has applied the restrictions of the run's features to its kinds. The gate changes no vector:
+noise is added before a vector is encoded, because the worker continues training from the noised one.
 """
 
 from __future__ import annotations
@@ -42,23 +42,12 @@ EVERYBODY = "all"
 FORWARDED_ATTRIBUTES = frozenset(
     {"worker", "incarnation", "may_take_over", "servers", "here", "is_asked_to_stop", "configure", "rest"}
     | {"sent_bytes", "received_bytes", "sequence", "retries", "publish_busy_s", "read_busy_s"}
-    | {
-        "look",
-        "expect",
-        "fetch",
-        "last",
-        "finished",
-        "follow",
-        "holds",
-        "newest",
-        "receive",
-        "read_again",
-        "leases",
-        "get_state",
-    }
+    | {"look", "expect", "fetch", "last", "finished", "follow", "holds", "newest", "receive", "read_again", "leases"}
     | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
-    | {"withdraw_notice"}
+    | {"get_state", "withdraw_notice"}
 )
+# The boards that have the name of their kind. In a run that lacks the kind, all their entries are refused.
+KIND_BOARDS = ("best", "validation", "initial", "lone_model", "lone_state", "masked_sums")
 # The board for a joiner is named after the joiner's incarnation.
 INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")
 # The extra header fields of an answer that are not losses.
@@ -84,7 +73,7 @@ class Gate:
         outgoing: what may be sent.
 
     Raises:
-        RecordError, UnlistedError: from each method that sends, except for `leave_notice`.
+        RecordError, UnlistedMessageError: from each method that sends, except for `leave_notice`.
     """
 
     def __init__(self, bus: Bus, settings: Experiment, home: Path | None = None, *, outgoing: Outgoing):
@@ -158,11 +147,7 @@ class Gate:
         mode = self._mode
         if board == "result":
             return "final"
-        if board in (provenance.BEST, provenance.VALIDATION, provenance.INITIAL):
-            return board
-        if board in (provenance.LONE_MODEL, provenance.LONE_STATE):
-            return board
-        if board == "masked_sums":
+        if board in KIND_BOARDS:
             return board
         if board.partition(".")[0] == "sums":
             # A site's own term of the sum is on the board `sums.NUMBER`.

@@ -7,11 +7,7 @@ from dataclasses import replace
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.storage.runs.outgoing import OutgoingPolicy, Terms
-from degan.storage.runs.outgoing_kinds import (
-    BY_NAME,
-    always,
-    is_custom,
-)
+from degan.storage.runs.outgoing_kinds import BY_NAME, always, is_custom
 
 
 def sends_final_model(settings: Experiment) -> bool:

@@ -6,11 +6,7 @@ from dataclasses import replace
 
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Terms, WithNoise
-from degan.storage.runs.outgoing_kinds import (
-    BY_NAME,
-    always,
-    combine,
-)
+from degan.storage.runs.outgoing_kinds import BY_NAME, always, combine
 
 
 class NoisePolicy(OutgoingPolicy):
@@ -36,6 +32,5 @@ class NoisePolicy(OutgoingPolicy):
 def describe_unnoised(settings: Experiment) -> list[str]:
     """Describe the data-dependent content that a run with noise sends without noise. Only plain training has any."""
     outgoing = combine(settings, [NoisePolicy()])
-    return [
-        phrase for kind in outgoing.kinds if kind.with_noise is WithNoise.EXACT for phrase in outgoing.phrases(kind)
-    ]
+    exact = [kind for kind in outgoing.kinds if kind.with_noise is WithNoise.EXACT]
+    return [phrase for kind in exact for phrase in outgoing.phrases(kind)]

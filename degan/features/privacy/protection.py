@@ -12,7 +12,7 @@ from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum import statement as secure_sum_text
 from degan.settings.schema.data import NONE
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import Audience, Outgoing, has_noise
+from degan.storage.runs.outgoing import Audience, Outgoing
 from degan.storage.runs.provenance import RunUnit
 
 NOT_REVIEWED = "No cryptographer has reviewed the protocol."
@@ -36,7 +36,7 @@ def statement(outgoing: Outgoing, units: RunUnits | None = None, is_group_by_own
     if settings.has_epsilon or settings.privacy.has_secure_sum:
         dp_paragraphs = _dp_paragraphs(settings, units, is_group_by_own) if settings.has_epsilon else []
         return [*dp_paragraphs, *secure_sum_text.statement(outgoing), NOT_REVIEWED]
-    if has_noise(settings):
+    if settings.has_noise:
         return ["The vectors have noise, which protects a worker's data as a whole; `degan privacy` says how much."]
     if not outgoing.kinds:
         return ["Nothing leaves a worker, but the model can reveal something about single samples."]

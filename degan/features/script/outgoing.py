@@ -7,13 +7,7 @@ from dataclasses import replace
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings
 from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Terms
-from degan.storage.runs.outgoing_kinds import (
-    BY_NAME,
-    describe_networks,
-    describe_update,
-    has_peers,
-    in_modes,
-)
+from degan.storage.runs.outgoing_kinds import BY_NAME, describe_networks, describe_update, has_peers, in_modes
 
 
 def _describe_final(settings: Experiment, terms: Terms) -> list[str]:

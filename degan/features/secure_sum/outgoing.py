@@ -8,12 +8,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.settings.schema.modes.federated import Federated
 from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Terms, WithNoise
-from degan.storage.runs.outgoing_kinds import (
-    BY_NAME,
-    always,
-    describe_buffers,
-    may_sum,
-)
+from degan.storage.runs.outgoing_kinds import BY_NAME, always, describe_buffers, may_sum
 
 # The only kinds that a run with a secure sum may send. Any model in them is the shared model.
 WITH_SECURE_SUM = frozenset(
@@ -46,11 +41,7 @@ class SecureSumPolicy(OutgoingPolicy):
             details=_describe_masked,
         ),
         MessageKind(
-            ("card",),
-            "its public keys and its weight in the mean, signed",
-            "a secure sum",
-            always,
-            WithNoise.PUBLIC,
+            ("card",), "its public keys and its weight in the mean, signed", "a secure sum", always, WithNoise.PUBLIC
         ),
         MessageKind(
             ("seed", "attempt"),

@@ -8,10 +8,7 @@ from typing import Any
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, Parts, Terms, WithNoise
 from degan.storage.runs.outgoing_fields import DETAIL_KINDS, unlisted, unlisted_details
-from degan.storage.runs.outgoing_kinds import (
-    always,
-    never,
-)
+from degan.storage.runs.outgoing_kinds import always, never
 
 # The only kinds that a worker may send if it does not train.
 WITHOUT_TRAINING = frozenset({"tests", "metrics", "class_metrics", "report", "hello", "lease", "goodbye", "connection"})

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from degan.storage.runs.outgoing import MessageKind, OutgoingPolicy, WithNoise
-from degan.storage.runs.outgoing_kinds import (
-    always,
-)
+from degan.storage.runs.outgoing_kinds import always
 
 
 class CrossTestPolicy(OutgoingPolicy):

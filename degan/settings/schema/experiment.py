@@ -114,6 +114,11 @@ class Experiment(Settings, frozen=True, kw_only=True):
         return self.privacy.epsilon is not None
 
     @property
+    def has_noise(self) -> bool:
+        """Whether what a worker sends has noise, by `privacy.epsilon` or `mode.noise`."""
+        return self.has_epsilon or self.mode.traits.has_noise
+
+    @property
     def seats(self) -> list[str]:
         """The names of the workers' seats, in worker order; empty unless all seats have names."""
         urls = self.peers if isinstance(self.peers, list) else []

@@ -62,7 +62,7 @@ class Audience(enum.Enum):
 
 
 class Terms(NamedTuple):
-    """What the messages of a run hold, whatever their kind.
+    """What the messages of a run hold, whatever their kind; the defaults are those of plain training.
 
     Attributes:
         networks, update: descriptions of the networks that are sent, and of what a worker contributes to them.
@@ -75,11 +75,11 @@ class Terms(NamedTuple):
 
     networks: str
     update: str
-    noised: str
-    retention_s: float
-    has_start_time: bool
-    has_step_counts: bool
-    has_provenance: bool
+    noised: str = ""
+    retention_s: float = 86_400
+    has_start_time: bool = True
+    has_step_counts: bool = True
+    has_provenance: bool = False
 
 
 @dataclass(frozen=True)
@@ -155,10 +155,6 @@ def in_order(kinds: Iterable[MessageKind]) -> list[MessageKind]:
     """The last kind of each name, in `ORDER`."""
     by_name = {kind.name: kind for kind in kinds}
     return [*(by_name.pop(name) for name in ORDER if name in by_name), *by_name.values()]
-
-
-def has_noise(settings: Experiment) -> bool:
-    return settings.has_epsilon or settings.mode.traits.has_noise
 
 
 def kind_of_file(path: PurePath) -> str:

@@ -19,7 +19,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from degan.settings.schema.experiment import Experiment
-from degan.storage.runs.outgoing import Parts, has_noise
+from degan.storage.runs.outgoing import Parts
 
 # --- metrics --------------------------------------------------------------------------------------------
 
@@ -173,7 +173,7 @@ def _is_standard_range(value: object) -> bool:
 
 def redact_metadata(settings: Experiment, facts: Mapping[str, Any]) -> dict[str, Any]:
     """Redact the metadata that workers compare. The fingerprint in each header is computed from the result."""
-    is_noisy = has_noise(settings)
+    is_noisy = settings.has_noise
     allowed = {}
     for name, value in facts.items():
         if name.startswith(RANGE_PREFIX) and not _is_standard_range(value):

@@ -15,31 +15,17 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.settings.schema.modes.one_shot import AtTheEnd
 from degan.settings.schema.modes.partial_exchange import PartialExchange
-from degan.storage.runs.outgoing import (
-    Audience,
-    MessageKind,
-    Outgoing,
-    OutgoingPolicy,
-    Terms,
-    WithNoise,
-    has_noise,
-    in_order,
-)
+from degan.storage.runs.outgoing import Audience, MessageKind, Outgoing, OutgoingPolicy, Terms, WithNoise, in_order
 
 # Networks with BatchNorm, besides those with `norm: batch`.
 WITH_BATCH_NORM = (models.Lsgan, models.Dcgan, models.Degan, models.ResnetGan, models.Projected)
-BUNDLE_RETENTION_S = 86_400
 
 
 def combine(settings: Experiment, policies: Sequence[OutgoingPolicy]) -> Outgoing:
     """The kinds of plain training and of the policies that a run sends, and that all the policies allow."""
-    networks = describe_networks(
-        settings, ("generator", "discriminator") if settings.classifier is None else ("classifier",)
-    )
-    update = describe_update(settings, networks)
-    terms = Terms(
-        networks, update, "", BUNDLE_RETENTION_S, has_start_time=True, has_step_counts=True, has_provenance=False
-    )
+    names = ("generator", "discriminator") if settings.classifier is None else ("classifier",)
+    networks = describe_networks(settings, names)
+    terms = Terms(networks, describe_update(settings, networks))
     for policy in policies:
         terms = policy.adjust(settings, terms)
 
@@ -223,7 +209,7 @@ def _describe_announcements(settings: Experiment, terms: Terms) -> list[str]:
 
 
 def _describe_joiner_state(settings: Experiment, terms: Terms) -> list[str]:
-    state = "" if has_noise(settings) else " and their optimiser state"
+    state = "" if settings.mode.traits.has_noise else " and their optimiser state"
     return [f"to a worker that joins, its networks ({terms.networks}){state}"]
 
 
@@ -336,10 +322,7 @@ KINDS = (
         kept="the model of the best round",
     ),
     MessageKind(
-        ("samples",),
-        "how many samples it has",
-        "rounds; one shot and mixture, with `share_histograms`",
-        _sends_samples,
+        ("samples",), "how many samples it has", "rounds; one shot and mixture, with `share_histograms`", _sends_samples
     ),
     MessageKind(
         ("histogram",),

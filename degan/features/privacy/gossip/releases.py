@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
-from degan.storage.runs.outgoing import has_noise
 
 
 class Releases(NamedTuple):
@@ -26,7 +25,7 @@ GOSSIP_RELEASES = Releases()
 
 def noise_of(settings: Experiment) -> Any:
     """The settings of the noise; None without gossip noise."""
-    return settings.mode_as(Gossip).noise if has_noise(settings) and not settings.has_epsilon else None
+    return settings.mode_as(Gossip).noise if settings.has_noise and not settings.has_epsilon else None
 
 
 def is_gossip(settings: Experiment) -> bool:

@@ -1,6 +1,6 @@
 """What a site may add to its report for the organiser's charts: its history, and its accuracy by class.
 
-Each has its own consent (`run.share_curves`, `run.share_classes`) and its own kind in `degan.storage.runs.outgoing`.
+Each has its own consent (`run.share_curves`, `run.share_classes`) and its own kind in `degan.features.study.outgoing`.
 A site sends them with its newest metrics while it trains, and with its report at the end.
 """
 

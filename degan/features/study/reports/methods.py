@@ -23,7 +23,7 @@ from degan.settings import Experiment
 from degan.settings.schema.modes.federated import Federated
 from degan.storage.runs import metrics
 from degan.storage.runs.environment import version_of
-from degan.storage.runs.outgoing import MessageKind, Outgoing, WithNoise, has_noise, in_order
+from degan.storage.runs.outgoing import MessageKind, Outgoing, WithNoise, in_order
 from degan.storage.runs.provenance import BEST
 
 # Short descriptions of outgoing message kinds, keyed by `kind.name`. Other kinds use `Outgoing.words`.
@@ -243,7 +243,7 @@ def _disclosure(results: Results) -> Iterator[str]:
         )
     if settings.privacy.has_secure_sum:
         yield f"Updates were masked by a secure sum. {protection.NOT_REVIEWED}"
-    elif has_noise(settings) and not settings.has_epsilon:
+    elif settings.has_noise and not settings.has_epsilon:
         yield "Noise was added to the exchanged vectors (mode.noise)."
     elif not settings.has_epsilon:
         yield "Neither differential privacy nor secure aggregation was used."

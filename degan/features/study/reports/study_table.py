@@ -20,7 +20,6 @@ from degan.reports import text
 from degan.reports.text import printable
 from degan.settings import Experiment
 from degan.storage.runs import contributors, facts, metrics
-from degan.storage.runs.outgoing import has_noise
 from degan.storage.runs.polled import OTHER_MODEL, OTHER_SETTINGS
 from degan.storage.runs.provenance import BEST, training_seats
 from degan.storage.runs.records import Records, as_count
@@ -211,7 +210,7 @@ def privacy_mechanism(settings: Experiment) -> str:
         return "differential privacy (privacy.epsilon)"
     if settings.privacy.has_secure_sum:
         return "the secure sum (privacy.secure_sum)"
-    return "mode.noise" if has_noise(settings) else ""
+    return "mode.noise" if settings.has_noise else ""
 
 
 def _cautions(study: Study) -> list[str]:

@@ -8,7 +8,6 @@ from degan.compat import unmarked_result
 from degan.core.runtime import final_model
 from degan.core.worker.hand_over import HandOver
 from degan.features.privacy import privacy_record
-from degan.storage.runs.outgoing import has_noise
 from degan.storage.runs.provenance import Unit
 from peers.bus.interface import Bus
 
@@ -21,7 +20,7 @@ class SiteHandOver(HandOver):
         origin, steps = super()._take_final(bus, restore)
         if origin is None:
             origin = unmarked_result.take(bus, self._workload, restore)
-            if origin is not None and not has_noise(settings):
+            if origin is not None and not settings.has_noise:
                 # The organiser can read only the current format.
                 self._publish_final(steps, {}, is_needed=True, is_taken=True)
 

@@ -16,7 +16,7 @@ from degan.settings import Experiment, parse
 from degan.settings.schema.base import Natural, Positive, Settings, Weight
 from degan.settings.schema.privacy import MIN_SITES, Epsilon
 from degan.settings.validation import to_struct
-from degan.storage.runs.outgoing import WithNoise, has_noise
+from degan.storage.runs.outgoing import WithNoise
 from degan.storage.runs.provenance import training_seats
 from degan.utils import text_files
 from degan.utils.atomic import PRIVATE, write_atomically
@@ -99,7 +99,7 @@ def initial_policy(experiment: Experiment) -> Policy:
     """The policy that allows what `degan join` would do with these settings, except running code."""
     privacy = experiment.privacy
     # The privacy ledger does not track gossip noise across experiments.
-    has_gossip_noise = has_noise(experiment) and not experiment.has_epsilon
+    has_gossip_noise = experiment.has_noise and not experiment.has_epsilon
     # Another split would let the organiser select samples, and the privacy guarantee would not cover one site's
     # messages.
     required = ["data.split.kind"] * (not experiment.splits_one_dataset)
