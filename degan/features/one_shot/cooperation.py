@@ -11,6 +11,7 @@ for a batch that will not come.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import math
 import time
@@ -25,6 +26,7 @@ from degan.data.base import to_floats
 from degan.features.one_shot.makers import SyntheticBatch
 from degan.features.one_shot.pool import pixels_of
 from degan.utils.atomic import write_atomically
+from peers.board import live_leases
 from peers.bus.interface import Bus
 from peers.errors import BusError, MessageError
 
@@ -129,21 +131,13 @@ class Cooperation:
     def _live_positions(self) -> dict[int, int]:
         """The other students that are making images now, and how many batches each has taken."""
         taken_by_peer = {}
-        for server, group in enumerate(self._bus.servers):
-            peers = [peer for peer in group if peer in self._workers]
-            try:
-                leases = self._bus.leases(server, peers) if peers else {}
-                for peer, lease in leases.items():
-                    if lease is not None:
-                        self._incarnations[peer] = lease.incarnation
-                        position = self._bus.get_state(peer, lease.incarnation, [POSITION_FIELD]).get(
-                            POSITION_FIELD, b""
-                        )
-                        if position.isdigit():
-                            taken_by_peer[peer] = int(position)
-            except (BusError, MessageError):
-                # Unreachable students are treated as absent; each side makes its own images.
-                continue
+        for peer, lease in live_leases(self._bus, self._workers).items():
+            self._incarnations[peer] = lease.incarnation
+            # Unreachable students are treated as absent; each side makes its own images.
+            with contextlib.suppress(BusError, MessageError):
+                position = self._bus.get_state(peer, lease.incarnation, [POSITION_FIELD]).get(POSITION_FIELD, b"")
+                if position.isdigit():
+                    taken_by_peer[peer] = int(position)
         return taken_by_peer
 
     def _find_batch(self, number: int) -> SyntheticBatch | None:

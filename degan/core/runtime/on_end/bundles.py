@@ -222,7 +222,9 @@ class Bundles:
         quorum = math.ceil(self._mode.quorum * workers)
         lease_s = self._context.settings.bus.lease_s
         while missing:
-            _poll_leases(bus, missing, incarnations, gone_since)
+            leases = live_leases(bus, missing)
+            incarnations.update({peer: lease.incarnation for peer, lease in leases.items()})
+            gone_since = {peer: gone_since.get(peer, time.monotonic()) for peer in missing - leases.keys()}
             incarnations.update(self._delivery.publishers(bus))
             for peer in sorted(missing & incarnations.keys()):
                 try:
@@ -323,17 +325,6 @@ def _channels(context: Context) -> int:
     """The channels of an image; 0 if the samples are not images."""
     shape = context.learner.sample_shape
     return shape[0] if len(shape) == 3 else 0
-
-
-def _poll_leases(bus: Bus, missing: set[int], incarnations: dict[int, str], gone_since: dict[int, float]) -> None:
-    """For each missing worker, record its newest incarnation, or the time at which its lease was first absent."""
-    leases = live_leases(bus, missing)
-    for peer in missing:
-        if peer in leases:
-            gone_since.pop(peer, None)
-            incarnations[peer] = leases[peer].incarnation
-        else:
-            gone_since.setdefault(peer, time.monotonic())
 
 
 def run_digest(context: Context) -> str:
