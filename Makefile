@@ -10,11 +10,12 @@ unexport PYTHONDONTWRITEBYTECODE
 TESTS_AT_ONCE ?= $(shell echo $$((1 + $$(getconf _NPROCESSORS_ONLN))))
 PYTEST = $(BIN)/python -m pytest -q --numprocesses $(TESTS_AT_ONCE) --maxprocesses 8 --dist worksteal $(OPTIONS)
 
-.PHONY: help demo test test-all test-device slow properties check lint docs mutants bench quality chaos soak clean
+.PHONY: help demo test test-changed test-all test-device slow properties check lint docs mutants bench quality chaos soak clean
 
 help:
 	@echo "make demo        a small real run: three workers, samples, a report, a verdict (two minutes after the set-up)"
-	@echo "make test        the quick tier of the tests (four to five minutes on two cores)"
+	@echo "make test        the quick tier of the tests (about two minutes on two cores)"
+	@echo "make test-changed all tiers, for the folders that differ from main (or from BASE=COMMIT)"
 	@echo "make test-all    all three tiers, also the extended one that CI leaves out (an hour or more)"
 	@echo "make slow        the long tier: tests that start processes or servers, or compute for long"
 	@echo "make test-device the tests on an accelerator: a simulated one, or with DEVICE=cuda (or mps, xpu) a real one"
@@ -51,6 +52,12 @@ demo: $(VENV)/demo-ready
 test: $(VENV)/ready
 	@echo "== the quick tier"
 	$(PYTEST) --tier=quick
+
+BASE ?= main
+test-changed: $(VENV)/ready
+	@tests=$$($(BIN)/python -m tests.support.changed $(BASE)) || exit 2; \
+	echo "== all tiers of: $${tests:-nothing, as no change since $(BASE) has tests}"; \
+	[ -z "$$tests" ] || $(PYTEST) --tier=all --timeout 1800 $$tests
 
 # CI has run the quick tier already, and passes TIER=long.
 TIER ?= all
