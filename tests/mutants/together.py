@@ -30,8 +30,8 @@ MUTANTS = (
     ),
     Mutant(
         "an answer begins with the model that was shown",
-        "degan/core/runtime/on_rounds/member.py",
-        "        self._shared.release()\n",
+        "degan/core/runtime/on_rounds/shared_vectors.py",
+        "        self.release()\n",
         "",
         f"{LOCAL}::test_evaluating_leaves_the_personal_layers_of_a_users_algorithm",
     ),

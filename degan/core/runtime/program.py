@@ -21,20 +21,23 @@ class Program:
     def __init__(self, settings: Experiment, algorithm: type[Algorithm]):
         self.settings = settings
         self.algorithm = algorithm
+        self._rehearsed: tuple[Learner, Rehearsal] | None = None
 
     def driver(self, worker: int, training: Training, exchange: AllExchange | GraphExchange | None = None) -> Driver:
         """Create one worker's algorithm object; see `Driver`."""
         return Driver(self.algorithm, self.settings, worker, training, exchange)
 
     def rehearse(self, learner: Learner) -> Rehearsal:
-        """Dry-run the algorithm with the sizes of a learner's networks, to find the vectors that it sends.
+        """Dry-run the algorithm once with the sizes of a learner's networks, to find the vectors that it sends.
 
         Raises:
             UsageError: the algorithm fails, or does not send the same vectors in each step.
         """
         # Built-in algorithms send the same vectors in each step.
         steps = max(2, min(MAX_STEPS, VALUE_BUDGET // max(1, learner.size))) if self.settings.mode.is_own else 1
-        return self._rehearse(StandIn(self.settings, learner), steps)
+        if self._rehearsed is None or self._rehearsed[0] is not learner:
+            self._rehearsed = learner, self._rehearse(StandIn(self.settings, learner), steps)
+        return self._rehearsed[1]
 
     def batches_a_step(self, learner: Learner) -> float:
         """The mean number of batches that a step of the algorithm draws. Raises as `rehearse`."""
@@ -45,8 +48,12 @@ class Program:
         return (long.drawn - short.drawn) / MAX_STEPS
 
     def _rehearse(self, stand_in: StandIn, steps: int) -> Rehearsal:
+        training = Training(self.settings, stand_in, lambda line: None)
+        # A round with `local_time_s` would take its full time here.
+        training.time_s = None
+        training.on_repeat = stand_in.repeat
         no_peers = NoPeers()
-        driver = self.driver(0, rehearsal.training_of(self.settings, stand_in), no_peers)
+        driver = self.driver(0, training, no_peers)
         found = rehearsal.run(driver, self.settings.mode, no_peers, stand_in.next_batch, steps, self._rehearsed_answers)
         self._check(driver, found)
         return found

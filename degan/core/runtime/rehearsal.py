@@ -13,14 +13,11 @@ import numpy as np
 
 from degan.algorithms import AllExchange, GraphExchange, OnAll, OnEnd, OnGraph, Received, Vectors
 from degan.core.runtime.driver import Driver
-from degan.core.runtime.stand_in import StandIn
-from degan.core.runtime.training import Training, check_vector
+from degan.core.runtime.training import check_vector
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.base import ModeSettings
-from degan.training import names
 
 Sizes = dict[str, int]
 # Turns the only answer of a round into the argument of `merge`.
@@ -90,23 +87,10 @@ class NoPeers(AllExchange, GraphExchange):
         return received_from_self(vectors)
 
 
-def training_of(settings: Experiment, stand_in: StandIn) -> Training:
-    """The local training of a rehearsal."""
-    mode = settings.mode
-    vectors = None
-    if isinstance(mode, RoundSettings):
-        vectors = names.model_vectors(stand_in.sizes, mode.optimiser_state == "average")
-    training = Training(settings, stand_in, lambda line: None, vectors)
-    # A round with `local_time_s` would take its full time here.
-    training.time_s = None
-    training.on_repeat = stand_in.repeat
-    return training
-
-
 def run(
     driver: Driver, mode: ModeSettings, no_peers: NoPeers, next_batch: Callable[[], Batch], steps: int, alone: Alone
 ) -> Rehearsal:
-    """Rehearse an algorithm that trains with `training_of`, and exchanges with `no_peers`. Raises UsageError."""
+    """Rehearse an algorithm that trains a `StandIn`, and exchanges with `no_peers`. Raises UsageError."""
     with np.errstate(all="ignore"):
         shared = driver.start({})
         driver.state()

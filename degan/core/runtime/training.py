@@ -11,7 +11,7 @@ import functools
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
@@ -23,6 +23,7 @@ from degan.core.runtime.in_place_writes import NetworkVector, WriteTracker
 from degan.core.runtime.variances import Variances
 from degan.data.base import Batch
 from degan.settings.schema.experiment import Experiment
+from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.optional import optional_settings
 from degan.training import names
 from degan.training.accumulation import with_accumulation
@@ -44,13 +45,12 @@ class Training:
         settings: the experiment; its mode has `updates` or `order`, and may have `local_steps`.
         learner: the networks that are trained.
         log: called with each log message.
-        vectors: the names of the learner's vectors that `model` has; None for all trained values and statistics.
         steps: local steps of one `train`; None for the configured number.
         allocate: returns memory that the runner reuses, for the vectors of a `zero_copy` algorithm.
 
     Attributes:
         steps, time_s: how many local steps one `train` takes or, if `time_s` is not None, for how long it trains.
-        vectors: as given.
+        vectors: in rounds, the names of the learner's vectors that `model` has; else None.
         size, samples, sample_shape: the learner's attributes of these names.
         on_repeat: called when a batch is used again, which the arena (the simulator) counts as work.
         guard: counts the gradients that could not be used.
@@ -73,7 +73,6 @@ class Training:
         settings: Experiment,
         learner: Learner,
         log: Callable[[str], None],
-        vectors: Sequence[str] | None = None,
         steps: int | None = None,
         allocate: Callable[[int], np.ndarray] = empty_vector,
     ):
@@ -84,7 +83,10 @@ class Training:
         self.samples = learner.samples
         self.on_repeat: Callable[[], None] = lambda: None
         self._batch: Batch | None = None
-        self.vectors, self._full_section = vectors, (0, learner.size)
+        self._full_section = 0, learner.size
+        self.vectors: list[str] | None = None
+        if isinstance(mode, RoundSettings):
+            self.vectors = names.model_vectors(learner.sizes, has_moments=mode.optimiser_state == "average")
         options = optional_settings(mode)
         self._updates = options.local_updates
         self.steps: int = steps or options.local_steps

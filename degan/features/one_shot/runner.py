@@ -81,23 +81,16 @@ class Distillation:
 class OneShotRunner(EndRunner):
     """See `degan.core.runtime.mode.Mode`."""
 
-    def __init__(
-        self,
-        program: Program,
-        context: Context,
-        bus: Bus | None,
-        record: dict[str, Any],
-        rehearsal: Rehearsal | None = None,
-    ):
-        super().__init__(program, context, bus, record, rehearsal)
+    def __init__(self, program: Program, context: Context, bus: Bus | None, record: dict[str, Any]):
+        super().__init__(program, context, bus, record)
         pair = build_gan(context.settings, context.learner, context.worker)
         self._auxiliary_gan = None if pair is None else AuxiliaryGan(context.settings, pair, context.log)
         self.driver.provide(distillation=Distillation(context, bus))
 
     @classmethod
-    def needs(cls, program: Program, learner: Learner, rehearsal: Rehearsal | None = None) -> Requirements:
+    def needs(cls, program: Program, learner: Learner) -> Requirements:
         """A worker's bundle, and the images that it makes for the other students."""
-        needed = super().needs(program, learner, rehearsal)
+        needed = super().needs(program, learner)
         mode = program.settings.mode_as(OneShot)
         image_bytes = MAX_SHARED_BATCHES * mode.student.batch * math.prod(learner.sample_shape) if mode.cooperate else 0
         return dataclasses.replace(needed, state_bytes=needed.state_bytes + image_bytes)

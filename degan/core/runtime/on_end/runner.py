@@ -42,24 +42,17 @@ class EndRunner(AloneRunner):
         context: this worker's context; also an attribute.
         bus: the bus to the others; None if no Redis answers and all bundles are here already.
         record: see `degan.core.runtime.on_end.bundles.read_record`.
-        rehearsal: the sizes of the vectors that `give` returns; None to rehearse here. Also an attribute.
 
     Attributes:
+        rehearsal: the sizes of the vectors that `give` returns.
         bundles: the bundles in this worker's folder.
     """
 
-    def __init__(
-        self,
-        program: Program,
-        context: Context,
-        bus: Bus | None,
-        record: dict[str, Any],
-        rehearsal: Rehearsal | None = None,
-    ):
+    def __init__(self, program: Program, context: Context, bus: Bus | None, record: dict[str, Any]):
         settings, learner = context.settings, context.learner
         self.context, self.bus, self._settings, self._log = context, bus, settings, context.log
         self._gathers = settings.mode_as(AtTheEnd).gathers(context.worker)
-        self.rehearsal = rehearsal or program.rehearse(learner)
+        self.rehearsal = program.rehearse(learner)
         self.bundles = Bundles(context, self.layout_of(settings, learner, self.rehearsal), record)
         super().__init__(program, context.worker, learner, context.log)
 
@@ -69,12 +62,13 @@ class EndRunner(AloneRunner):
         if bus is not None:
             agreed = agreed_values(settings, learner, context.facts)
             self._meeting = Meeting(context, bus, agreed, Options(**limits(settings)), is_awaited=False)
-        size_bytes = self.needs(program, learner, self.rehearsal).state_bytes
+        size_bytes = self.needs(program, learner).state_bytes
         self._log(f"a bundle of {size_bytes / 1e6:,.2f} MB is sent once to each worker")
 
     @classmethod
     def open(cls, program: Program, context: Context) -> EndRunner:
-        rehearsal = program.rehearse(context.learner)
+        # An algorithm that fails is refused before any connection is made.
+        program.rehearse(context.learner)
         record = read_record(context)
         try:
             bus = connect(context)
@@ -83,12 +77,12 @@ class EndRunner(AloneRunner):
                 raise
             context.log(f"{error}; continuing alone, because all bundles are here")
             bus = None
-        return cls(program, context, bus, record, rehearsal)
+        return cls(program, context, bus, record)
 
     @classmethod
-    def needs(cls, program: Program, learner: Learner, rehearsal: Rehearsal | None = None) -> Requirements:
+    def needs(cls, program: Program, learner: Learner) -> Requirements:
         """The requirements of a worker: room for its bundle, which stays readable at its node."""
-        layout = cls.layout_of(program.settings, learner, rehearsal or program.rehearse(learner))
+        layout = cls.layout_of(program.settings, learner, program.rehearse(learner))
         codec = build_codec(program.settings.mode_as(AtTheEnd).codec)
         size_bytes = sum(sum(payload_sizes(one, codec)) for one in layout.weights.values()) + float_bytes(layout.rest)
         return Requirements(state_bytes=size_bytes, vector_bytes=4 * learner.size)

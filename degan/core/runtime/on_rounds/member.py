@@ -20,7 +20,6 @@ from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.on_rounds.swaps import Swaps
 from degan.data.base import Batch
 from degan.training import scaling
-from degan.training.protocol import stepped
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError
 from peers.types import PeerMessage
@@ -107,12 +106,7 @@ class Member:
 
     def answer(self, asked: Vectors) -> tuple[np.ndarray, dict[str, float]]:
         """Compute this worker's answer; returns it as one vector, with the mean losses of its local steps."""
-        self._shared.release()
-        if self._link.mode.optimiser_state == "reset":
-            stepped(self._training.learner).reset_optimisers()
-        with self._training.with_optimiser_steps(self._shared.steps):
-            answer = self._driver.answer(asked)
-        self._shared.receipts.note_answer(self._driver)
+        answer = self._shared.answer(self._driver, asked, self._shared.steps)
         if self._attack is not None:
             answer = {name: _apply_attack(self._attack, vector, asked.get(name)) for name, vector in answer.items()}
         return self._shared.joined("answer", answer, self._link.rehearsal.answer), self._training.losses

@@ -66,7 +66,6 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.optional import optional_settings
 from degan.settings.script import holds_rounds_open
-from degan.training import names
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.bus.interface import Bus
@@ -84,19 +83,18 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
     Args:
         protocol: the algorithm, and how its answers travel.
-        found: the vectors that the algorithm sends; None to rehearse here.
     """
 
     # At a sync point all workers hold the same model.
     is_shared = True
 
-    def __init__(self, protocol: RoundProtocol, context: Context, bus: Bus, found: Rehearsal | None = None):
+    def __init__(self, protocol: RoundProtocol, context: Context, bus: Bus):
         super().__init__(context, bus)
         settings, learner, log = context.settings, context.learner, context.log
         mode = as_round_settings(settings.mode)
         self._protocol = protocol
-        found = found or protocol.rehearse(learner)
         sent = [name for name in ("samples", "histogram") if context.outgoing.sends(name)]
+        found = protocol.rehearse(learner)
         peer_info = {name: fact for name, fact in context.peer_info.items() if name in sent}
         side = protocol.side(context)
         link = self._link = self._new_link(found, peer_info | side.peer_info, side)
@@ -104,8 +102,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
 
         weak = stragglers(settings)
         steps = weak.get(self._me, mode.local_steps)
-        model = names.model_vectors(learner.sizes, has_moments=mode.optimiser_state == "average")
-        self._training = Training(settings, learner, log, model, steps, link.rounds.buffers.take)
+        self._training = Training(settings, learner, log, steps, link.rounds.buffers.take)
         self.driver = protocol.driver(self._me, self._training)
 
         self._cohort = Cohort(link, peer_info)
@@ -158,8 +155,9 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
     @classmethod
     def open(cls, program: Program, context: Context) -> RoundsRunner:
         assert isinstance(program, RoundProtocol), "rounds have no default protocol"
-        rehearsal = program.rehearse(context.learner)
-        return cls(program, context, connect(context, program.followed_peers(context.worker)), rehearsal)
+        # An algorithm that fails is refused before any connection is made.
+        program.rehearse(context.learner)
+        return cls(program, context, connect(context, program.followed_peers(context.worker)))
 
     @classmethod
     def needs(cls, program: Program, learner: Learner) -> Requirements:

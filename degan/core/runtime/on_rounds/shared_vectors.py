@@ -13,7 +13,7 @@ Invariants: a version has the same value on all workers, because the leader roun
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
@@ -40,6 +40,7 @@ from degan.core.runtime.training import Training
 from degan.errors import UsageError
 from degan.settings.schema.modes import as_round_settings
 from degan.training import names
+from degan.training.protocol import stepped
 from peers.codecs.base import round_trip
 from peers.session.states import Vectors
 from peers.types import PeerMessage
@@ -69,7 +70,8 @@ class HeldVectors:
         self._found, self._training, self._learner = found, training, training.learner
         sizes = self._learner.sizes
         self._codec = state_kinds(settings, self._learner, found)[MODEL][1]
-        self._model_size = names.size_of(sizes, names.model_vectors(sizes, self._mode.optimiser_state == "average"))
+        model_names = training.vectors or []
+        self._model_size = names.size_of(sizes, model_names)
         self.model: np.ndarray = np.zeros(0, np.float32)
         self.receipts = Receipts(program.algorithm, settings.workers)
         self.is_separate = found.asked is not None
@@ -79,7 +81,7 @@ class HeldVectors:
         # `answer` may load only a part of the shared vectors and keep the rest personal. A `zero_copy` algorithm loads
         # all, and a leader that trains in `merge` has no networks other than the shared ones.
         keeps_own = training.copies and not found.leader_trains
-        self._own_names = names.model_vectors(sizes, self._mode.optimiser_state == "average") if keeps_own else []
+        self._own_names = model_names if keeps_own else []
         self._own: Vectors = {}
 
     # --- by name and concatenated -------------------------------------------------------------
@@ -171,6 +173,16 @@ class HeldVectors:
         self.receipts.load_state(driver, arrays)
 
     # --- with the answers of a round ----------------------------------------------------------
+
+    def answer(self, driver: Driver, asked: Mapping[str, np.ndarray], steps: int) -> Mapping[str, np.ndarray]:
+        """Compute this worker's answer; `steps` is the number of local steps that have been merged so far."""
+        self.release()
+        if self._mode.optimiser_state == "reset":
+            stepped(self._learner).reset_optimisers()
+        with self._training.with_optimiser_steps(steps):
+            answer = driver.answer(asked)
+        self.receipts.note_answer(driver)
+        return answer
 
     def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
         """Merge a round's answers; returns the next shared vectors, concatenated."""

@@ -54,18 +54,14 @@ class SimulatedMember:
     """
 
     def __init__(self, world: World, worker: SimulatedWorker, local_steps: int):
-        settings = world.settings
         self._world, self.worker = world, worker
-        self._optimiser_state = as_round_settings(settings.mode).optimiser_state
-        world.enter(worker)
-        self._names = names.model_vectors(world.learner.sizes, self._optimiser_state == "average")
-        self.training = world.training_of(worker, self._names, local_steps)
+        self.training = world.training_of(worker, local_steps)
         # The simulated clock decides how many steps fit into the time.
         self._time_s = self.training.time_s
         self.training.time_s = None
         self.driver = world.program.driver(worker.number, self.training)
         self.shared = HeldVectors(world.program, world.rehearsed, self.training)
-        self.shared.model = self.shared.join_and_round("start", self.driver.start({}))
+        self.shared.start(self.driver)
 
     def hold(self, model: np.ndarray) -> None:
         """Load shared vectors into this worker's networks."""
@@ -85,16 +81,10 @@ class SimulatedMember:
 
     def answer(self, question: np.ndarray, steps: int) -> np.ndarray:
         """Compute the answer as one vector; `steps` is the number of local steps merged so far."""
-        world, rehearsed = self._world, self._world.rehearsed
-        self.shared.release()
-        if self._optimiser_state == "reset":
-            world.learner.reset_optimisers()
+        rehearsed = self._world.rehearsed
         if self._time_s is not None:
             self.training.steps = math.ceil(self._time_s * self.worker.timeline.at(self.worker.time_s).speed)
-        self.training.counters = {names.network_of(name): steps for name in self._names if names.is_moment(name)}
-        answer = self.driver.answer(self.shared.split(question, rehearsed.asked or rehearsed.given))
-        self.training.counters = {}
-        self.shared.receipts.note_answer(self.driver)
+        answer = self.shared.answer(self.driver, self.shared.split(question, rehearsed.asked or rehearsed.given), steps)
         return self.shared.joined("answer", answer, rehearsed.answer).copy()
 
 

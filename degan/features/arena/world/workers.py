@@ -199,13 +199,11 @@ class World:
             torch.manual_seed(seed)
             seed_libraries(seed)
 
-    def training_of(
-        self, worker: SimulatedWorker, vectors: list[str] | None = None, steps: int | None = None
-    ) -> Training:
+    def training_of(self, worker: SimulatedWorker, steps: int | None = None) -> Training:
         """Build a worker's local `Training`; see that class for the arguments."""
         self.enter(worker)
         self.learner.samples = len(worker.shard)
-        training = Training(self.settings, self.learner, null_log, vectors, steps)
+        training = Training(self.settings, self.learner, null_log, steps)
         training.on_repeat = worker.compute
         worker.noted = training.noted
         self.left_out.append(training.guard.counts)
