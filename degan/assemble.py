@@ -279,7 +279,7 @@ def program_of(settings: Experiment, before_mask: BeforeMask | None = None, site
     else:
         from degan.core.runtime.on_rounds.protocol import PlainProtocol
 
-        protocol = PlainProtocol(settings, algorithm)
+        protocol = PlainProtocol(settings, algorithm, awaits_restarts=settings.is_script)
     if settings.has_epsilon:
         from degan.features.privacy.private_rounds import PrivateProtocol
 

@@ -18,7 +18,6 @@ from degan.errors import SettingsError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Optimiser
-from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.optional import optional_settings
@@ -189,15 +188,6 @@ def with_local_timeout(settings: Experiment) -> Experiment:
     """The settings for `degan local`: a script's default connect timeout is shortened."""
     is_default = settings.is_script and settings.connect_timeout_s == START_TIMEOUT_S
     return msgspec.structs.replace(settings, connect_timeout_s=LOCAL_START_TIMEOUT_S) if is_default else settings
-
-
-def holds_rounds_open(settings: Experiment) -> bool:
-    """Whether a round with fewer answers than `bus.min_peers` waits for members that resume.
-
-    Otherwise the other workers' passes, which may have taken hours, would be lost.
-    """
-    has_deadline = not isinstance(settings.mode, RoundSettings) or settings.mode.deadline.floor_s < MAX_PASS_S
-    return settings.is_script and bool(settings.bus.min_peers) and not (has_deadline or settings.privacy.has_secure_sum)
 
 
 def verdict_notice(settings: Experiment) -> list[str]:

@@ -14,7 +14,6 @@ from degan.core.runtime.on_rounds.peer_fields import mean_losses
 from degan.core.runtime.on_rounds.reminders import DECLINE
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.settings.script import holds_rounds_open
 from peers.rounds.rounds import AwaitedAnswers, term_of
 from peers.types import PeerMessage
 
@@ -71,6 +70,7 @@ class Leader:
         self._announcements, self._cohort, self._member = parts.announcements, cohort, member
         self._rounds, self._mode, self._me, self._log = link.rounds, link.mode, link.me, link.log
         self._state, self._has_quorum = parts.state, parts.has_quorum
+        self._holds_rounds_open = parts.holds_rounds_open
         self._needs_a_peer = link.settings.bus.waits_when_alone(link.settings.workers)
         rounds = link.rounds
         self._aggregation = Aggregation(link.settings, link.rehearsal, rounds.screen, cohort, rounds.buffers, link.log)
@@ -168,7 +168,7 @@ class Leader:
         settings, roster, step = self._link.settings, self._rounds.roster, awaited.round
         settled = {*answered, *self._declined(awaited, answered)}
         missing = [worker for worker in awaited.senders if worker not in settled]
-        if not holds_rounds_open(settings) or not missing or len(answered) >= settings.bus.min_peers:
+        if not self._holds_rounds_open or not missing or len(answered) >= settings.bus.min_peers:
             return None
 
         def are_back() -> bool:

@@ -30,6 +30,7 @@ class RoundParts(NamedTuple):
 
     Attributes:
         attack: the function with which a byzantine worker corrupts its answers; None for an honest worker.
+        holds_rounds_open: whether a leader waits for members that restart.
         has_quorum: see `degan.core.runtime.on_rounds.protocol.RoundProtocol`.
     """
 
@@ -41,6 +42,7 @@ class RoundParts(NamedTuple):
     announcements: Announcements
     cohort: Cohort
     attack: Attack | None
+    holds_rounds_open: bool
     has_quorum: Callable[[Collection[int], SharedVectors], bool]
 
 

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
-from degan.algorithms import OnRounds
+from degan.algorithms import Algorithm, OnRounds
 from degan.core.runtime.context import Context
 from degan.core.runtime.driver import Driver
 from degan.core.runtime.on_rounds import swaps
@@ -34,6 +34,7 @@ from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements, leaders_of
 from degan.core.runtime.sums import SumOverSites
 from degan.errors import UsageError
+from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
@@ -70,12 +71,15 @@ class RoundProtocol(Program, ABC):
         answer_kind: the message kind of an answer; a run has only one.
         control_kinds: the kinds of the protocol's messages without vectors.
         follows_all: whether each worker must follow all others.
+        awaits_restarts: whether a round without a deadline, and with fewer answers than `bus.min_peers`, waits for
+            members that resume. Otherwise the other workers' passes, which may have taken hours, would be lost.
         work: what a worker does per round, for the log; empty if it trains.
     """
 
     answer_kind: str
     control_kinds: tuple[str, ...]
     follows_all: bool
+    awaits_restarts = False
     work = ""
 
     @abstractmethod
@@ -164,6 +168,10 @@ class PlainProtocol(RoundProtocol):
     answer_kind = RESULT
     control_kinds = ()
     follows_all = False
+
+    def __init__(self, settings: Experiment, algorithm: type[Algorithm], awaits_restarts: bool):
+        super().__init__(settings, algorithm)
+        self.awaits_restarts = awaits_restarts
 
     def answer_layout(self, learner: Learner, rehearsal: Rehearsal) -> tuple[int, Codec]:
         return sum(rehearsal.answer.values()), codec_for(answer_codec(self.settings), rehearsal.answer)

@@ -21,7 +21,7 @@ workers that may lead keep G's EMA, in which a round counts as `local_steps` ste
 are counted with the next round that it reads.
 
 A restarted worker takes part in the next round, or in its interrupted round if rounds are held open
-(`degan.settings.script.holds_rounds_open`). A worker that was too slow for a round continues with the newest round.
+(`RoundProtocol.awaits_restarts`). A worker that was too slow for a round continues with the newest round.
 A worker that has led alone while it was isolated, and then finds the others behind, begins a new incarnation with their
 state.
 
@@ -65,7 +65,6 @@ from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.optional import optional_settings
-from degan.settings.script import holds_rounds_open
 from degan.training.protocol import Learner
 from degan.utils.seeds import spawn_seed
 from peers.bus.interface import Bus
@@ -110,8 +109,10 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         self._swaps = swaps.Swaps(link, learner, protocol.swapped_network(learner))
         state = self._state = LeaderState(self._me, link.rounds.leadership, link.rounds.deadline, self._cohort)
         self._announcements = Announcements(link, state, self._shared)
-        held = self.driver, self._shared, self._swaps, self._announcements, self._cohort
-        self._member, self._leader = side.roles(RoundParts(link, state, *held, self.attack, protocol.has_quorum))
+        self._holds_rounds_open = protocol.awaits_restarts and bool(settings.bus.min_peers) and not link.has_deadline
+        components = link, state, self.driver, self._shared, self._swaps, self._announcements, self._cohort
+        parts = RoundParts(*components, self.attack, self._holds_rounds_open, protocol.has_quorum)
+        self._member, self._leader = side.roles(parts)
         # Whether this worker needs the vectors of each round, so that it can prefetch them before their announcement.
         self._reads_all = self._cohort.has_all or mode.standby == 1 and link.may_lead
         # A round that a new leader repeats at a sync point needs data, too.
@@ -215,7 +216,7 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
         """Whether this is the round in which the former incarnation has ended, and its leader holds it open."""
         is_next = announcement.kind == "round_start" and announcement.round == self._state.step + 1
         cohort = announcement.fields.get("cohort")
-        return holds_rounds_open(self._settings) and is_next and isinstance(cohort, list) and self._me in cohort
+        return self._holds_rounds_open and is_next and isinstance(cohort, list) and self._me in cohort
 
     def _catch_up(self, sender: int, received: PeerMessage) -> None:
         """Fetch the state needed to join a running run after this announcement. Raises one of `FETCH_ERRORS`."""
