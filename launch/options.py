@@ -235,10 +235,6 @@ def experiments(parser: ArgumentParser) -> None:
     )
 
 
-def stop(parser: ArgumentParser) -> None:
-    parser.add_argument("target", metavar="RUN", help="a run folder, a study file, or an experiment file with URLs")
-
-
 def dashboard(parser: ArgumentParser) -> None:
     parser.add_argument(
         "roots", metavar="RUN", nargs="*", help="run folders, folders of runs, or a study file; default: runs"

@@ -39,6 +39,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from degan.errors import UsageError
+from degan.features.study.organiser.study_follower import StudyFollower
 from degan.reports.page import render, render_page
 from degan.reports.pages.compare_data import groups, read
 from degan.reports.pages.compare_page import compare_page
@@ -47,6 +48,7 @@ from degan.storage.runs.folder import read_run
 from degan.utils.logs import Log
 from launch.dashboard.follower import Follower
 from launch.dashboard.run_cache import Part, RunCache
+from launch.status import remote
 
 COMMAND = "degan dashboard"
 CONTENT_SECURITY_POLICY = (
@@ -226,9 +228,13 @@ def serve(roots: list[str], bind: str, port: int, log: Log, nodes: Sequence[str]
     nodes = [*nodes, *filter(os.path.isfile, roots)]
     roots = [root for root in roots if not os.path.isfile(root)]
     with tempfile.TemporaryDirectory(prefix="degan-") as home, ExitStack() as stack:
-        followers = [stack.enter_context(closing(Follower(file, Path(home)))) for file in nodes]
+        followers = [stack.enter_context(closing(_follow(file, Path(home)))) for file in nodes]
         folders = [*map(Path, roots), *[Path(home)] * bool(nodes)]
         return _serve(RunCache(folders, lambda: Markup().join(one.queue for one in followers)), bind, port, log)
+
+
+def _follow(file: str, home: Path) -> Follower:
+    return (Follower if remote.settings_of(file).security.study is None else StudyFollower)(file, home)
 
 
 def _serve(cache: RunCache, bind: str, port: int, log: Log) -> int:

@@ -17,13 +17,11 @@ from rich.live import Live
 from rich.text import Text
 
 from degan.errors import UsageError
-from degan.features.study import invitation
+from degan.features.study.stop_message import stop_message
 from degan.reports.labels import Labels
 from degan.reports.text import duration
-from degan.settings import build, parse
-from degan.settings.loading import FILE
-from degan.storage.runs import absence, facts, polled, state
-from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run, worker_folders
+from degan.storage.runs import facts, polled, state
+from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run
 from degan.utils.logs import Log
 from degan.utils.pid_files import holder
 from launch import processes
@@ -106,10 +104,10 @@ def _has_queue(file: str) -> bool:
 
 
 def _queue_snapshots(file: str, is_watched: bool, numbers: Sequence[int]) -> Iterator[Snapshot]:
-    from launch.status import queue
+    from degan.features.study.organiser import queue_status
 
     while True:
-        snapshot = queue.status(file, numbers, WIDTH)
+        snapshot = queue_status.status(file, numbers, WIDTH)
         yield snapshot
         if not is_watched and snapshot.plain["why"]:
             raise UsageError(snapshot.plain["why"])
@@ -146,7 +144,7 @@ def _run_snapshot(run: Run) -> Snapshot:
     return Snapshot(text, data, summary, all(row.state != "training" for row in rows))
 
 
-def stop(target: str, log: Log) -> int:
+def stop(target: str, log: Log, numbers: Sequence[int] = ()) -> int:
     """Ask all workers to end after the same step, and to save; returns the exit code.
 
     In a study a site stops only itself, and the organiser, who has the study's folder next to the experiment file,
@@ -154,10 +152,15 @@ def stop(target: str, log: Log) -> int:
 
     Args:
         target: see `show`.
+        numbers: the submitted experiments to stop; by default the running ones, if the target has any.
 
     Raises:
         UsageError: no worker can be reached.
     """
+    from degan.features.study.organiser import commands as organiser
+
+    if organiser.stop_experiments(target, numbers, log):
+        return 0
     folder = Path(target)
     if not folder.is_dir():
         from launch.status import remote
@@ -172,29 +175,8 @@ def stop(target: str, log: Log) -> int:
         raise UsageError(
             f"no worker of {folder} trains on this machine; give the experiment file that lists the nodes instead"
         )
-    log.show(_stop_message(folder))
+    log.show(stop_message(folder))
     return 0
-
-
-def _stop_message(target: Path) -> str:
-    """The confirmation of a stop request."""
-    if target.is_file() and target.with_suffix(".study").is_dir():
-        return "all sites are asked to save and stop after their present round; each resumes with its own command"
-    file = target / FILE if target.is_dir() else target
-    if invitation.study_of(file):
-        return f"this site is asked to save and stop; {_others_without_site(file)}; the same command resumes"
-    # A worker that still waits for the others has not written its settings yet.
-    study_note = "" if file.exists() else " (a site of a study stops only itself)"
-    return f"all workers are asked to agree on a last step, and to save{study_note}; --resume latest resumes"
-
-
-def _others_without_site(file: Path) -> str:
-    """What the others do while the site with these settings is absent."""
-    try:
-        settings = build(parse(file.read_text(encoding="utf-8")), is_start=False)
-    except (OSError, ValueError, UsageError):
-        return "the others are not"
-    return absence.others_without(settings, next(iter(worker_folders(file.parent)), None))
 
 
 def _signal_local_worker(folder: Path) -> bool:

@@ -28,7 +28,7 @@ import msgspec
 
 import degan.settings
 from degan.errors import UsageError
-from degan.features.study.organiser import study_folder
+from degan.features.study.organiser import seating, study_folder
 from degan.features.study.records import sites
 from degan.features.study.records.site_details import ByClass, History
 from degan.features.study.records.sites import SiteRecord, SiteReport, parse_report
@@ -37,7 +37,6 @@ from degan.settings.peers_wording import degan_wording
 from degan.storage.runs import polled, provenance
 from degan.storage.runs.provenance import Provenance
 from degan.utils.command_names import rewrite_commands
-from launch.status import seating
 from peers.bus.redis.observer import NodeStatus, RunObserver
 from peers.errors import BusError, SetupError
 
@@ -45,12 +44,6 @@ _Detail = TypeVar("_Detail", History, ByClass)
 
 # The states of a worker that is not connected.
 DISCONNECTED = frozenset({"finished", "gone", "missing", "failed", polled.OTHER_SETTINGS, polled.OTHER_MODEL})
-# The states of a site's service that explain why it has no result, mapped to their labels in a report.
-SERVICE_STATE_LABELS = {
-    "waiting": "awaiting approval",
-    "running": "starting",
-    **{one: one for one in ("declined", "failed", "missed", "expired")},
-}
 
 
 def settings_of(file: str) -> degan.settings.Experiment:
@@ -169,36 +162,6 @@ def seen(settings: degan.settings.Experiment, statuses: Sequence[NodeStatus]) ->
     return {"run": settings.name, "steps": steps, "workers": workers}
 
 
-def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
-    """The sites in a study's snapshot."""
-    return [
-        SiteRecord(
-            one["worker"],
-            one["site"],
-            one["state"],
-            one["step"],
-            parse_report(one["report"] or {}),
-            provenance.parse(one["provenance"]),
-            _parse_detail(one["history"], History),
-            _parse_detail(one["by_class"], ByClass),
-            tuple(one.get("service", {}).get("contributors", ())),
-        )
-        for one in look["workers"]
-    ]
-
-
-def with_service_states(found: Sequence[SiteRecord], look: Mapping[str, Any]) -> list[SiteRecord]:
-    """Return the sites, giving each site without a result the state that its service reports."""
-    service_states = {one["site"]: one["service"]["state"] for one in look["workers"] if "service" in one}
-    return [
-        msgspec.structs.replace(site, state=SERVICE_STATE_LABELS[answer])
-        if (answer := service_states.get(site.name, "")) in SERVICE_STATE_LABELS
-        and (site.state == "missing" or site.state == "gone" and answer != "running")
-        else site
-        for site in found
-    ]
-
-
 def is_unreachable(look: Mapping[str, Any]) -> bool:
     """Whether no node answers."""
     return all(one["state"] == "no answer" for one in look["workers"])
@@ -227,12 +190,12 @@ def _site_record(
     else:
         step = max(step, report.step if report else 0)
         state = "finished" if step >= steps else "gone" if status.news or status.report else "missing"
-    history = _newer(report.history if report else None, _parse_detail(status.news.get("history"), History))
-    by_class = _newer(report.by_class if report else None, _parse_detail(status.news.get("by_class"), ByClass))
+    history = _newer(report.history if report else None, parse_detail(status.news.get("history"), History))
+    by_class = _newer(report.by_class if report else None, parse_detail(status.news.get("by_class"), ByClass))
     return SiteRecord(worker, name, state, step, report, origin, history, by_class)
 
 
-def _parse_detail(record: object, kind: type[_Detail]) -> _Detail | None:
+def parse_detail(record: object, kind: type[_Detail]) -> _Detail | None:
     """Validate a record from another machine; None if it is missing or malformed."""
     try:
         return msgspec.convert(record, kind)

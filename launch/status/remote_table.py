@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from degan.features.study.organiser import study_mirror
 from degan.features.study.records.sites import Study
 from degan.features.study.reports import study_table
 from degan.reports.labels import Labels
@@ -28,7 +29,7 @@ def as_text(look: Mapping[str, Any], settings: Experiment, width: int) -> str:
         lines.append("in a study the organiser needs FILE.study beside the file, and a site must pass its run folder")
     has_results = any(one["metrics"] or one.get("report") or one.get("provenance") for one in workers.values())
     if settings.security.study is not None and has_results:
-        study = Study(remote.with_service_states(remote.sites_of(look), look))
+        study = Study(study_mirror.current_sites(look))
         lines += ["", study_table.build_table(study, records, settings).markdown().rstrip()]
     return "\n".join(lines)
 
@@ -54,7 +55,7 @@ def _rows(look: Mapping[str, Any], settings: Experiment) -> tuple[Records, list[
             records.add_metric(line)
     states = {number: one["state"] for number, one in workers.items()}
     if settings.security.study is not None:
-        states = {site.worker: site.state for site in remote.with_service_states(remote.sites_of(look), look)}
+        states = {site.worker: site.state for site in study_mirror.current_sites(look)}
     rows = [WorkerRow(records.workers[number], look["steps"], records, state) for number, state in states.items()]
     for row in rows:
         row.labels = Labels.of(settings)

@@ -23,7 +23,7 @@ SERVER = """
 import os, signal, sys
 from multiprocessing.connection import Connection
 vars(os).pop("pidfd_open", None)
-from degan.core.worker.process import fork_server as forks
+from degan.worker import fork_server as forks
 forks.serve(Connection(int(sys.argv[1])), lambda calls, tell: exec(calls[0].words[0]) or 0)
 """
 

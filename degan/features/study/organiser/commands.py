@@ -27,7 +27,6 @@ from degan.settings.peers_wording import degan_wording
 from degan.storage.runs.provenance import seats_of
 from degan.utils.atomic import write_atomically
 from degan.utils.logs import Log
-from launch.status import commands
 from launch.sweep.grid import GridPoint, cells
 
 MAX_GRID_POINTS = 1000
@@ -85,8 +84,8 @@ def submit_command(
     return 0
 
 
-def stop_command(target: str, numbers: Sequence[int], log: Log) -> int:
-    """`degan stop`: stop the given experiments of a study, else its running ones, else the workers of a run.
+def stop_experiments(target: str, numbers: Sequence[int], log: Log) -> bool:
+    """`degan stop`: stop the given experiments of a study, else its running ones; False if there are none.
 
     Raises:
         UsageError: there is no such experiment, or nothing to stop.
@@ -97,7 +96,7 @@ def stop_command(target: str, numbers: Sequence[int], log: Log) -> int:
         if not numbers and (queued := [str(one.submission.number) for one in experiments if not one.is_over]):
             raise UsageError(f"no experiment is running; name a queued one ({', '.join(queued)}) with --experiment N")
     if not numbers:
-        return commands.stop(target, log)
+        return False
     for number in numbers:
         submission(target, number)
     experiments = overview(target).experiments
@@ -109,7 +108,7 @@ def stop_command(target: str, numbers: Sequence[int], log: Log) -> int:
         stop(target, number)
         effect = "its sites save after their present round" if state == "running" else "no site will run it"
         log.log(f"experiment {number} is stopped: {effect}, and the queue continues")
-    return 0
+    return True
 
 
 def submit(

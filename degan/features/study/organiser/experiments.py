@@ -14,6 +14,7 @@ from degan.features.study.kinds import TRAIN
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import study_folder
 from degan.features.study.organiser.commands import ExperimentProgress
+from degan.features.study.organiser.study_mirror import StudyMirror
 from degan.features.study.reports.comparison import StudyComparison, SubmittedExperiment
 from degan.features.study.reports.results import Results
 from degan.settings import Experiment
@@ -21,7 +22,6 @@ from degan.storage.runs import polled
 from degan.storage.runs.folder import SETTINGS, read_run
 from degan.utils.paths import run_folder
 from launch.status import remote
-from launch.status.mirror import Mirror
 
 
 def training_experiments(file: str) -> list[ExperimentProgress]:
@@ -86,7 +86,7 @@ def comparison(file: str, numbers: list[int]) -> StudyComparison:
             number = progress.submission.number
             settings = organiser.settings_of(file, number)
             folder = Path(home) / settings.name
-            mirror = Mirror(folder, settings, digests_of(file, number))
+            mirror = StudyMirror(folder, settings, digests_of(file, number))
             restore_site_reports(settings, folder)
             mirror.note(snapshot(file, progress, settings))
             experiments.append(read_results(progress, folder))

@@ -16,6 +16,7 @@ from degan.features.study.kinds import TRAIN
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import earlier, experiments, study_folder
 from degan.features.study.organiser.commands import ExperimentProgress
+from degan.features.study.organiser.study_mirror import StudyMirror
 from degan.features.study.records import sites
 from degan.features.study.reports import study_table
 from degan.features.study.reports.comparison import StudyComparison, number_ranges
@@ -32,7 +33,6 @@ from degan.utils.logs import Log
 from degan.utils.paths import run_folder
 from launch import processes
 from launch.status import remote
-from launch.status.mirror import Mirror
 
 
 def write(file: str, out: str | None, log: Log, numbers: Sequence[int] = ()) -> int:
@@ -166,7 +166,7 @@ def update(
     """
     if earlier.has_other_experiment(folder, settings, digests):
         log.log(f"the settings or the code have changed; the earlier results are in {earlier.archive_all(folder)}")
-    Mirror(folder, settings, digests).note(look)
+    StudyMirror(folder, settings, digests).note(look)
     site_records = (sites.read(folder) or sites.Study([])).sites
     votes = sites.vote(site_records)
 

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 import config
+from degan.features.study.stop_message import stop_message
 from degan.storage.runs import absence
 from degan.storage.runs.folder import SETTINGS
 from launch.local.plan import Limits
 from launch.local.supervise import Supervisor
-from launch.status.commands import _stop_message
 from tests.launch.local.test_supervise import Script
 
 PLAIN = {
@@ -41,7 +41,7 @@ def test_a_site_that_stops_is_told_whether_the_others_wait(tmp_path, blocks, lea
     settings = config.build(PLAIN | blocks)
     (tmp_path / "w1").mkdir()
     (tmp_path / SETTINGS).write_text(config.dump(settings))
-    message = _stop_message(tmp_path)
+    message = stop_message(tmp_path)
     assert absence.sites_in_a_round(settings) == least
     assert f"the others {verb}" in message and f"{least} sites" in message
 

@@ -14,6 +14,7 @@ from starlette.testclient import TestClient
 from degan.features.study.organiser import commands as organiser
 from degan.features.study.organiser import report, study_folder
 from degan.features.study.organiser.commands import ExperimentProgress, Overview
+from degan.features.study.organiser.study_follower import StudyFollower
 from degan.features.study.relay.relay_queue import SiteState
 from degan.features.study.submission import Submission
 from degan.reports.pages.run_page import render_sections
@@ -21,7 +22,6 @@ from degan.storage.runs.folder import read_run
 from degan.utils.pacing import Pacer
 from launch.__main__ import main
 from launch.dashboard import server
-from launch.dashboard.follower import Follower
 from launch.dashboard.run_cache import RunCache
 from launch.status import remote
 from tests.degan.features.study.test_study_page import rows_of
@@ -148,7 +148,7 @@ def test_statistics_have_no_report_of_a_training(queue, capsys):
 def test_the_dashboard_gets_a_folder_for_each_experiment_that_has_begun(queue, tmp_path):
     queue.add("stopped", *[SiteState("stopped")] * 3)
     queue.add("stopped", SiteState("stopped", has_begun=True), DECLINED, DECLINED)
-    with closing(Follower("study.yaml", tmp_path / "live")) as follower:
+    with closing(StudyFollower("study.yaml", tmp_path / "live")) as follower:
         follower.mirror_experiments()
         assert sorted(path.name for path in (tmp_path / "live").iterdir()) == ["lungs-0001", "lungs-0002", "lungs-0005"]
     assert "declined" in render_sections(read_run(tmp_path / "live/lungs-0002"), ["sites"])["sites"]
@@ -156,7 +156,7 @@ def test_the_dashboard_gets_a_folder_for_each_experiment_that_has_begun(queue, t
 
 def test_the_dashboard_shows_the_queue_as_text(queue, tmp_path):
     queue.add("failed", SiteState("failed", "<b>its disk</b>"), DECLINED, DECLINED)
-    with closing(Follower("study.yaml", tmp_path)) as follower:
+    with closing(StudyFollower("study.yaml", tmp_path)) as follower:
         follower.mirror_experiments()
         with TestClient(server.build(RunCache([tmp_path], lambda: follower.queue))) as client:
             html = client.get("/").text

@@ -19,6 +19,7 @@ import config
 import degan
 from degan import user_code
 from degan.cli import export
+from degan.features.study.organiser.study_follower import StudyFollower
 from degan.features.study.records import sites
 from degan.features.study.records.sites import SiteRecord, SiteReport
 from degan.features.study.relay import finish_marks
@@ -31,7 +32,6 @@ from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import Records
 from degan.storage.runs.values import Comparison
 from launch.__main__ import main
-from launch.dashboard.follower import Follower
 from tests.degan.features.study.test_relay import bus_of, edit, invite, stack  # noqa: F401
 from tests.degan.features.study.test_study import make  # noqa: F401
 from tests.support.http_proxy import HttpProxy
@@ -241,7 +241,7 @@ def test_the_leader_sees_a_verdict_only_where_the_study_collects_them(make, stac
         ["berlin", "finished", "100/100"],
         ["paris", "gone", "7/100"],
     ]
-    with closing(Follower("study.yaml", study.folder / "live")) as follower:
+    with closing(StudyFollower("study.yaml", study.folder / "live")) as follower:
         page = render_sections(read_run(follower.folder), ["sites"])["sites"]
     for shown in (text, page):
         assert "90 of 100" in shown and ("80.0%" in shown) == is_shared

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 import config
+from degan.features.study.organiser import study_mirror
 from degan.features.study.records import sites
 from degan.features.study.records.site_details import ByClass, ClassResult, History, Versions
 from degan.features.study.records.sites import SiteRecord, SiteReport
@@ -196,4 +197,4 @@ def test_the_newer_of_a_sites_report_and_news_counts(tmp_path, live, expected):
     look = remote.seen(
         studies.Study(tmp_path, ["a", "b"]).settings, [NodeStatus(news={"history": live}, report=left), NodeStatus()]
     )
-    assert remote.sites_of(look)[0].history.step == expected
+    assert study_mirror.sites_of(look)[0].history.step == expected

@@ -1,0 +1,107 @@
+"""The sites in a snapshot of `launch.status.remote`, and the organiser's folder that mirrors them."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from degan.features.study.records import sites
+from degan.features.study.records.site_details import ByClass, History
+from degan.features.study.records.sites import SiteRecord, parse_report
+from degan.settings import Experiment
+from degan.storage.runs import provenance
+from degan.storage.runs.folder import METRICS, STATS
+from launch.status import remote
+from launch.status.mirror import Mirror
+
+# The states of a site's service that explain why it has no result, mapped to their labels in a report.
+SERVICE_STATE_LABELS = {
+    "waiting": "awaiting approval",
+    "running": "starting",
+    **{one: one for one in ("declined", "failed", "missed", "expired")},
+}
+
+
+def sites_of(look: Mapping[str, Any]) -> list[SiteRecord]:
+    """The sites in a study's snapshot."""
+    return [
+        SiteRecord(
+            one["worker"],
+            one["site"],
+            one["state"],
+            one["step"],
+            parse_report(one["report"] or {}),
+            provenance.parse(one["provenance"]),
+            remote.parse_detail(one["history"], History),
+            remote.parse_detail(one["by_class"], ByClass),
+            tuple(one.get("service", {}).get("contributors", ())),
+        )
+        for one in look["workers"]
+    ]
+
+
+def with_service_states(found: Sequence[SiteRecord], look: Mapping[str, Any]) -> list[SiteRecord]:
+    """Return the sites, giving each site without a result the state that its service reports."""
+    service_states = {one["site"]: one["service"]["state"] for one in look["workers"] if "service" in one}
+    return [
+        msgspec.structs.replace(site, state=SERVICE_STATE_LABELS[answer])
+        if (answer := service_states.get(site.name, "")) in SERVICE_STATE_LABELS
+        and (site.state == "missing" or site.state == "gone" and answer != "running")
+        else site
+        for site in found
+    ]
+
+
+def current_sites(look: Mapping[str, Any]) -> list[SiteRecord]:
+    return with_service_states(sites_of(look), look)
+
+
+class StudyMirror(Mirror):
+    """Also writes `sites.json`. For `digests`, see `sites.Study`."""
+
+    def __init__(self, folder: Path, settings: Experiment, digests: Mapping[str, str]) -> None:
+        # These files identify a site by its number, which may now belong to another site.
+        for path in (folder / METRICS, *folder.glob(f"w[0-9]*/{STATS}")):
+            path.unlink(missing_ok=True)
+        super().__init__(folder, settings)
+        self._settings = settings
+        self._digests = dict(digests)
+
+    def note(self, look: Mapping[str, Any]) -> None:
+        self._record_sites(look)
+        super().note(look)
+
+    def _record_sites(self, snapshot: Mapping[str, Any]) -> None:
+        before = sites.read(self.folder)
+        # A newly created relay has no reports, and a new seat overwrites the report in its slot.
+        stored = {site.name: site for site in before.sites if site.report} if before else {}
+        site_records = sites_of(snapshot)
+        restored = [site.name in stored and _is_lost(stored[site.name], site) for site in site_records]
+        site_records = [
+            msgspec.structs.replace(stored[site.name], worker=site.worker) if is_restored else site
+            for site, is_restored in zip(site_records, restored, strict=True)
+        ]
+        site_records = with_service_states(sites.mark_mismatches(site_records, self._settings), snapshot)
+        for site in itertools.compress(site_records, restored):
+            for name, line in site.report.metrics.items() if site.report else ():
+                self._record_metric(site.worker, name, line | {"worker": site.worker})
+
+        if (study := sites.Study(site_records, self._digests, provenance.experiment_digest(self._settings))) != before:
+            sites.write(self.folder, study)
+
+
+def _is_lost(stored: SiteRecord, current: SiteRecord) -> bool:
+    """Whether the relay no longer has a site's report, and has no newer record from that site."""
+    if current.state in ("missing", "no answer"):
+        return True
+    if current.state not in remote.DISCONNECTED or current.report or current.step > stored.step:
+        return False
+    return (
+        current.provenance is not None
+        and stored.provenance is not None
+        and current.provenance.terms == stored.provenance.terms
+    )
