@@ -217,22 +217,23 @@ def grid5000(parser: ArgumentParser) -> None:
 
 
 def status(parser: ArgumentParser) -> None:
-    stop(parser)
+    _add_target(parser)
     parser.add_argument("--watch", dest="is_watched", action="store_true", help="refresh until the run ends")
     experiments(parser)
     parser.add_argument("--json", dest="as_json", action="store_true", help="print everything as JSON")
 
 
-def experiments(parser: ArgumentParser) -> None:
-    parser.add_argument(
-        "--experiment",
-        dest="numbers",
-        metavar="N",
-        type=int,
-        action="append",
-        default=[],
-        help="only this submitted experiment of a study; repeatable",
-    )
+def stop(parser: ArgumentParser) -> None:
+    _add_target(parser)
+    experiments(parser, "a submitted experiment of the study; repeatable; default: the running one")
+
+
+def _add_target(parser: ArgumentParser) -> None:
+    parser.add_argument("target", metavar="RUN", help="a run folder, a study file, or an experiment file with URLs")
+
+
+def experiments(parser: ArgumentParser, text: str = "only this submitted experiment of a study; repeatable") -> None:
+    parser.add_argument("--experiment", dest="numbers", metavar="N", type=int, action="append", default=[], help=text)
 
 
 def dashboard(parser: ArgumentParser) -> None:

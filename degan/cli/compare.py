@@ -15,6 +15,7 @@ from degan.reports.pages.compare_data import groups, read
 from degan.reports.pages.compare_page import compare_page
 from degan.reports.pages.compare_tables import as_json, as_markdown
 from degan.utils import console
+from launch import options
 
 DEFAULT_OUT = Path("compare.html")
 
@@ -29,10 +30,7 @@ def _compare(argv: Sequence[str] | None) -> int:
     parser.add_argument(
         "runs", metavar="RUN", type=Path, nargs="+", help="a run folder, finished or not; or one study file"
     )
-    experiment_help = "only this submitted experiment of a study; repeatable"
-    parser.add_argument(
-        "--experiment", dest="numbers", metavar="N", type=int, action="append", default=[], help=experiment_help
-    )
+    options.experiments(parser)
     parser.add_argument("--out", metavar="FILE", type=Path, help=f"the page; default: {DEFAULT_OUT}")
     parser.add_argument("--markdown", action="store_true", help="print the tables as Markdown (a page only with --out)")
     parser.add_argument("--json", action="store_true", help="print everything as JSON (a page only with --out)")

@@ -25,10 +25,10 @@ from degan.data.names import few
 from degan.data.pixels import Scale
 from degan.datasets import dataset, prepare
 from degan.errors import UsageError
-from degan.features.privacy import protection
+from degan.features.privacy import cards
 from degan.features.script.script_model import ScriptOrigin
 from degan.features.study.records import sites
-from degan.features.study.reports.study_table import contributor_sets
+from degan.features.study.reports import card
 from degan.features.verdict import records as verdict
 from degan.features.verdict import verdict_text
 from degan.metrics import intervals
@@ -42,13 +42,11 @@ from degan.settings import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.description import Description, TrainingOrigin
 from degan.storage.artifacts.rebuilding import load_settings
-from degan.storage.runs import choice, contributors, metrics, model_names, provenance
+from degan.storage.runs import choice, metrics, model_names, provenance
 from degan.storage.runs.environment import version_of
 from degan.storage.runs.folder import METRICS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_count, as_finite
-from degan.storage.runs.values import Comparison
-from degan.synthetic import guarantee
 from degan.trained.saved import Saved
 
 _MAX_CLASSES = 30
@@ -71,28 +69,21 @@ def text(saved: Saved, described: Description, run: Path) -> str:
     training = _training_section(saved.settings, described.training, run, saved.chosen)
     # The settings in an export have one worker; its description has the number of sites.
     unit = described.training.unit or "unknown"
-    if (dp_guarantee := guarantee.Guarantee.of(saved.settings, unit, described.training.workers)) is not None:
-        promised = [*training, f"{dp_guarantee.statement} {dp_guarantee.assumption}", protection.NOT_REVIEWED]
+    if (dp_guarantee := cards.Guarantee.of(saved.settings, unit, described.training.workers)) is not None:
+        promised = [*training, *dp_guarantee.model_paragraphs(is_inherited=False)]
         return _join_sections(
             title, _usage_section(described), promised, ["None, because figures of real data would have no noise."]
         )
     use = list(_usage_section(described))
     if any(isinstance(layer, Standardise) for layer in saved.network.modules()):
         use.append("The model standardises its inputs itself (`degan.Standardise`); do not standardise them again.")
-    return _join_sections(title, use, [*training, *_inherited_guarantee(saved, run)], _metrics_section(saved, run))
+    inherited = cards.inherited_guarantee(run, saved.settings, saved.settings.data, saved.data_digest, _warn)
+    promised = inherited.model_paragraphs(is_inherited=True) if inherited else []
+    return _join_sections(title, use, [*training, *promised], _metrics_section(saved, run))
 
 
-def _inherited_guarantee(saved: Saved, run: Path) -> list[str]:
-    """Describe the privacy guarantee that a model inherits if it trained only on a private synthetic dataset."""
-    try:
-        inherited = guarantee.inherited_guarantee(run, saved.settings, saved.settings.data, saved.data_digest)
-    except guarantee.NotInheritedError as error:
-        print(f"degan.export: {error}", file=sys.stderr)
-        return []
-    if inherited is None:
-        return []
-    promise = f"{guarantee.INHERITED} {inherited.statement} {inherited.assumption}"
-    return [promise, protection.NOT_REVIEWED, "Any figures below are measured on synthetic images, not on real ones."]
+def _warn(text: str) -> None:
+    print(f"degan.export: {text}", file=sys.stderr)
 
 
 def render_for_script(origin: ScriptOrigin, run: Path) -> str:
@@ -179,17 +170,13 @@ def _training_section(settings: Experiment, training: TrainingOrigin, run: Path,
         yield "It is a pretrained ResNet-18, fine-tuned from a linear discriminant on its features."
     if training.is_alone:
         yield "Trained by 1 site, alone."
-    elif count := _count_contributors(settings, study, run / f"w{training.worker}"):
+    elif count := card.count_contributors(settings, study, run / f"w{training.worker}"):
         yield (
             f"The joint model was computed with {_escape(training.algorithm)} from the data of "
             f"{count:,} of {many(training.workers, 'site')}."
         )
     elif study is not None and not settings.has_epsilon:
-        reports = [site.report for site in study.sites if site.report is not None and site.report.took_part]
-        yield (
-            f"Trained with {_escape(training.algorithm)} in a study of {many(len(study.sites), 'site')}, of which "
-            f"{len(reports):,} have reported that they took part."
-        )
+        yield f"Trained with {_escape(training.algorithm)} {card.participation(study)}."
     elif settings.splits_one_dataset:
         yield f"Trained with {_escape(training.algorithm)} by {many(training.workers, 'worker')}, on one dataset."
     else:
@@ -204,15 +191,6 @@ def _training_section(settings: Experiment, training: TrainingOrigin, run: Path,
     if settings.init_from:
         yield "Training started from the weights of an earlier run."
     yield f"Exported by degan {version_of('degan') or ''}".rstrip() + "."
-
-
-def _count_contributors(settings: Experiment, study: sites.Study | None, home: Path) -> int:
-    """The number of sites in a model of sums, by the organiser's record or the worker's own; 0 if none says it."""
-    if not contributors.is_model_of_sums(settings):
-        return 0
-    if study is None:
-        return len(contributors.read(home) or ())
-    return len(set().union(*contributor_sets(study, settings)))
 
 
 def _metrics_section(saved: Saved, run: Path) -> Iterator[str]:
@@ -236,7 +214,7 @@ def _metrics_section(saved: Saved, run: Path) -> Iterator[str]:
             and stored_verdict.overall is not None
             and stored_verdict.step == saved.step
         ):
-            yield _compare_with_alone(stored_verdict.overall)
+            yield verdict_text.for_card(stored_verdict.overall, _escape)
     else:
         yield from _recorded_metrics(settings, run, saved.worker, saved.step, is_final)
 
@@ -244,12 +222,11 @@ def _metrics_section(saved: Saved, run: Path) -> Iterator[str]:
 def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, is_final: bool) -> Iterator[str]:
     """Format the metrics recorded at a step; `is_final` says whether they describe the exported weights."""
     if (study := sites.read(run)) is not None:
-        reports = {site.worker: site.report for site in study.sites if site.state == "finished" and site.report}
-        reports = reports if is_final and not sites.is_mixed_by_organiser(settings) else {}
+        reports = card.final_reports(study, settings) if is_final else {}
         if reports and not provenance.has_one_model(settings):
             yield "Each site has measured its own final model, which may differ from this one."
-        recorded = {f"site {seat + 1}": list(one.metrics.values()) for seat, one in reports.items()}
-        verdicts = {f"site {seat + 1}": one.verdict for seat, one in reports.items()}
+        recorded = {who: list(one.metrics.values()) for who, one in reports.items()}
+        verdicts = {who: one.verdict for who, one in reports.items()}
     else:
         lines = read_lines(run / METRICS) if is_final and (run / METRICS).is_file() else []
         recorded = {"this worker": [line for line in lines if line.get("worker") == worker]}
@@ -266,7 +243,7 @@ def _recorded_metrics(settings: Experiment, run: Path, worker: int, step: int, i
             blocks += [f"As recorded by {who}{where}:", "\n".join([_TABLE_HEADER, *rows])]
         site_verdict = verdicts[who]
         if site_verdict is not None and site_verdict.overall is not None and site_verdict.step == step:
-            blocks.append(f"At {who}: {_compare_with_alone(site_verdict.overall)}")
+            blocks.append(f"At {who}: {verdict_text.for_card(site_verdict.overall, _escape)}")
     yield from blocks or ["None: the run has recorded none for this model, and degan cannot measure it here."]
     if blocks:
         yield "Recorded figures have an interval only for accuracy and utility; it counts a patient's cases as one."
@@ -361,15 +338,6 @@ def _row(title: str, value: float, bounds: Bounds | None, is_share: bool, doubt:
     interval = "none" if bounds is None else " to ".join(map(format_value, bounds))
     interval += f" ({doubt})" * bool(doubt)
     return f"| {title} | {format_value(value) if math.isfinite(value) else 'undefined'} | {interval} |"
-
-
-def _compare_with_alone(each: Comparison) -> str:
-    alone, together = (verdict_text.value(each, one) for one in (each.alone, each.together))
-    return (
-        f"Training together was {verdict_text.WORDS[each.outcome]}: {_escape(verdict_text.word(each))} {alone} alone, "
-        f"{together} together ({verdict_text.change(each)}{'' if each.metric else ' points'}, {verdict_text.INTERVAL} "
-        f"{verdict_text.interval(each)})."
-    )
 
 
 def _escape(text: str) -> str:

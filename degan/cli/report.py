@@ -8,6 +8,7 @@ from pathlib import Path
 from degan.errors import UsageError
 from degan.reports.pages.run_page import write_report
 from degan.utils import console
+from launch import options
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -22,10 +23,7 @@ def _report(argv: Sequence[str] | None) -> int:
         "--out", metavar="DIR", help="folder for a study's report and final model; default: runs/NAME-study"
     )
     parser.add_argument("--real-images", action="store_true", help="show the training images of your own data too")
-    experiment_help = "only this submitted experiment of a study; repeatable"
-    parser.add_argument(
-        "--experiment", dest="numbers", metavar="N", type=int, action="append", default=[], help=experiment_help
-    )
+    options.experiments(parser)
     arguments = parser.parse_args(argv)
     if arguments.run.is_file():
         if arguments.real_images:

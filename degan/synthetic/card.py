@@ -15,12 +15,11 @@ from pathlib import Path
 
 import numpy as np
 
-from degan.features.privacy import protection
+from degan.features.privacy.cards import INHERITED, Guarantee
 from degan.metrics import intervals
 from degan.storage.runs.environment import version_of
 from degan.synthetic.copies import CopyCheck
 from degan.synthetic.drawing import StoredGenerator
-from degan.synthetic.guarantee import INHERITED, Guarantee
 from degan.synthetic.membership import MIN_PAIRS, Membership
 from degan.synthetic.reals import RealImages
 from degan.synthetic.usefulness import Utility
@@ -79,7 +78,7 @@ class DatasetCard:
         if self.guarantee is not None:
             header.append(self.guarantee.header_line(dataset))
             statement = f"**{self.guarantee.statement}**"
-            sections["The guarantee"] = self._guarantee(self.guarantee)
+            sections["The guarantee"] = self.guarantee.dataset_paragraphs(not self.sampler.settings.has_epsilon)
         else:
             statement = _NO_GUARANTEE
             sections |= {
@@ -134,27 +133,6 @@ class DatasetCard:
                 "* Labels: the class that the generator was asked for. Nobody has reviewed them.",
             ]
         )
-
-    def _guarantee(self, guarantee: Guarantee) -> Iterator[str]:
-        origin = "The generator is computed from clipped sums with Gaussian noise alone."
-        yield (
-            f"{origin if self.sampler.settings.has_epsilon else INHERITED} Any number of samples, and any model that "
-            f"is trained on them alone, has the same guarantee. {guarantee.assumption}"
-        )
-        yield (
-            "This card has no utility, copy check or membership test, because measurements on the real images have no "
-            "noise. Every declared class has samples; those of a class with few or no real images are mostly noise."
-        )
-        items = [
-            "Other releases from the same patients, and a patient at several sites: their epsilons accumulate.",
-            "A patient with several images that the site's data does not name as one patient.",
-            "What holds for many patients, such as the look of a class; the settings and the class names.",
-            "A choice of generator, settings or set by measurements on the real images.",
-            "Whether the images are correct in their field. At best they show size, position and colour.",
-        ]
-        yield "It does not cover:"
-        yield "\n".join(f"* {item}" for item in items)
-        yield protection.NOT_REVIEWED
 
     def _utility(self) -> Iterator[str]:
         result = self.utility

@@ -11,11 +11,11 @@ import torch
 from degan.data.base import Batch
 from degan.data.names import few
 from degan.errors import UsageError
-from degan.features.privacy import run_units
+from degan.features.privacy import cards, run_units
 from degan.settings.schema.data import Data
 from degan.storage.artifacts import samples
 from degan.storage.artifacts.samples import SampleStream
-from degan.synthetic import guarantee, membership, usefulness
+from degan.synthetic import membership, usefulness
 from degan.synthetic.card import DatasetCard, describe_copies
 from degan.synthetic.copies import CopyCheck, Replacer
 from degan.synthetic.drawing import StoredGenerator
@@ -98,16 +98,12 @@ def write(sampler: StoredGenerator, request: SampleRequest, note: Note) -> list[
     return [] if card.copies is None else [f"copy check: {describe_copies(card.copies, is_filtered=True)}"]
 
 
-def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> guarantee.Guarantee | None:
+def _guarantee(sampler: StoredGenerator, request: SampleRequest, note: Note) -> cards.Guarantee | None:
     """Return the generator's privacy guarantee, or the guarantee that it inherits from its training data."""
     settings = sampler.settings
     if settings.has_epsilon:
-        return guarantee.Guarantee.of(settings, run_units.read(request.run, settings).unit)
-    try:
-        return guarantee.inherited_guarantee(request.run, settings, request.data or settings.data, sampler.data_digest)
-    except guarantee.NotInheritedError as error:
-        note(str(error))
-        return None
+        return cards.Guarantee.of(settings, run_units.read(request.run, settings).unit)
+    return cards.inherited_guarantee(request.run, settings, request.data or settings.data, sampler.data_digest, note)
 
 
 def _load_real_images(sampler: StoredGenerator, request: SampleRequest, note: Note) -> RealImages | None:

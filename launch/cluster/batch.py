@@ -32,6 +32,7 @@ from degan.utils.rank import worker_number
 from launch import processes
 from launch.hosts import agent
 from launch.local import servers
+from launch.local.plan import needs_of
 
 JOB, PASSWORD, NODES = "job.yaml", "password", "nodes"
 EXIT_UNFINISHED = 75
@@ -39,8 +40,6 @@ ADDRESS_TIMEOUT_S, PEERS_EXIT_TIMEOUT_S, POLL_S = 600.0, 120.0, 0.2
 # All tasks receive these, so all workers stop after the same step. Slurm signals only this process if it tracks
 # processes by cgroups. Otherwise it signals the worker too, which would then stop without agreeing on a step.
 STOP_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
-# A script would mistake the job's other tasks for its ranks. Lightning ignores Slurm in a job with this name.
-SINGLE_TASK_ENV = {"SLURM_JOB_NAME": "interactive", "SLURM_NTASKS": "1", "SLURM_NPROCS": "1", "SLURM_PROCID": "0"}
 
 
 def main(argv: list[str]) -> int:
@@ -68,7 +67,8 @@ def _run(run: Path, worker_args: list[str]) -> int:
         )
         node_settings = degan.settings.changed(settings, peers=urls)
         write_atomically(local_folder / SETTINGS, degan.settings.dump(node_settings), mode=PRIVATE)
-        os.environ.update(SINGLE_TASK_ENV if settings.is_script else {})
+        needs = needs_of(settings)
+        os.environ.update(needs.slurm_environment)
         signals = list[int]()
         code = _work(number, local_folder / SETTINGS, run, worker_args, signals.append)
         # The others may still read from this node's Redis.
@@ -78,8 +78,8 @@ def _run(run: Path, worker_args: list[str]) -> int:
         has_ended_on_request = code in (0, -signal.SIGUSR2) and _last_logged_step(run, number) < choice.last_step(
             run, settings.run.steps
         )
-        # Requeue a script only after a signal: if it left its loop by itself, it would do so again.
-        return EXIT_UNFINISHED if has_ended_on_request and (signals or not settings.is_script) else code
+        # A worker that has left its loop by itself, without a signal, would do so again if requeued.
+        return EXIT_UNFINISHED if has_ended_on_request and (signals or not needs.may_end_early) else code
     finally:
         agent.end(str(local_folder), is_done=False)
         shutil.rmtree(local_folder, ignore_errors=True)

@@ -25,7 +25,7 @@ from degan.settings.loading import FILE as SETTINGS
 from launch import package
 from launch.cluster import manifests
 from launch.hosts.nodes import new_password, password_conf
-from launch.local.plan import load_experiment
+from launch.local.plan import load_experiment, needs_of
 
 # The image's own user, used if root writes the folder.
 USER = "1000:1000"
@@ -94,7 +94,7 @@ def files(
         user=user,
         files=worker_files,
         words=user_code.words("/run/secrets"),
-        is_script=experiment.is_script,
+        runs_alone=needs_of(experiment).runs_alone,
         mounts=mounts,
         gpus=gpus,
     )

@@ -17,7 +17,7 @@ from degan.settings.loading import FILE as SETTINGS
 from degan.utils.atomic import PRIVATE
 from launch.cluster import manifests
 from launch.hosts.nodes import new_password
-from launch.local.plan import load_experiment
+from launch.local.plan import load_experiment, needs_of
 
 # A pod may have to wait for a node.
 CONNECT_TIMEOUT_S = 3600.0
@@ -86,7 +86,7 @@ def render_manifests(
         password=password,
         files={SETTINGS: degan.settings.dump(settings), **user_code.files},
         words=user_code.words("/etc/degan"),
-        is_script=experiment.is_script,
+        runs_alone=needs_of(experiment).runs_alone,
         mounts=claims,
         claims=list(dict.fromkeys(claims.values())),
         gpus=gpus,

@@ -22,6 +22,7 @@ from typing import Any
 
 import degan.settings
 from degan.errors import UsageError, without_passwords
+from degan.features.verdict.report_section import log_verdicts
 from degan.reports.text import byte_size
 from degan.settings import code_option, script
 from degan.settings.loading import FILE as SETTINGS
@@ -38,10 +39,17 @@ from launch.hosts.nodes import new_password
 from launch.hosts.reach import find_address, on_all
 from launch.hosts.ssh import ConnectionLostError, Host
 from launch.interrupts import Interrupted, Interrupts
-from launch.local import pages
 from launch.local import run as local
 from launch.local.folder import RunFolder
-from launch.local.plan import Limits, PlannedWorker, check_no_run, check_same_settings, format_plan, load_experiment
+from launch.local.plan import (
+    Limits,
+    PlannedWorker,
+    check_no_run,
+    check_same_settings,
+    format_plan,
+    load_experiment,
+    needs_of,
+)
 from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
 from launch.status.display import open_display
@@ -155,9 +163,7 @@ def run(plan: HostsPlan, log: Output) -> int:
             workers += _start(plan, hosts, host_info, folders)
             is_done = is_new = False
             log.log_to(plan.out / LOG)
-            local.log_start(log, len(workers), plan.resume, plan.out)
-            for line in script.verdict_notice(plan.experiment):
-                log.log(line)
+            local.log_start(log, plan.experiment, plan.resume, plan.out)
             outcome, board = _watch(plan, workers, interrupts, log)
             is_done = _conclude(plan, hosts, folders, board, outcome, log)
             return outcome.exit_code
@@ -181,7 +187,7 @@ def _watch(
     try:
         board = ProgressBoard(RunFolder(plan.out), workers, plan.experiment.run.steps, plan.experiment)
         with open_display(board, log, plan.limits.plain_every_s) as display:
-            survives_errors = plan.experiment.is_script
+            survives_errors = needs_of(plan.experiment).survives_errors
             least = sites_in_a_round(plan.experiment)
             supervisor = Supervisor(fleet, None, interrupts, log, plan.limits, display.update, survives_errors, least)
             return supervisor.run(), board
@@ -202,7 +208,7 @@ def _conclude(
             is_gathered = _collect_results(plan, hosts, folders, log)
             last = choice.last_step(plan.out, plan.experiment.run.steps)
             is_done = is_gathered and all((row.record.step or 0) >= last for row in board.rows)
-            pages.verdict(plan.out, log)
+            log_verdicts(plan.out, log)
 
     local.conclude(plan.resume_command, plan.out, board, log, outcome, gather, plan.code)
     if is_done:
@@ -293,14 +299,15 @@ def _start(
             path.unlink()
     user_code = code_option.pack(plan.code, plan.experiment)
     files = {SETTINGS: settings, **user_code.files}
+    runs_alone = needs_of(plan.experiment).runs_alone
     workers = []
     for number, host in enumerate(plan.hosts):
         remote_folder = folders[host.target]
-        code_args = user_code.words(remote_folder if plan.experiment.is_script else "")
+        code_args = user_code.words(remote_folder if runs_alone else "")
         arguments = ["--out", f"{remote_folder}/run", *code_args, *(["--resume", "latest"] if plan.resume else [])]
         (plan.out / f"w{number}").mkdir(exist_ok=True)
-        script_option = {"is_script": True} if plan.experiment.is_script else {}
-        host.ask("start_worker", folder=remote_folder, number=number, files=files, words=arguments, **script_option)
+        option = {"is_script": True} if runs_alone else {}
+        host.ask("start_worker", folder=remote_folder, number=number, files=files, words=arguments, **option)
         restart_args = ["--config", f"{remote_folder}/{SETTINGS}", "--out", f"{remote_folder}/run", *code_args]
         workers.append(HostWorker(number, host, remote_folder, plan.out / f"w{number}", restart_args))
     return workers

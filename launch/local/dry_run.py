@@ -10,7 +10,7 @@ from degan.settings import Experiment
 from degan.settings.loading import FILE
 from degan.utils.logs import Log
 from launch import processes
-from launch.local.plan import Commands
+from launch.local.plan import Commands, needs_of
 
 
 def check_data(experiment: Experiment, code: str | None, commands: Commands, log: Log, run: Path | None = None) -> None:
@@ -22,8 +22,8 @@ def check_data(experiment: Experiment, code: str | None, commands: Commands, log
     Raises:
         UsageError: the error with which the run would stop.
     """
-    if experiment.is_script:
-        log.show("data and networks: not checked, because only the running script has them")
+    if why := needs_of(experiment).why_unchecked:
+        log.show(f"data and networks: not checked, because {why}")
         return
     with tempfile.TemporaryDirectory(prefix="degan-") as folder:
         file = Path(folder) / FILE

@@ -7,10 +7,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from degan.errors import UsageError
-from degan.features.verdict import model_advice, records, verdict_text
+from degan.features.verdict.report_section import log_verdicts
 from degan.reports.pages import compare_page, run_page
-from degan.reports.sections import attendance
-from degan.storage.runs.folder import METRICS, STATS, read_latest, worker_folders
+from degan.storage.runs.folder import METRICS, STATS
 from degan.utils.logs import Log
 from launch.interrupts import Interrupted, raise_on_signal
 
@@ -21,20 +20,7 @@ def report(folder: Path, log: Log) -> None:
     if any(file.is_file() and file.stat().st_size for file in results):
         why = _try_write(lambda: run_page.write_report(folder), log)
         log.log(f"cannot write the report: {why}" if why else f"report: {folder / 'report.html'}")
-        verdict(folder, log)
-
-
-def verdict(folder: Path, log: Log) -> None:
-    """Log the workers' verdicts on the run's final model, if there are any."""
-    verdicts = {worker: one for worker, home in worker_folders(folder).items() if (one := records.read(home))}
-    if not verdicts:
-        return
-    run = read_latest(folder)
-    if final := {worker: each for worker, each in verdicts.items() if each.step == run.planned_steps}:
-        log.log(model_advice.for_terminal(verdict_text.by_name(final, run.experiment.seats if run.experiment else [])))
-        if lines := attendance.never_together(run):
-            fix = "To train all workers together, start a new run with another --out."
-            log.warn(verdict_text.wrap(" ".join(["warning:", *lines, fix])))
+        log_verdicts(folder, log)
 
 
 def compare(folders: Sequence[Path], page: Path, log: Log) -> None:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import degan.settings
 from degan.errors import UsageError
+from degan.features.script import launching
 from degan.settings import Experiment, code_option, script
 from degan.storage.runs import lock
 from degan.storage.runs.folder import CODE, METRICS, SETTINGS, STATS
@@ -21,6 +22,7 @@ from degan.utils.paths import run_folder
 from degan.utils.pid_files import holder
 from launch import processes
 from launch.local import servers
+from launch.worker_needs import WorkerNeeds
 
 MISSING = object()
 # After `kill -9` of a launcher, its workers take a moment to exit.
@@ -140,6 +142,11 @@ class LocalPlan:
         """The command that resumes the run."""
         out = str(self.out)
         return shlex.join(["python", "-m", "launch", "local", out, "--out", out, *self.options, "--resume", "latest"])
+
+
+def needs_of(settings: Experiment) -> WorkerNeeds:
+    """What the workers of a run need from a launcher."""
+    return launching.needs(settings) if settings.is_script else WorkerNeeds()
 
 
 def load_experiment(file: str | None, workers: int | None, overrides: Sequence[str], code: str | None) -> Experiment:

@@ -10,7 +10,7 @@ from typing import IO, Any
 
 import degan.settings
 from degan.errors import UsageError
-from degan.settings import relative_paths, script
+from degan.settings import Experiment, relative_paths
 from degan.storage.runs import environment, events, lock, next_command
 from degan.storage.runs.absence import sites_in_a_round
 from degan.storage.runs.folder import DATA, ENVIRONMENT
@@ -22,7 +22,7 @@ from launch.local import pages
 from launch.local.dry_run import check_data
 from launch.local.fleet import Fleet
 from launch.local.folder import RunFolder
-from launch.local.plan import LocalPlan, check_folder, format_plan, make
+from launch.local.plan import LocalPlan, check_folder, format_plan, make, needs_of
 from launch.local.servers import Servers
 from launch.local.supervise import RunOutcome, Supervisor
 from launch.output import Output
@@ -79,7 +79,9 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
             board = ProgressBoard(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
             with open_display(board, log, plan.limits.plain_every_s) as display:
                 # With a secure sum, the others would wait forever for the failed site.
-                survives_errors = plan.experiment.is_script and not plan.experiment.privacy.has_secure_sum
+                survives_errors = (
+                    needs_of(plan.experiment).survives_errors and not plan.experiment.privacy.has_secure_sum
+                )
                 outcome = Supervisor(
                     fleet,
                     servers,
@@ -133,25 +135,24 @@ def _start(
         folder.write(ENVIRONMENT, environment.describe(command_line, redis))
     except OSError as error:
         raise UsageError(f"cannot write to {folder.path}: {error.strerror or error}") from None
-    if not plan.experiment.is_script:
+    needs = needs_of(plan.experiment)
+    if not needs.why_unchecked:
         _prepare_data(plan, folder, fleet, log, interrupts)
-    elif plan.workers > 1 and not plan.experiment.data.site_roots:
-        log.log(
-            f"all {plan.workers} workers run the same script, and degan does not split its data; give each its own "
-            "degan.data_root() by --set data.root=[A,B], or split by $DEGAN_WORKER"
-        )
-    log_start(log, plan.workers, plan.resume, folder.path)
-    for line in script.verdict_notice(plan.experiment):
+    for line in needs.data_notices:
         log.log(line)
+    log_start(log, plan.experiment, plan.resume, folder.path)
     fleet.start()
 
 
-def log_start(log: Log, workers: int, resume: bool, folder: Path) -> None:
+def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> None:
     """Log and record that the workers start."""
+    workers = settings.places
     log.log(
         f"{workers} worker{'s' * (workers > 1)} {'resume' if resume else 'start'}{'s' * (workers == 1)} in {folder}"
     )
     log.record("started")
+    for line in needs_of(settings).start_notices:
+        log.log(line)
 
 
 def _prepare_data(plan: LocalPlan, folder: RunFolder, fleet: Fleet, log: Log, interrupts: Interrupts) -> None:

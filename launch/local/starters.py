@@ -16,7 +16,7 @@ from typing import IO, Protocol
 from degan.errors import UsageError
 from launch import processes
 from launch.local.forks import Client, Forked, WorkerCall
-from launch.local.plan import LocalPlan
+from launch.local.plan import LocalPlan, needs_of
 
 # A fork takes milliseconds; taking this long means that the machine is swapping.
 FORK_TIMEOUT_S = 60.0
@@ -45,7 +45,7 @@ class Starter(Protocol):
 
 def make_starter(plan: LocalPlan) -> Starter:
     """Create the starter that the plan requires."""
-    return IsolatedStarter(plan) if plan.isolated or plan.experiment.is_script else ForkStarter(plan)
+    return IsolatedStarter(plan) if plan.isolated or needs_of(plan.experiment).runs_alone else ForkStarter(plan)
 
 
 class IsolatedStarter:
@@ -71,10 +71,10 @@ class IsolatedStarter:
 
 
 def _environment_of(plan: LocalPlan) -> dict[str, str]:
-    """Return a worker's environment. Scripts share the cores; a single one gets all, as it would without degan."""
-    settings = plan.experiment
-    environment = processes.environment_for_degan(one_thread=not settings.is_script)
-    if settings.is_script and (count := settings.workers * settings.script.ranks) > 1:
+    """Return a worker's environment. A process that shares the cores with no other gets all, as without degan."""
+    count = needs_of(plan.experiment).shares_cores
+    environment = processes.environment_for_degan(one_thread=not count)
+    if count > 1:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         environment.setdefault("OMP_NUM_THREADS", str(max(1, cores // count)))
     return environment

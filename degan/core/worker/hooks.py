@@ -16,6 +16,9 @@ from typing import NamedTuple
 from degan.core.worker.console import Console
 from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.core.worker.workload import Workload
+from degan.settings.schema.experiment import Experiment
+from degan.storage.runs.outgoing import Outgoing
+from peers.bus.interface import Bus
 
 
 @dataclass
@@ -87,6 +90,9 @@ class WorkerHook:
 
     def failed(self, site: Site) -> None:
         """Called before an error ends a worker that has begun, also an error in `finished`."""
+
+    def failed_early(self, bus: Bus, settings: Experiment, outgoing: Outgoing, home: Path) -> None:
+        """Called, in place of all other methods, if a worker tells its peers that it cannot build its workload."""
 
 
 class EndEvent(WorkerHook):

@@ -1,4 +1,4 @@
-"""Tells the other workers and a study's organiser that a script has failed before its loop."""
+"""Tells the other workers that a script has failed before its loop."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ from degan.core.runtime import connect
 from degan.errors import UsageError
 from degan.features.script import environment
 from degan.features.script.site import ScriptSite
-from degan.features.study.site import site_report
 from degan.settings.script import MAX_PASS_S
 from degan.utils.pid_files import holder
 from peers.errors import PeersError
 
 
 def announce(site: ScriptSite) -> None:
-    """Leave the notice and the report; neither has the error's text. An unreachable Redis gets none."""
+    """Leave the notice and call the hooks, without the error's text. An unreachable Redis gets none."""
     settings = site.settings
     # A second start may fail only because the first one is training.
     if not _has_peers(site) or holder(site.home / "pid") is not None:
@@ -25,8 +24,8 @@ def announce(site: ScriptSite) -> None:
         # For the record of what is sent.
         site.home.mkdir(parents=True, exist_ok=True)
         with contextlib.closing(connect.open_briefly(settings, site.worker, site.home, outgoing=site.outgoing)) as bus:
-            if site.outgoing.sends("report"):
-                site_report.send_failure(bus, settings, site.home)
+            for hook in site.hooks:
+                hook.failed_early(bus, settings, site.outgoing, site.home)
             bus.leave_notice(site.deployment.failure_notice(site.worker), _lifetime_s(site))
 
 

@@ -89,6 +89,7 @@ class ScriptSite:
         self.failure: UsageError | None = None
         self._first, self._startup_lock, self._is_dry = first, startup_lock, is_dry
         self.outgoing = first.plan.outgoing
+        self.hooks = first.plan.hooks
         self._turns = Turns()
         self.write_metrics: Callable[[int, list[Metric]], None] = lambda step, metrics: None
         # The worker's latest message, for which it awaits a reply; None before `start`.

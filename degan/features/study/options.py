@@ -60,16 +60,3 @@ def approve(parser: ArgumentParser) -> None:
         "which", metavar="NUMBER|DIGEST", nargs="?", help="an experiment, or its code; without it, show all that wait"
     )
     parser.add_argument("--decline", dest="is_declined", action="store_true", help="decline it instead")
-
-
-def stop(parser: ArgumentParser) -> None:
-    parser.add_argument("target", metavar="RUN", help="a run folder, a study file, or an experiment file with URLs")
-    parser.add_argument(
-        "--experiment",
-        dest="numbers",
-        metavar="N",
-        type=int,
-        action="append",
-        default=[],
-        help="a submitted experiment of the study; repeatable; default: the running one",
-    )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import PurePath
+from pathlib import Path, PurePath
 
 from degan.features.verdict import across_sites as across
 from degan.features.verdict import model_advice, model_tests, records, verdict_text
@@ -11,10 +11,12 @@ from degan.features.verdict.verdict_text import TONES, Verdicts
 from degan.reports.blocks import Block, Cell, Fold, Row, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix, by_position
+from degan.reports.sections import attendance
 from degan.reports.text import DASH, count, percent
 from degan.storage.runs import provenance
-from degan.storage.runs.folder import Run
+from degan.storage.runs.folder import Run, read_latest, worker_folders
 from degan.storage.runs.values import Comparison
+from degan.utils.logs import Log
 
 # The number of workers shown at the top of the report.
 MAX_SHOWN_WORKERS = 4
@@ -166,3 +168,16 @@ def _outdated_note(run: Run) -> Iterator[str]:
             unit = Labels.of(run.experiment).step
             yield f"This is the verdict of {unit} {count(verdict.step)}; the training has continued since."
             return
+
+
+def log_verdicts(folder: Path, log: Log) -> None:
+    """Log the workers' verdicts on the run's final model, if there are any."""
+    verdicts = {worker: one for worker, home in worker_folders(folder).items() if (one := records.read(home))}
+    if not verdicts:
+        return
+    run = read_latest(folder)
+    if final := {worker: each for worker, each in verdicts.items() if each.step == run.planned_steps}:
+        log.log(model_advice.for_terminal(verdict_text.by_name(final, run.experiment.seats if run.experiment else [])))
+        if lines := attendance.never_together(run):
+            fix = "To train all workers together, start a new run with another --out."
+            log.warn(verdict_text.wrap(" ".join(["warning:", *lines, fix])))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple, TypeAlias
 
@@ -248,3 +248,13 @@ def _held_classes(verdict: Verdict) -> list[str]:
 
 def _classes(number: int) -> str:
     return f"{number:,} {'class' if number == 1 else 'classes'}"
+
+
+def for_card(each: Comparison, escape: Callable[[str], str]) -> str:
+    """One comparison as a sentence of a model card."""
+    alone, together = (value(each, one) for one in (each.alone, each.together))
+    return (
+        f"Training together was {WORDS[each.outcome]}: {escape(word(each))} {alone} alone, "
+        f"{together} together ({change(each)}{'' if each.metric else ' points'}, {INTERVAL} "
+        f"{interval(each)})."
+    )

@@ -6,10 +6,10 @@ import pytest
 
 import config
 from degan.features.verdict import records as verdict
+from degan.features.verdict.report_section import log_verdicts
 from degan.storage.runs.attendance import Attendance
 from degan.storage.runs.folder import SETTINGS
 from degan.storage.runs.values import Comparison
-from launch.local import pages
 from launch.output import Output
 
 ALL = [(1, 8)]
@@ -31,6 +31,6 @@ def test_the_verdict_names_the_workers_that_never_trained_with_a_peer(records, n
         record.write(home)
         verdict.write(home, verdict.Verdict(step=8, overall=Comparison(50, 0.6, 0.8, 0.1, 0.3)))
 
-    pages.verdict(tmp_path, Output())
+    log_verdicts(tmp_path, Output())
     shown = " ".join("".join(capsys.readouterr()).split())
     assert [f"Worker {number} took part" in shown for number in range(len(records))] == named

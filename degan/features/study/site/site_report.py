@@ -22,6 +22,7 @@ from degan.settings import Experiment
 from degan.storage.runs import attendance, choice, provenance
 from degan.storage.runs.folder import METRICS, STATS
 from degan.storage.runs.lines import read_lines
+from degan.storage.runs.outgoing import Outgoing
 from degan.storage.runs.records import as_count, as_finite
 from peers.bus.interface import Bus
 from peers.errors import PeersError
@@ -47,6 +48,10 @@ class FailureReport(WorkerHook):
 
     def failed(self, site: Site) -> None:
         publish(site.workload, site.run, None, site.console.warn)
+
+    def failed_early(self, bus: Bus, settings: Experiment, outgoing: Outgoing, home: Path) -> None:
+        if outgoing.sends("report"):
+            send_failure(bus, settings, home)
 
 
 def publish(workload: Workload, run: Path, step: int | None, warn: Callable[[str], None]) -> None:

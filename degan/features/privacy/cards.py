@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated
 
@@ -31,7 +32,7 @@ KEY = "differential_privacy"
 INHERITED = "All training data is a private synthetic dataset, whose guarantee holds here too."
 
 
-class NotInheritedError(Exception):
+class _NotInheritedError(Exception):
     """The training data has a guarantee, but the run does not inherit it."""
 
     def __init__(self, reason: str):
@@ -73,6 +74,39 @@ class Guarantee(msgspec.Struct, frozen=True):
         privacy = Privacy(epsilon=self.epsilon, delta=self.delta, colluders=self.colluders)
         return Experiment(name="private", peers=self.sites, data=Data("folder"), privacy=privacy)
 
+    def dataset_paragraphs(self, is_inherited: bool) -> Iterator[str]:
+        """What the guarantee of a synthetic dataset covers, for its card."""
+        origin = "The generator is computed from clipped sums with Gaussian noise alone."
+        yield (
+            f"{INHERITED if is_inherited else origin} Any number of samples, and any model that "
+            f"is trained on them alone, has the same guarantee. {self.assumption}"
+        )
+        yield (
+            "This card has no utility, copy check or membership test, because measurements on the real images have no "
+            "noise. Every declared class has samples; those of a class with few or no real images are mostly noise."
+        )
+        items = [
+            "Other releases from the same patients, and a patient at several sites: their epsilons accumulate.",
+            "A patient with several images that the site's data does not name as one patient.",
+            "What holds for many patients, such as the look of a class; the settings and the class names.",
+            "A choice of generator, settings or set by measurements on the real images.",
+            "Whether the images are correct in their field. At best they show size, position and colour.",
+        ]
+        yield "It does not cover:"
+        yield "\n".join(f"* {item}" for item in items)
+        yield protection.NOT_REVIEWED
+
+    def model_paragraphs(self, is_inherited: bool) -> list[str]:
+        """The guarantee of a model, for its card."""
+        if not is_inherited:
+            return [f"{self.statement} {self.assumption}", protection.NOT_REVIEWED]
+        promise = f"{INHERITED} {self.statement} {self.assumption}"
+        return [
+            promise,
+            protection.NOT_REVIEWED,
+            "Any figures below are measured on synthetic images, not on real ones.",
+        ]
+
     def header_line(self, dataset: Path) -> str:
         """Return the record for the card's header. Call it after all other files of the dataset are written."""
         return f"{KEY}: {msgspec.json.encode(_Record(self, _digest(dataset))).decode()}"
@@ -83,16 +117,16 @@ class _Record(msgspec.Struct):
     sha256: str
 
 
-def inherited_guarantee(run: Path, settings: Experiment, data: Data, data_digest: str | None) -> Guarantee | None:
+def inherited_guarantee(
+    run: Path, settings: Experiment, data: Data, data_digest: str | None, note: Callable[[str], object]
+) -> Guarantee | None:
     """Return the guarantee that a model inherits from its training data; None if the data has none or is absent.
 
     Args:
         run: the run folder.
         data: the run's data settings, perhaps with another root.
         data_digest: the digest of the training data, from the model's checkpoint.
-
-    Raises:
-        NotInheritedError: the dataset has changed, or the run may have learnt from other data.
+        note: receives the reason if the dataset has changed, or the run may have learnt from other data.
     """
     if data.name != "folder" or not isinstance(data.root, str):
         return None
@@ -104,6 +138,16 @@ def inherited_guarantee(run: Path, settings: Experiment, data: Data, data_digest
     if line is None:
         return None
 
+    try:
+        return _checked(line[1], dataset, run, settings, data, data_digest)
+    except _NotInheritedError as error:
+        note(str(error))
+        return None
+
+
+def _checked(
+    text: str, dataset: Path, run: Path, settings: Experiment, data: Data, data_digest: str | None
+) -> Guarantee:
     other_sources = {
         "the run starts from the weights of another run (init_from)": bool(settings.init_from),
         "the sites have their own data (data.split.kind: own)": settings.workers > 1
@@ -112,20 +156,20 @@ def inherited_guarantee(run: Path, settings: Experiment, data: Data, data_digest
     }
     for reason, applies in other_sources.items():
         if applies:
-            raise NotInheritedError(reason)
+            raise _NotInheritedError(reason)
 
     try:
-        record = msgspec.json.decode(line[1], type=_Record)
+        record = msgspec.json.decode(text, type=_Record)
         if record.sha256 != _digest(dataset):
-            raise NotInheritedError("files of the dataset were added, changed or removed after it was written")
+            raise _NotInheritedError("files of the dataset were added, changed or removed after it was written")
         histories = [history.load_for_worker(home) for home in run.glob("w[0-9]*")]
         digests = {data_digest, prepare(data).digest}
     except (OSError, UsageError, msgspec.MsgspecError) as error:
-        raise NotInheritedError(f"the dataset or its card cannot be read ({error})") from None
+        raise _NotInheritedError(f"the dataset or its card cannot be read ({error})") from None
     # A resumed run keeps the digests of its earlier data.
     digests |= {digest for one in histories if one is not None for digest in one.digests}
     if len(digests) > 1 or not any(histories) or any(one.inherited for one in histories if one is not None):
-        raise NotInheritedError("the run has also read other data, or has no record of its data")
+        raise _NotInheritedError("the run has also read other data, or has no record of its data")
     return record.guarantee
 
 
