@@ -213,7 +213,7 @@ class Live:
         monkeypatch.setattr(os, "fsync", lambda handle: None)
         self.setup = StandInSetup(self.settings, worker, self.clock)
         self.mode = StandInMode(self.clock, self.setup.learner)
-        self.signals = Signals()
+        self.signals, self.hooks = Signals(), ()
         self.home = folder / f"w{worker}"
         self.home.mkdir(parents=True, exist_ok=True)
         self.checkpoints = Checkpoints(
@@ -231,7 +231,7 @@ class Live:
             self.at.get(step, lambda: None)()
 
         words = (self.setup, self.mode, self.folder, self.checkpoints, self.resume_from, self.logged.append)
-        return new_loop(*words, before_step, self.moments.append, signals=self.signals).run()
+        return new_loop(*words, before_step, self.moments.append, signals=self.signals, hooks=self.hooks).run()
 
     @property
     def stats(self) -> list[dict]:

@@ -12,10 +12,12 @@ import pytest
 import torch
 
 import config
+from degan.assemble import program_of
 from degan.features.privacy.gaussian import delta_of, epsilon_of
 from degan.features.privacy.gossip import start
 from degan.features.privacy.gossip.accounting import account
 from degan.features.privacy.gossip.exposure import TimeLimit
+from degan.features.privacy.gossip.hook import GuaranteeHook
 from degan.features.privacy.gossip.text import line
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Resnet
@@ -177,11 +179,18 @@ def test_a_dry_run_logs_the_account(tmp_path, capsys):
     assert not (tmp_path / "run").exists()
 
 
+def keep_account(live: Live) -> dict:
+    """Give a loop the hook as it is once its worker has logged the account; returns the account's record."""
+    hook = GuaranteeHook(program_of)
+    live.hooks, hook._record = (hook,), account(experiment()).as_record()
+    return hook._record
+
+
 def test_a_run_keeps_the_account_for_its_report(tmp_path, monkeypatch):
     live = Live(tmp_path, monkeypatch, steps=1)
-    live.setup.privacy = account(experiment()).as_record()
+    record = keep_account(live)
     live.run()
-    assert json.loads((tmp_path / "privacy.json").read_text()) == json.loads(json.dumps(live.setup.privacy))
+    assert json.loads((tmp_path / "privacy.json").read_text()) == json.loads(json.dumps(record))
     other = Live(tmp_path / "other", monkeypatch, steps=1)
     other.run()
     assert not (tmp_path / "other" / "privacy.json").exists()
@@ -192,7 +201,7 @@ def test_a_resumed_run_tells_that_steps_may_have_been_sent_twice(tmp_path, monke
     resumes, logged = [], []
     for resume_from, begins_at in ((), 0), ((), 0), ((2,), 2), ((2,), 3):
         live = Live(tmp_path, monkeypatch, resume_from=resume_from, steps=4, checkpoint_every=2)
-        live.setup.privacy = account(experiment()).as_record()
+        keep_account(live)
         live.mode.begin = lambda checkpoints, saved, load, step=begins_at: step
         live.run()
         resumes.append(json.loads((tmp_path / "privacy.json").read_text()).get("resumes"))
