@@ -42,7 +42,7 @@ from benchmarks.quality import Results
 from benchmarks.table import finish, show
 from degan.datasets import load
 from degan.features.verdict import records as verdict
-from degan.features.verdict.baseline import VerdictEvaluator
+from degan.features.verdict.baseline import Task
 from degan.storage.artifacts.rebuilding import load_settings
 
 MODELS = "alone", "joint", "personal"
@@ -195,7 +195,7 @@ def train(task: str, seed: int, data: Path, out: Path) -> degan.Run:
     settings["data"] |= {"split": {"kind": "own"}, "validation": VALIDATION}
     settings["run"] |= {"personal": True, "evaluate_every": 0, "snapshot_every": 0}
     # The tests on the other sites' data would take most of the time, and no choice reads them.
-    own_data_only = mock.patch.object(VerdictEvaluator, "_add_site_results", lambda self, verdict, *models: verdict)
+    own_data_only = mock.patch.object(Task, "_add_site_results", lambda self, verdict, *models: verdict)
     with own_data_only, contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
         return degan.train(
             {"seed": seed, "device": "cpu", "peers": len(settings["data"]["root"]), "connect_timeout_s": 600}

@@ -180,7 +180,7 @@ def _last_steps(settings: Experiment) -> Iterator[WorkerHook]:
     elif run.has_verdict and trains:
         from degan.features.verdict.hook import VerdictHook
 
-        yield VerdictHook()
+        yield VerdictHook(batches_a_step)
     if reports and trains and (run.share_verdict or run.cross_test):
         yield LaterReport()
 

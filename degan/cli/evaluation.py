@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import functools
 import json
 import sys
@@ -16,6 +17,7 @@ import numpy as np
 import torch
 
 import degan.settings
+from degan import assemble
 from degan.cli import evaluated_data
 from degan.data.base import Source
 from degan.data.dataset_summary import UNDECLARED, DatasetSummary
@@ -24,7 +26,7 @@ from degan.data.splits import split
 from degan.datasets import dataset, load, prepare
 from degan.errors import UsageError
 from degan.features.cellular import mixture_files
-from degan.features.verdict import baseline, model_advice, verdict_text
+from degan.features.verdict import baseline, driver, model_advice, verdict_text
 from degan.features.verdict import records as verdict_file
 from degan.features.verdict.records import Verdict
 from degan.metrics import held_out
@@ -309,7 +311,7 @@ def _compute_verdicts(
     workers = [one for one in _select_workers(run, settings, chosen) if not settings.at_site(one).data.is_test_only]
     if not workers:
         raise UsageError(f"--baseline: needs a worker that has trained, but those in {run} only test; leave it out")
-    if reason := baseline.why_not(settings, first.classes, first.sample_shape):
+    if reason := driver.why_not(settings, first.classes, first.sample_shape):
         yield from ((worker, Verdict(step=Saved.load(run, worker).step, why_not=reason)) for worker in workers)
         return
 
@@ -335,11 +337,13 @@ def _compute_verdicts(
 
         _warn(f"computing the verdict of worker {worker} at step {saved.step:,}")
         saved.move_to(device)
-        verdict_evaluator = baseline.VerdictEvaluator(settings, worker, worker_folder, saved.step, shard)
-        if settings.classifier is None:
-            yield worker, verdict_evaluator.of_generator(_conditional(saved), utility_evaluator)
-        else:
-            yield worker, verdict_evaluator.of_task(saved.network, task_evaluator, device)
+        shared = settings, worker, worker_folder, saved.step, shard, lambda done: None
+        subject = (
+            baseline.ConditionalGan(*shared, _conditional(saved), utility_evaluator)
+            if settings.classifier is None
+            else baseline.Task(*shared, saved.network, task_evaluator, device, assemble.batches_a_step)
+        )
+        yield worker, driver.compute(settings, saved.step, contextlib.nullcontext(subject))
 
     fix = "a verdict needs the worker's own data (--set data.root=...)"
     if len(data_mismatches) == len(workers):

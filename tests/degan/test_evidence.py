@@ -21,7 +21,7 @@ from torch.utils.data import TensorDataset
 import degan
 import degan.settings
 from degan import user_code
-from degan.assemble import build_setup
+from degan.assemble import batches_a_step, build_setup
 from degan.cli import evaluate
 from degan.datasets import dataset
 from degan.features.arena import command as arena
@@ -31,7 +31,7 @@ from degan.features.arena.standings import Standings
 from degan.features.study.records import sites
 from degan.features.study.reports import study_table
 from degan.features.verdict import records as verdict
-from degan.features.verdict.baseline import VerdictEvaluator
+from degan.features.verdict.baseline import ConditionalGan, Task
 from degan.features.verdict.records import Verdict
 from degan.metrics import utility
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
@@ -167,7 +167,18 @@ def judged(home, network, test, metrics=squared, mode=FEDERATED, step=1, drawn=0
     setup = set_up(settings, model=Level, loss=rising, metrics=metrics, dataset={"train": train, "test": test})
     for _ in range(drawn):
         setup.shard.next_batch()
-    return VerdictEvaluator(setup.settings, 0, home, step, setup.shard).of_task(network.eval(), setup.evaluator, CPU)
+    return Task(
+        setup.settings,
+        0,
+        home,
+        step,
+        setup.shard,
+        lambda done: None,
+        network.eval(),
+        setup.evaluator,
+        CPU,
+        batches_a_step,
+    ).compare()
 
 
 @pytest.mark.parametrize(
@@ -234,11 +245,19 @@ def test_the_interval_of_an_accuracy_is_the_t_interval_of_the_patients(tmp_path)
     settings = degan.settings.build(settings | {"classifier": {"name": "own"}, "mode": FEDERATED})
     setup = build_setup(settings, 0)
 
-    found = (
-        VerdictEvaluator(settings, 0, tmp_path, 1, setup.shard)
-        .of_task(by_sign_of(1).eval(), setup.evaluator, CPU)
-        .overall
+    task = Task(
+        settings,
+        0,
+        tmp_path,
+        1,
+        setup.shard,
+        lambda done: None,
+        by_sign_of(1).eval(),
+        setup.evaluator,
+        CPU,
+        batches_a_step,
     )
+    found = task.compare().overall
     alone, together = ((features > 0) == labels[:, None]).T.astype(float)
     assert (found.alone, found.together) == pytest.approx((alone.mean(), together.mean()))
     assert has_interval(found, *t_interval(together - alone), tolerance=0.05)
@@ -283,8 +302,11 @@ def test_a_generators_classifier_learns_from_the_sites_images_and_1200_samples(t
     settings = degan.settings.build({"name": "e", "peers": 2, "device": "cpu", "data": data, **networks})
     generator = Conditional(range(4), lambda count, random, label: torch.full((count, 1, 4, 4), 0.123))
 
-    judge = VerdictEvaluator(settings, 0, tmp_path, 1, build_setup(settings, 0).shard)
-    found = judge.of_generator(generator, UtilityEvaluator(dataset, settings)).overall
+    shard = build_setup(settings, 0).shard
+    gan = ConditionalGan(
+        settings, 0, tmp_path, 1, shard, lambda done: None, generator, UtilityEvaluator(dataset, settings)
+    )
+    found = gan.compare().overall
     assert (found.alone, found.together) == pytest.approx((0.2, 0.6))
     own = sorted((noise(number).flatten().tolist(), number % 4) for number in range(40) if number % 4 < 2)
     for images, labels, _, _ in trainings:

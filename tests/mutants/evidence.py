@@ -44,17 +44,17 @@ MUTANTS = (
     Mutant(
         "the baseline ignores init_from",
         ALONE,
-        "initial_weights.load(learner, settings, worker, shard.source.class_names)",
+        "initial_weights.load(learner, self.settings, self.worker, shard.source.class_names)",
         "pass",
         WARM,
     ),
     Mutant("the initial weights are no candidate for the baseline's best", ALONE, "best.offer(0)", "pass", WARM),
-    Mutant("the baseline is taken at its end", ALONE, "    best.restore_best()\n", "", DIRECTION),
+    Mutant("the baseline is taken at its end", ALONE, "        best.restore_best()\n", "", DIRECTION),
     Mutant(
         "the baseline is taken at its best on the test data",
         ALONE,
-        "validate_at, evaluator.validate, progress",
-        "validate_at, lambda model: evaluator.evaluate(model)[0], progress",
+        "validate_at, self.evaluator.validate)",
+        "validate_at, lambda model: self.evaluator.evaluate(model)[0])",
         DIRECTION,
     ),
     Mutant(
@@ -63,8 +63,8 @@ MUTANTS = (
     Mutant(
         "an absent site's baseline trains for the rounds that it took part in",
         ALONE,
-        "round(step * assemble.batches_a_step(",
-        "round((steps_trained or step) * assemble.batches_a_step(",
+        "round(step * batches_a_step(",
+        "round((steps_trained or step) * batches_a_step(",
         ABSENT,
     ),
     Mutant("the verdict forgets that lower is better", COMPARISON, "        better=kind.better,\n", "", DIRECTION),

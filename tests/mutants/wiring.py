@@ -328,7 +328,7 @@ MUTANTS = (
     Mutant(
         "the lone model keeps its last weights",
         "degan/features/verdict/alone_training.py",
-        "    best.restore_best()\n",
+        "        best.restore_best()\n",
         "",
         VERDICT,
     ),
@@ -405,8 +405,8 @@ MUTANTS = (
     Mutant(
         "a script's lone model begins with its own weights",
         "degan/features/script/verdict.py",
-        "self._has_repeated, initial)",
-        'self._has_repeated, "")',
+        "has_repeated, initial)",
+        'has_repeated, "")',
         SCRIPT,
     ),
     Mutant(

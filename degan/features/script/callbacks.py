@@ -14,6 +14,7 @@ from typing import Any
 from degan import user_code
 from degan.errors import UsageError
 from degan.features.script import rounds
+from degan.features.script.loop import Rounds
 
 
 def lightning_callback(*, samples: int | None = None, steps: int | None = None, keep: Sequence[Any] = ()) -> Any:
@@ -49,7 +50,7 @@ class _Passes:
         self._samples = samples
         self.steps = steps
         self._keep = list(keep)
-        self._loop: rounds.Rounds | None = None
+        self._loop: Rounds | None = None
         self._final: dict[str, Any] | None = None
         self._ended_at_step = -1
 
@@ -80,7 +81,7 @@ class _Passes:
             raise self.refuse("the training data has no length; add samples=, its number of samples") from None
 
     @property
-    def loop(self) -> rounds.Rounds:
+    def loop(self) -> Rounds:
         assert self._loop is not None, "the Trainer has started"
         return self._loop
 

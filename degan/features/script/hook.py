@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import functools
+
 from degan.core.worker.hooks import Outcome, Site, WorkerHook
 from degan.features.script import verdict
 from degan.features.script.workload import ScriptWorkload
+from degan.features.verdict import driver
 
 
 class ScriptExit(WorkerHook):
@@ -19,4 +22,5 @@ class ScriptVerdict(WorkerHook):
     """Computes the verdict after the script has ended."""
 
     def finished(self, site: Site, outcome: Outcome) -> None:
-        verdict.conclude(outcome.step, site.console, site.signals)
+        subject = functools.partial(verdict.subject, outcome.step)
+        driver.conclude(site, outcome.step, subject, "resume the run to compute it")

@@ -13,9 +13,8 @@ import contextlib
 import operator
 import os
 import secrets
-import sys
-from collections.abc import Iterator, Mapping
-from typing import Any, NoReturn
+from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import nn
@@ -23,11 +22,10 @@ from torch import nn
 from degan.errors import UsageError
 from degan.features.script import environment, ranks, site
 from degan.features.script.accountants import Accountants
-from degan.features.script.evidence import ScoreTracker
 from degan.features.script.kept_state import KeptState
+from degan.features.script.loop import Rounds, exit_with_error
 from degan.features.script.place import RoundsCall
 from degan.features.script.samplers import reseed_samplers
-from degan.features.script.scores import Scores
 from degan.features.script.site import ScriptSite, StopScript
 from degan.features.script.tensors import ScriptTensors, bit_checksums, networks_of
 from degan.features.script.turns import Finished, Train, Trained
@@ -35,106 +33,6 @@ from degan.features.script.turns import Finished, Train, Trained
 TRAIN, FINISH, STOP = "train", "finish", "stop"
 # How many initial passes may leave the model unchanged, as with a learning rate that starts at 0.
 MAX_IDLE_PASSES = 2
-
-
-class Rounds:
-    """The loop of a script that trains alone, and the base class of the other loops.
-
-    Iterate over it, or call its methods.
-
-    Attributes:
-        networks: by name, without wrappers such as DistributedDataParallel; a single one is `classifier`.
-        index: the index of the current pass, from 0; between passes, that of the next pass.
-        is_open: whether a pass is in progress.
-        is_finished: whether the model has the final weights.
-        rank: this process's rank.
-        site: the worker of this process; None for a script that trains alone, and on ranks other than 0.
-        evidence: the results of `degan.score`.
-    """
-
-    site: ScriptSite | None = None
-
-    def __init__(self, networks: dict[str, nn.Module], total: int):
-        self.networks, self._total = networks, total
-        self.index = 0
-        self.rank = ranks.rank()
-        self.is_open = self.is_finished = self._has_left = self._is_ready = self._is_iterated = False
-        self._metrics: dict[str, float] = {}
-        self.evidence = ScoreTracker(networks)
-
-    def __len__(self) -> int:
-        """The number of passes of the whole run."""
-        return self._total
-
-    def __iter__(self) -> Iterator[int]:
-        if self._is_iterated:
-            error = UsageError("this loop of degan.rounds is iterated a second time; put all phases into one loop")
-            if environment.WORKER_PID not in os.environ:
-                raise error
-            _exit_with_error(RoundsCall({}).refusal(error))
-        self._is_iterated = True
-        try:
-            while (index := self.begin()) is not None:
-                yield index
-        finally:
-            self.leave()
-
-    def begin(self) -> int | None:
-        """End the open pass, and begin the next one; returns its index, or None when the loop is over."""
-        self.end()
-        if not self._is_ready and not self.is_finished and not self._has_left:
-            self._advance(has_trained=False)
-        self.is_open = self._is_ready
-        self._is_ready = False
-        self.evidence.next_pass()
-        return self.index if self.is_open else None
-
-    def end(self) -> None:
-        """End the open pass now. The model then has the weights of the next pass, or the final ones."""
-        if self.is_open:
-            self.is_open = False
-            self._advance(has_trained=True)
-
-    def finish(self) -> None:
-        """End the open pass, and leave the run if passes remain."""
-        self.end()
-        self.leave()
-
-    def leave(self) -> None:
-        """Leave the run, unless it is over. The open pass does not count."""
-        self.is_open = self._is_ready = False
-        self._has_left = not self.is_finished
-        self.evidence.close(self.is_finished)
-        if self.site is not None:
-            self.site.leave()
-
-    def note(self, **figures: float) -> None:
-        """Show training metrics of the open pass, such as its loss, in the log, the live table and the report."""
-        self._metrics |= {name: float(one.detach() if hasattr(one, "detach") else one) for name, one in figures.items()}
-
-    def take(self, scores: Scores) -> None:
-        """Record a result of `degan.score`. Raises UsageError: the model was scored before."""
-        try:
-            self.evidence.add(scores)
-        except UsageError:
-            # The first call had only some of the test cases, such as one batch.
-            if self.site is not None and self.evidence.test is None:
-                self.site.test = []
-            raise
-        if self.site is None:
-            return
-        if self.evidence.is_closed and self.evidence.test is not scores:
-            self.site.console.warn(f"degan.score is not recorded: {self.evidence.why_no_test}")
-        elif self.evidence.is_closed:
-            self.site.test = scores.metrics(is_test=True)
-        else:
-            self.site.record(scores.metrics(is_test=False))
-
-    def _advance(self, has_trained: bool) -> None:
-        """Make the next pass ready, or finish."""
-        self.index += has_trained
-        self._is_ready = self.index < self._total
-        self.is_finished = not self._is_ready
 
 
 class WorkerRounds(Rounds):
@@ -193,7 +91,7 @@ class WorkerRounds(Rounds):
                     reseed_samplers(secret)
         except UsageError as error:
             self._has_left = True
-            _exit_with_error(self._call.refusal(error))
+            exit_with_error(self._call.refusal(error))
         self.index = index
         self._is_ready = kind == TRAIN
         self.is_finished = kind == FINISH
@@ -295,7 +193,7 @@ def rounds(
     except UsageError as error:
         if not is_in_worker:
             raise
-        _exit_with_error(call.refusal(error))
+        exit_with_error(call.refusal(error))
     return _Process.loop
 
 
@@ -316,11 +214,3 @@ def _check_count(name: str, value: Any, least: int) -> int:
             return operator.index(value)
     shown = repr(value) if isinstance(value, int | float | str) else f"a {type(value).__name__}"
     raise UsageError(f"{name}: expected an integer of at least {least}, found {shown}")
-
-
-def _exit_with_error(error: UsageError) -> NoReturn:
-    """End a worker's script because of a usage error."""
-    if (script_site := site.current()) is not None:
-        script_site.fail(error)
-    print(f"error: {error}", file=sys.stderr, flush=True)
-    raise StopScript(2)

@@ -1,4 +1,4 @@
-"""Computes a script's verdict and personal model by running it again without peers.
+"""A script as the subject of a verdict (`degan.features.verdict.driver`): it runs again without peers.
 
 Each such run works in `wN/without-peers/NAME/files`, and leaves its output in `wN/without-peers/NAME.txt`.
 `degan.features.script.without_peers` is its loop, and `degan.features.script.own_files` protects the first run's files.
@@ -13,26 +13,22 @@ import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 import safetensors.torch
 import torch
 
-from degan.core.worker.console import Console
-from degan.core.worker.process.signals import Signals, ThreadSignals
-from degan.core.worker.progress import LINE_S
-from degan.errors import UsageError
 from degan.features.script import environment, own_files, rounds, without_peers
 from degan.features.script import scores as stored
 from degan.features.script.evidence import ScoreTracker
 from degan.features.script.scores import Scores
 from degan.features.script.site import INITIAL, ScriptSite
 from degan.features.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
-from degan.features.verdict import baseline, own_models, personal
-from degan.features.verdict import conclusion as of_any_learner
+from degan.features.verdict import own_models, personal
 from degan.features.verdict import records as record
+from degan.features.verdict.driver import NoVerdictError, Progress, Subject, why_not
 from degan.features.verdict.records import ALONE, OfClass, Personal, Verdict
 from degan.metrics import comparison
 from degan.settings import code_option
@@ -56,31 +52,13 @@ OWN_INITIAL = (
 )
 
 
-class _StoppedError(Exception):
-    """The worker was asked to end."""
-
-
-def conclude(step: int, console: Console, signals: Signals | ThreadSignals) -> None:
-    """Compute the verdict after the script has ended with the final model. The model is saved, so errors only warn."""
+@contextlib.contextmanager
+def subject(step: int, progress: Progress) -> Iterator[Subject]:
+    """The script of this worker, after it has ended with the final model."""
     loop = rounds.current()
     assert loop is not None and loop.site is not None, "the script has run its loop in this worker"
-    site = loop.site
-    if not site.settings.run.has_verdict:
-        return
-
-    def tick() -> None:
-        if signals.is_leaving or signals.is_together:
-            raise _StoppedError("the worker was asked to stop")
-
-    console.record_activity("baseline")
-    try:
-        verdict = _saved_verdict(site, step, loop.evidence.test) or _compute_verdict(site, step, loop.evidence, tick)
-        of_any_learner.log_verdict(verdict, console)
-        record.write(site.home, verdict)
-    except (_StoppedError, UsageError, OSError) as error:
-        console.warn(f"no verdict was saved: {error}; resume the run to compute it")
-    finally:
-        console.record_activity(None)
+    with tempfile.TemporaryDirectory(prefix="degan-") as folder, removed_if_killed(Path(folder)):
+        yield _Reruns(loop.site, step, Path(folder), loop.evidence, progress)
 
 
 def _saved_verdict(site: ScriptSite, step: int, test: Scores | None) -> Verdict | None:
@@ -96,42 +74,6 @@ def _saved_verdict(site: ScriptSite, step: int, test: Scores | None) -> Verdict 
     return saved if is_same and (saved.personal is not None) == site.settings.run.personal else None
 
 
-def _compute_verdict(site: ScriptSite, step: int, evidence: ScoreTracker, tick: Callable[[], None]) -> Verdict:
-    own_models.remove(site.home, "alone")
-    own_models.remove(site.home, "personal")
-    together = evidence.test
-    if reason := baseline.why_not(site.settings, classes=0, sample_shape=()):
-        return Verdict(step=step, why_not=reason)
-    if together is None:
-        return Verdict(step=step, why_not=evidence.why_no_test)
-    if (reason := comparison.why_incomparable(together.rows, "together")) and not site.settings.run.personal:
-        return Verdict(step=step, why_not=reason)
-
-    # The second run needs the accelerator's memory.
-    gc.collect()
-    if torch.cuda.is_initialized():
-        torch.cuda.empty_cache()
-    with tempfile.TemporaryDirectory(prefix="degan-") as folder, removed_if_killed(Path(folder)):
-        reruns = _Reruns(site, step, Path(folder), together, evidence.has_repeated, tick)
-        alone = reruns.run("alone", step)
-        progress = reruns.progress()
-        # If the last pass was the best one, selection on the validation cases gave the lone model no advantage.
-        if progress.is_tested_on_validation and (site.settings.run.personal or progress.best_at != progress.passes):
-            return Verdict(step=step, why_not=TESTED_ON_VALIDATION)
-        overall = comparison.compare(alone.rows, together.rows, tick) if isinstance(alone, Scores) else alone
-        chosen = reruns.personal(alone) if isinstance(alone, Scores) and site.settings.run.personal else None
-    if isinstance(overall, str):
-        return Verdict(step=step, why_not=overall, personal=chosen)
-    return Verdict(
-        step=step,
-        overall=overall,
-        classes=_by_class(alone, together) if isinstance(alone, Scores) else [],
-        batches=progress.passes,
-        best_batches=progress.best_at,
-        personal=chosen,
-    )
-
-
 def _by_class(alone: Scores, together: Scores) -> list[OfClass]:
     """A row for each logit, named by its label. degan does not see which classes the script trains on."""
     if [one.cases for one in alone.by_class] != [one.cases for one in together.by_class]:
@@ -141,31 +83,56 @@ def _by_class(alone: Scores, together: Scores) -> list[OfClass]:
 
 
 class _Reruns:
-    """Runs the script of a site without peers.
+    """Runs the script of a site without peers; `folder` is for the files that it exchanges with these runs."""
 
-    Args:
-        folder: for the files that it exchanges with these runs.
-        together: the test scores of the jointly trained final model.
-        has_repeated: see `RerunPlan`.
-    """
+    # The test scores of the joint and the lone model, once `compare` has them.
+    _together: Scores
+    _alone: Scores
 
-    def __init__(
-        self, site: ScriptSite, step: int, folder: Path, together: Scores, has_repeated: bool, tick: Callable[[], None]
-    ):
-        self._has_repeated = has_repeated
-        self._site, self._step, self._folder, self._together, self._tick = site, step, folder, together, tick
+    def __init__(self, site: ScriptSite, step: int, folder: Path, evidence: ScoreTracker, progress: Progress):
+        self._site, self._step, self._folder, self._evidence, self._progress = site, step, folder, evidence, progress
         self._home = site.home / WITHOUT_PEERS
         self._final = Checkpoints(site.home / "checkpoints", keep=1).path(step) / MODEL
-        shutil.rmtree(self._home, ignore_errors=True)
 
-    def personal(self, alone: Scores) -> Personal:
-        """Choose, save and test the personal model, after the run `alone`."""
+    def compare(self) -> Verdict:
+        site, step, together = self._site, self._step, self._evidence.test
+        if saved := _saved_verdict(site, step, together):
+            return saved
+        own_models.remove(site.home, "alone")
+        own_models.remove(site.home, "personal")
+        if (reason := why_not(site.settings, classes=0, sample_shape=())) or together is None:
+            raise NoVerdictError(reason or self._evidence.why_no_test)
+        if (reason := comparison.why_incomparable(together.rows, "together")) and not site.settings.run.personal:
+            raise NoVerdictError(reason)
+        self._together = together
+
+        # The second run needs the accelerator's memory.
+        gc.collect()
+        if torch.cuda.is_initialized():
+            torch.cuda.empty_cache()
+        shutil.rmtree(self._home, ignore_errors=True)
+        alone = self._run("alone", step)
+        done = self._done()
+        # If the last pass was the best one, selection on the validation cases gave the lone model no advantage.
+        if done.is_tested_on_validation and (site.settings.run.personal or done.best_at != done.passes):
+            raise NoVerdictError(TESTED_ON_VALIDATION)
+        if isinstance(alone, str):
+            raise NoVerdictError(alone)
+        self._alone = alone
+
+        overall = comparison.compare(alone.rows, together.rows, self._progress.tick)
+        if isinstance(overall, str):
+            return Verdict(step=step, why_not=overall)
+        classes = _by_class(alone, together)
+        return Verdict(step=step, overall=overall, classes=classes, batches=done.passes, best_batches=done.best_at)
+
+    def choose_personal(self) -> Personal:
         tested: Scores | str = without_peers.NO_VALIDATION
         names = safetensors.torch.load_file(self._folder / f"{ALONE}{WEIGHTS}").keys()
         joint = {name: one for name, one in safetensors.torch.load_file(self._final).items() if name in names}
         safetensors.torch.save_file(joint, self._folder / f"{personal.JOINT}{WEIGHTS}")
-        if self.progress().validated_at is not None:
-            tested = self.run("personal", min(self._step, without_peers.tuning_passes(self._step) + 2))
+        if self._done().validated_at is not None:
+            tested = self._run("personal", min(self._step, without_peers.tuning_passes(self._step) + 2))
 
         if isinstance(tested, str):
             chosen = personal.without_evidence(tested)
@@ -175,14 +142,11 @@ class _Reruns:
             chosen = msgspec.json.decode((self._folder / CHOICE).read_bytes(), type=Personal)
             source = "personal"
         self._save("personal", source, **{own_models.CHOSEN_KEY: chosen.chosen})
-        rows = alone.rows
-        gain = comparison.compare(rows, rows if chosen.chosen == ALONE else tested.rows, self._tick)
-        value = as_finite(comparison.primary_statistic(self._together.rows)[1].value)
-        joint_gain = comparison.compare(rows, self._together.rows, self._tick)
-        comparisons = [None if isinstance(one, str) else one for one in (gain, joint_gain)]
-        return msgspec.structs.replace(chosen, gain=comparisons[0], joint=value, of_joint=comparisons[1])
+        alone = self._alone.rows
+        rows = alone if chosen.chosen == ALONE else tested.rows
+        return personal.with_test(chosen, alone, self._together.rows, rows, self._progress.tick)
 
-    def run(self, name: Name, passes: int) -> Scores | str:
+    def _run(self, name: Name, passes: int) -> Scores | str:
         """Rerun the script for about `passes` passes; returns its test scores, or why there are none."""
         site = self._site
         work = self._home / name / "files"
@@ -190,8 +154,8 @@ class _Reruns:
         initial = str(site.home / INITIAL) if (site.home / INITIAL).exists() else ""
         if name == ALONE and not initial:
             site.console.warn(OWN_INITIAL)
-        validated_at = self.progress().validated_at or 0
-        plan = RerunPlan(name, self._step, site.learner.samples, validated_at, self._has_repeated, initial)
+        validated_at = self._done().validated_at or 0
+        plan = RerunPlan(name, self._step, site.learner.samples, validated_at, self._evidence.has_repeated, initial)
         (self._folder / PLAN).write_bytes(msgspec.json.encode(plan))
         (self._folder / PROGRESS).unlink(missing_ok=True)
         purpose, about = ("verdict", "") if name == ALONE else ("personal model", "about ")
@@ -224,15 +188,9 @@ class _Reruns:
         command = ["-m", own_files.__name__, str(output), *self._site.command]
         first, *others = children = environment.start_ranks(command, ranks, environment.alone(self._folder), cwd=work)
 
-        next_log_s = 0.0
         try:
             while first.poll() is None and not any(one.poll() for one in others):
-                self._tick()
-                if time.monotonic() >= next_log_s:
-                    next_log_s = time.monotonic() + LINE_S
-                    done = min(1.0, self.progress().passes / passes)
-                    self._site.console.write_counter(purpose, f"computing the {purpose}: {done:.0%}")
-                    self._site.console.record_activity("baseline", done)
+                self._progress.show(min(1.0, self._done().passes / passes), purpose)
                 time.sleep(POLL_S)
         finally:
             for child in children:
@@ -241,7 +199,7 @@ class _Reruns:
                     os.killpg(child.pid, signal.SIGKILL)
                 child.wait()
 
-    def progress(self) -> RerunProgress:
+    def _done(self) -> RerunProgress:
         path = self._folder / PROGRESS
         return msgspec.json.decode(path.read_bytes(), type=RerunProgress) if path.exists() else RerunProgress()
 

@@ -29,8 +29,8 @@ from degan.errors import UsageError
 from degan.features.script import environment
 from degan.features.script import scores as stored
 from degan.features.script.evidence import Digest, digest_of
+from degan.features.script.loop import Rounds
 from degan.features.script.ranks import Ranks
-from degan.features.script.rounds import Rounds
 from degan.features.script.scores import Scores
 from degan.features.script.site import StopScript
 from degan.features.script.tensors import Tensors

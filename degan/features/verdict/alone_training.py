@@ -7,15 +7,14 @@ mistaken for a benefit of training together.
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
 import torch
 
-from degan import assemble
 from degan.core.runtime.training import Training
 from degan.data.shard import Shard
 from degan.metrics.metric import Metric, score
@@ -36,6 +35,8 @@ MIN_VALIDATIONS = 10
 FINE_TUNE_BATCH_FRACTION, FINE_TUNE_LR_FACTOR = 0.2, 0.25
 
 Validate = Callable[[Model], Metric | None]
+# How many batches a worker of the run trains on in a step.
+BatchesAStep = Callable[[Experiment, TaskLearner], float]
 
 
 class Alone(NamedTuple):
@@ -51,85 +52,103 @@ class Alone(NamedTuple):
         return self.batches if self.best_batches is None else self.best_batches
 
 
-def train(
-    settings: Experiment,
-    worker: int,
-    shard: Shard,
-    step: int,
-    took_part: int,
-    evaluator: TaskEvaluator,
-    device: torch.device,
-    progress: Callable[[float], None],
-) -> Alone:
-    """Train as the local mode does, with the run's schedule of learning rates spread over the batches.
+@dataclass(frozen=True)
+class Trainer:
+    """Trains one worker's models without peers. A training that fails raises DivergedError or UsageError.
 
-    Args:
-        shard: the worker's shard, at the position that its training has reached; the position does not change.
+    Attributes:
         step: the run's last step.
-        took_part: the number of steps in which the worker has trained; 0 if that is not recorded.
-        progress: called with the completed fraction of the batches.
-
-    Raises:
-        DivergedError, UsageError: the training fails.
+        progress: called with the completed fraction of a training's batches.
     """
-    new_learner = functools.partial(_initial_learner, settings, worker, shard, evaluator, device)
-    batches = _count_batches(settings, shard.drawn // settings.data.batch_size, step, took_part, new_learner)
-    rate = _schedule(settings, step, batches)
 
-    learner = new_learner()
-    validate_at = _validation_points(batches, step, settings.run.evaluate_every)
-    validate_at |= {0} if settings.init_from else set()
-    best_batches = _fit(settings, worker, learner, shard, rate, validate_at, evaluator.validate, progress)
-    return Alone(learner.modules[CLASSIFIER], batches, best_batches)
+    settings: Experiment
+    worker: int
+    step: int
+    evaluator: TaskEvaluator
+    device: torch.device
+    progress: Callable[[float], None]
 
+    def train(self, shard: Shard, took_part: int, batches_a_step: BatchesAStep) -> Alone:
+        """Train as the local mode does, with the run's schedule of learning rates spread over the batches.
 
-def retrain(
-    settings: Experiment,
-    worker: int,
-    shard: Shard,
-    step: int,
-    alone: Alone,
-    evaluator: TaskEvaluator,
-    device: torch.device,
-    progress: Callable[[float], None],
-) -> torch.nn.Module:
-    """Repeat on another shard the training that gave the weights of `alone`. Arguments and errors as in `train`."""
-    learner = _initial_learner(settings, worker, shard, evaluator, device)
-    rate = _schedule(settings, step, alone.batches)
-    _fit(settings, worker, learner, shard, rate, {alone.trained_batches}, lambda model: None, progress)
-    return learner.modules[CLASSIFIER]
+        Args:
+            shard: the worker's shard, at the position that its training has reached; the position does not change.
+            took_part: the number of steps in which the worker has trained; 0 if that is not recorded.
+        """
+        settings, step = self.settings, self.step
+        drawn = shard.drawn // settings.data.batch_size
+        batches = _count_batches(
+            settings, drawn, step, took_part, lambda: batches_a_step(settings, self._initial_learner(shard))
+        )
+        rate = _schedule(settings, step, batches)
 
+        learner = self._initial_learner(shard)
+        validate_at = _validation_points(batches, step, settings.run.evaluate_every)
+        validate_at |= {0} if settings.init_from else set()
+        best_batches = self._fit(learner, shard, rate, validate_at, self.evaluator.validate)
+        return Alone(learner.modules[CLASSIFIER], batches, best_batches)
 
-def tuning_batches(alone: Alone) -> int:
-    """The length of the fine-tuning."""
-    return math.ceil(FINE_TUNE_BATCH_FRACTION * alone.batches)
+    def retrain(self, shard: Shard, alone: Alone) -> torch.nn.Module:
+        """Repeat on another shard the training that gave the weights of `alone`."""
+        learner = self._initial_learner(shard)
+        rate = _schedule(self.settings, self.step, alone.batches)
+        self._fit(learner, shard, rate, {alone.trained_batches}, lambda model: None)
+        return learner.modules[CLASSIFIER]
 
+    def fine_tune(self, shard: Shard, learner: TaskLearner, batches: int, validate: Validate) -> int:
+        """Train at a lower learning rate, keep the best weights on validation data, and return their batch."""
+        validate_at = _validation_points(batches, 1, 0)
+        return self._fit(learner, shard, lambda batch: FINE_TUNE_LR_FACTOR, validate_at, validate) or batches
 
-def fine_tune(
-    settings: Experiment,
-    worker: int,
-    shard: Shard,
-    learner: TaskLearner,
-    batches: int,
-    validate: Validate,
-    progress: Callable[[float], None],
-) -> int:
-    """Train at a lower learning rate, keep the best weights on validation data, and return their batch.
+    def learner_with(self, tensors: Mapping[str, torch.Tensor]) -> TaskLearner:
+        """Create a learner from a network's state dict."""
+        learner = TaskLearner(self.settings, self.evaluator.sample_shape, self.evaluator.classes, self.device)
+        learner.modules[CLASSIFIER].load_state_dict(tensors)
+        return learner
 
-    Raises as `train`.
-    """
-    validate_at = _validation_points(batches, 1, 0)
-    best = _fit(settings, worker, learner, shard, lambda batch: FINE_TUNE_LR_FACTOR, validate_at, validate, progress)
-    return best or batches
+    def _initial_learner(self, shard: Shard) -> TaskLearner:
+        learner = TaskLearner(self.settings, self.evaluator.sample_shape, self.evaluator.classes, self.device)
+        if self.settings.init_from:
+            initial_weights.load(learner, self.settings, self.worker, shard.source.class_names)
+        return learner
 
+    def _fit(
+        self,
+        learner: TaskLearner,
+        shard: Shard,
+        lr_factor: Callable[[int], float],
+        validate_at: set[int],
+        validate: Validate,
+    ) -> int | None:
+        """Train up to the last `validate_at` batch, restore the best weights, and return their batch (`_Best.batches`).
 
-def learner_from_state_dict(
-    settings: Experiment, evaluator: TaskEvaluator, device: torch.device, tensors: Mapping[str, torch.Tensor]
-) -> TaskLearner:
-    """Create a learner from a network's state dict."""
-    learner = TaskLearner(settings, evaluator.sample_shape, evaluator.classes, device)
-    learner.modules[CLASSIFIER].load_state_dict(tensors)
-    return learner
+        Args:
+            lr_factor: maps a batch's number to its factor on the learning rate.
+            validate_at: the batches after which the model is validated; 0 is before the first.
+        """
+        shard, batches = shard.rewound(), max(validate_at)
+        # Workers that are threads of one process share the global random generators, one batch at a time.
+        generator = WorkerRandomState(spawn_seed(self.settings.seed, "global", self.worker), learner.device)
+        learner.wrap(generator.hold)
+        generator.hold(shard)
+        learner.adapt_to(shard)
+
+        best = _Best(learner, validate)
+        if 0 in validate_at:
+            best.offer(0)
+        training = Training(msgspec.structs.replace(self.settings, mode=Local()), learner, lambda line: None)
+        accumulate = self.settings.optimiser.accumulate
+        for done in range(0, batches, accumulate):
+            batch = min(done + accumulate, batches)
+            self.progress(done / batches)
+            learner.scale_rates(lr_factor(batch))
+            training.begin(shard.next_batch)
+            training.train()
+            training.end()
+            if not validate_at.isdisjoint(range(done + 1, batch + 1)):
+                best.offer(batch)
+        best.restore_best()
+        return best.batches
 
 
 def _schedule(settings: Experiment, step: int, batches: int) -> Callable[[int], float]:
@@ -142,58 +161,8 @@ def _schedule(settings: Experiment, step: int, batches: int) -> Callable[[int], 
     return rate
 
 
-def _initial_learner(
-    settings: Experiment, worker: int, shard: Shard, evaluator: TaskEvaluator, device: torch.device
-) -> TaskLearner:
-    learner = TaskLearner(settings, evaluator.sample_shape, evaluator.classes, device)
-    if settings.init_from:
-        initial_weights.load(learner, settings, worker, shard.source.class_names)
-    return learner
-
-
-def _fit(
-    settings: Experiment,
-    worker: int,
-    learner: TaskLearner,
-    shard: Shard,
-    lr_factor: Callable[[int], float],
-    validate_at: set[int],
-    validate: Validate,
-    progress: Callable[[float], None],
-) -> int | None:
-    """Train up to the last `validate_at` batch, restore the best weights, and return their batch (`_Best.batches`).
-
-    Args:
-        lr_factor: maps a batch's number to its factor on the learning rate.
-        validate_at: the batches after which the model is validated; 0 is before the first.
-    """
-    shard, batches = shard.rewound(), max(validate_at)
-    # Workers that are threads of one process share the global random generators, one batch at a time.
-    generator = WorkerRandomState(spawn_seed(settings.seed, "global", worker), learner.device)
-    learner.wrap(generator.hold)
-    generator.hold(shard)
-    learner.adapt_to(shard)
-
-    best = _Best(learner, validate)
-    if 0 in validate_at:
-        best.offer(0)
-    training = Training(msgspec.structs.replace(settings, mode=Local()), learner, lambda line: None)
-    accumulate = settings.optimiser.accumulate
-    for done in range(0, batches, accumulate):
-        batch = min(done + accumulate, batches)
-        progress(done / batches)
-        learner.scale_rates(lr_factor(batch))
-        training.begin(shard.next_batch)
-        training.train()
-        training.end()
-        if not validate_at.isdisjoint(range(done + 1, batch + 1)):
-            best.offer(batch)
-    best.restore_best()
-    return best.batches
-
-
 def _count_batches(
-    settings: Experiment, drawn: int, step: int, steps_trained: int, build: Callable[[], TaskLearner]
+    settings: Experiment, drawn: int, step: int, steps_trained: int, batches_a_step: Callable[[], float]
 ) -> int:
     """The number of batches that a worker draws if it trains in every step; `drawn` is this worker's actual count."""
     if steps_trained and isinstance(settings.mode, Federated) and settings.mode.local_time_s:
@@ -201,7 +170,7 @@ def _count_batches(
     if steps_trained >= step and not settings.mode.traits.has_rounds:
         return drawn
     with seeded(settings.seed), libraries_seeded(settings.seed):
-        return max(drawn, round(step * assemble.batches_a_step(settings, build())))
+        return max(drawn, round(step * batches_a_step()))
 
 
 def _validation_points(batches: int, steps: int, every: int) -> set[int]:

@@ -17,26 +17,24 @@ on the validation data. Only a pretrained classifier's joint model can be made a
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
-import torch
 from torch import nn
 
 from degan import user_code
 from degan.data import folds
 from degan.data.shard import Shard
 from degan.errors import DivergedError, UsageError
-from degan.features.verdict import alone_training, personal
-from degan.features.verdict.alone_training import Alone
+from degan.features.verdict import personal
+from degan.features.verdict.alone_training import FINE_TUNE_BATCH_FRACTION, Alone, Trainer
 from degan.features.verdict.personal import BLEND, FINE_TUNED, JOINT, Fold, Results
 from degan.features.verdict.records import ALONE, Personal
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
-from degan.metrics.task_evaluator import Model, TaskEvaluator
-from degan.settings.schema.experiment import Experiment
+from degan.metrics.task_evaluator import Model
 from degan.training import summed
 from degan.training.names import CLASSIFIER
 from degan.utils.seeds import spawn_seed
@@ -53,27 +51,21 @@ Models = dict[str, nn.Module]
 
 @dataclass(frozen=True)
 class Candidates:
-    """Makes and measures one worker's candidates. Attributes as in `baseline.VerdictEvaluator`."""
+    """Makes and measures the candidates of the worker with this folder and shard."""
 
-    settings: Experiment
-    worker: int
+    trainer: Trainer
     home: Path
-    step: int
     shard: Shard
-    evaluator: TaskEvaluator
-    device: torch.device
-    progress: Callable[[float], None]
 
     def choose(self, alone: Alone, joint: nn.Module, valid: Cases | None) -> tuple[Personal, Models]:
         """Return the choice and all candidates. Both networks are in evaluation mode, and so are the candidates."""
         models = {ALONE: alone.network, JOINT: joint}
         tuning_batches = 0
-        if self.settings.is_discriminant:
+        if self.trainer.settings.is_discriminant:
             models |= self._discriminants(joint, PEER_BLEND_WEIGHTS)
         else:
-            tuning_batches, derived = self._derived(
-                self.shard, alone.network, joint, alone_training.tuning_batches(alone), valid
-            )
+            tuning_batches = math.ceil(FINE_TUNE_BATCH_FRACTION * alone.batches)
+            tuning_batches, derived = self._derived(self.shard, alone.network, joint, tuning_batches, valid)
             models |= derived
 
         try:
@@ -95,16 +87,16 @@ class Candidates:
         return (revised if revised.cross_validated else record), models
 
     def _choose(self, models: Models, validation: Results, tested: list[Fold]) -> Personal:
-        with self.evaluator.isolated(*models.values()):
-            return personal.choose(validation, tested, lambda: self.progress(1.0))
+        with self.trainer.evaluator.isolated(*models.values()):
+            return personal.choose(validation, tested, lambda: self.trainer.progress(1.0))
 
     def _results(self, models: Models, cases: Cases) -> Results:
-        return {name: self.evaluator.rows(model, cases, for_interval=True) for name, model in models.items()}
+        return {name: self.trainer.evaluator.rows(model, cases, for_interval=True) for name, model in models.items()}
 
     def _folds(self, validation_patients: int) -> Iterator[np.ndarray]:
         """Yield which samples each fold holds out, bool `(len(shard),)`: at most about a third of the patients."""
         groups = self.shard.groups
-        random = np.random.default_rng(spawn_seed(self.settings.seed, "folds", self.worker))
+        random = np.random.default_rng(spawn_seed(self.trainer.settings.seed, "folds", self.trainer.worker))
         patients = random.permutation(np.unique(groups))
         wanted = patients[: max(0, ENOUGH_PATIENTS - validation_patients)]
         if len(patients) < FOLDS or not len(wanted):
@@ -116,9 +108,9 @@ class Candidates:
         yield from (fold == number for number in np.unique(fold[is_wanted]))
 
     def _fold(self, is_held_out: np.ndarray, alone: Alone, joint: nn.Module, tuning_batches: int) -> Fold:
-        settings, source = self.settings, self.shard.source
+        settings, source = self.trainer.settings, self.shard.source
         held_out, rest = (
-            Shard(source, self.shard.indices[mask], settings.seed, self.worker, settings.data.batch_size)
+            Shard(source, self.shard.indices[mask], settings.seed, self.trainer.worker, settings.data.batch_size)
             for mask in (is_held_out, ~is_held_out)
         )
         cases = Cases(source, held_out.indices)
@@ -127,14 +119,13 @@ class Candidates:
             if JOINT in models:
                 return Fold(self._results(models, cases))
         else:
-            lone = alone_training.retrain(
-                settings, self.worker, rest, self.step, alone, self.evaluator, self.device, self.progress
-            ).eval()
+            lone = self.trainer.retrain(rest, alone).eval()
             models = {ALONE: lone} | self._derived(rest, lone, joint, tuning_batches, None)[1]
-        return Fold(self._results(models | {JOINT: joint}, cases), self.evaluator.rows(alone.network, cases, True))
+        results = self._results(models | {JOINT: joint}, cases)
+        return Fold(results, self.trainer.evaluator.rows(alone.network, cases, True))
 
     def _discriminants(self, joint: nn.Module, weights: tuple[float, ...], without: Shard | None = None) -> Models:
-        networks = summed.build_discriminants(self.settings, joint, self.shard, self.home, weights, without)
+        networks = summed.build_discriminants(self.trainer.settings, joint, self.shard, self.home, weights, without)
         names = {0.0: ALONE, 1.0: JOINT}
         return {names.get(weight, f"{BLEND} {weight:g}"): network.eval() for weight, network in networks.items()}
 
@@ -144,18 +135,14 @@ class Candidates:
         """Return the batches that the fine-tuned model has kept, and that model and the blend."""
 
         def validate(model: Model) -> Metric | None:
-            return self.evaluator.validate(model, valid) if valid else None
+            return self.trainer.evaluator.validate(model, valid) if valid else None
 
         models = {}
-        tuned, blend = (
-            alone_training.learner_from_state_dict(self.settings, self.evaluator, self.device, tensors)
-            for tensors in (joint.state_dict(), personal.blend(lone.state_dict(), joint.state_dict()))
-        )
+        tuned = self.trainer.learner_with(joint.state_dict())
+        blend = self.trainer.learner_with(personal.blend(lone.state_dict(), joint.state_dict()))
         try:
             if batches:
-                batches = alone_training.fine_tune(
-                    self.settings, self.worker, shard, tuned, batches, validate, self.progress
-                )
+                batches = self.trainer.fine_tune(shard, tuned, batches, validate)
                 models[FINE_TUNED] = tuned.modules[CLASSIFIER].eval()
         except DivergedError:
             user_code.warn("the fine-tuning diverged, so it is not a candidate for the personal model")

@@ -25,6 +25,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 import torch
 
@@ -104,6 +105,14 @@ def choose(validation: Results, folds: Sequence[Fold] = (), tick: Callable[[], N
 def without_evidence(why: str) -> Personal:
     """The choice if no candidate can be measured."""
     return Personal(JOINT, why_not=why, decision="undecided")
+
+
+def with_test(record: Personal, alone: Rows, joint: Rows, chosen: Rows, tick: Callable[[], None]) -> Personal:
+    """Add to a choice the models' results on the test cases."""
+    of_joint = comparison.compare(alone, joint, tick)
+    gain = of_joint if chosen is joint else comparison.compare(alone, chosen, tick)
+    gains = [None if isinstance(one, str) else one for one in (gain, of_joint)]
+    return msgspec.structs.replace(record, gain=gains[0], joint=as_finite(_value(joint)), of_joint=gains[1])
 
 
 class _Evidence:

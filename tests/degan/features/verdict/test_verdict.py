@@ -17,13 +17,14 @@ from torch import nn
 import config
 import degan
 from degan import user_code
-from degan.assemble import build_setup
+from degan.assemble import batches_a_step, build_setup
 from degan.cli import compare, evaluate
 from degan.core.worker.console import Console
+from degan.core.worker.hooks import Outcome, Site
 from degan.core.worker.process.signals import Signals
 from degan.features.arena.command import main as arena
 from degan.features.verdict import records as verdict
-from degan.features.verdict.conclusion import conclude
+from degan.features.verdict.hook import VerdictHook
 from degan.metrics import utility
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.runs.folder import read_run
@@ -131,7 +132,7 @@ def test_a_request_to_stop_ends_the_verdict_and_keeps_the_run(classified, tmp_pa
     setup.shard.next_batch()
     signals, stream = Signals(), io.StringIO()
     signals.is_leaving = True
-    conclude(setup, tmp_path, 30, Console(stream=stream), signals)
+    VerdictHook(batches_a_step).finished(Site(setup, tmp_path, Console(stream=stream), signals), Outcome(30))
     assert "--baseline" in stream.getvalue() and not list(tmp_path.iterdir())
 
 
