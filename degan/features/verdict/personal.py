@@ -8,7 +8,7 @@ the most data, is the default. The choice is the best of the candidates that lea
 | candidate | margin, in half-widths of the 95% interval of its lead |
 | --- | --- |
 | `alone` | 1: it loses the most if the lead is chance |
-| `fine-tuned`, a blend | 1/3; but 1 if there are too few patients or events for an interval |
+| `fine-tuned`, a blend | 1/4; but 1 if there are too few patients or events for an interval |
 
 The choice is decided if the lone and the joint model differ clearly, that is, if the interval excludes zero, or if the
 chosen one is clearly ahead of both.
@@ -40,8 +40,8 @@ from degan.storage.runs.records import as_finite
 from degan.storage.runs.values import MAX_MAGNITUDE, Comparison
 
 JOINT, FINE_TUNED, BLEND = "joint", "fine-tuned", "blend"
-# The margin of a candidate that is made from the joint model. One more right answer stays below it.
-DERIVED_MARGIN = 1 / 3
+# The margin of a candidate that is made from the joint model.
+DERIVED_MARGIN = 0.25
 NO_VALIDATION = "there is no validation data to choose on; set data.validation: 0.2"
 NO_CLEAR_DIFFERENCE = "neither the lone nor the joint model is clearly better on the data to choose on"
 TOO_LITTLE_DATA = "the data to choose on has too few patients or events"

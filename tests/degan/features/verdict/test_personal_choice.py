@@ -71,11 +71,16 @@ def test_an_undefined_metric_is_no_evidence_for_the_lone_model(alone, joint, cho
     assert (found.chosen, found.decision) == (chosen, "undecided") and "auroc" in found.why_not.lower()
 
 
-@pytest.mark.parametrize(("count", "joint", "blend"), [(4, 2, 4), (6, 4, 5)])
-def test_a_lead_on_a_few_cases_is_no_evidence(count, joint, blend):
-    found = personal.choose(results(count, alone=joint, joint=joint, blend=blend))
-    assert (found.chosen, found.decision) == ("joint", "undecided")
-    assert ("too few" in found.why_not) == (count < 6)
+def test_a_lead_on_four_cases_is_no_evidence():
+    found = personal.choose(results(4, alone=2, joint=2, blend=4))
+    assert (found.chosen, found.decision) == ("joint", "undecided") and "too few" in found.why_not
+
+
+@pytest.mark.parametrize(("wins", "chosen"), [(6, "joint"), (9, "blend")])
+def test_a_blend_that_loses_five_cases_needs_more_than_one_to_spare(wins, chosen):
+    case = np.arange(40)
+    found = personal.choose(results(40, alone=20, joint=20) | {"blend": rows_of((case >= 5) & (case < 20 + wins))})
+    assert found.chosen == chosen
 
 
 def test_the_scores_on_the_folds_are_stored_and_not_shared():
