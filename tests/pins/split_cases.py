@@ -204,6 +204,23 @@ def private(site):
     site.start("too few", private=True)
 
 
+@story("folders", "npz")
+def private_warm_start_of_a_chain(site):
+    site.samples = samples(14, 30, per_patient=2)
+    site.start()
+    site.samples = samples(14, 76, per_patient=2)
+    site.start("second", "first")
+    site.samples += samples(14, 30, per_patient=2)
+    site.start("third", "second", private=True)
+
+
+@story("folders", "npz")
+def copies_that_join_all_patients(site):
+    site.samples = samples(9, per_patient=3)
+    site.samples += [copy_of(site.samples[0], f"{patient}-", patient=patient) for patient in ("p1", "p2")]
+    site.start()
+
+
 @story()
 def only_tested(site):
     site.samples = samples(12, per_patient=2)
