@@ -95,7 +95,7 @@ def test_a_worker_is_called_by_its_number(tmp_path):
     assert made.restart_command(2) == " ".join(["python", "w", "2", *files, "--resume", "latest"])
     commands = Commands()
     called = (commands.worker, commands.forks, commands.prepare)
-    names = ("worker", "worker.process.fork_server", "worker.prepare")
+    names = ("worker", "worker.fork_server", "worker.prepare")
     assert called == tuple((sys.executable, "-m", f"degan.{name}") for name in names)
 
 
