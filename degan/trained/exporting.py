@@ -10,9 +10,10 @@ import torch
 from degan.data.data_set import Reader
 from degan.models.custom import trial_samples
 from degan.models.endings import remove_corrections, without_corrections
-from degan.storage.artifacts import formats, model_file
+from degan.storage.artifacts import model_file
 from degan.storage.artifacts.description import Description, with_output_type
 from degan.storage.runs.model_names import Name
+from degan.trained import formats
 from degan.trained.as_called import describe_input, trace_call
 from degan.trained.saved import Saved, check_no_model_options
 

@@ -15,8 +15,8 @@ from safetensors import safe_open
 import degan.settings
 from degan.cli import export
 from degan.errors import UsageError
-from degan.storage.artifacts import formats
 from degan.storage.runs import named_classes
+from degan.trained import formats
 from degan.trained.saved import Saved
 from tests.golden.__main__ import FOLDERS
 from tests.golden.runs import live

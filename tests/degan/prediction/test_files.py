@@ -19,7 +19,8 @@ import degan
 from degan.cli import evaluate, export, generate
 from degan.models import pretrained
 from degan.models.backbone import PretrainedNetwork
-from degan.storage.artifacts import formats, model_file
+from degan.storage.artifacts import model_file
+from degan.trained import formats
 from degan.trained.saved import Saved
 from tests.degan.prediction.conftest import CLASSES, as_in_training, trained
 from tests.degan.prediction.test_predict import dataset, write_tiff
