@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from degan.assemble_outgoing import outgoing_of
 from degan.core.worker.process.origin import OWN_PROCESS, ProcessContext
-from degan.settings.graph import kind_of
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.base import ModeSettings
 from degan.settings.schema.modes.cellular import Cellular

@@ -26,7 +26,6 @@ from degan.metrics import classifier, dinov2_metrics, utility
 from degan.metrics.dinov2 import Dinov2
 from degan.metrics.utility_evaluator import MIN_SAMPLES
 from degan.models.backbone import PretrainedNetwork
-from degan.reports.text import duration
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.settings.schema.modes.cellular import Cellular
@@ -35,6 +34,7 @@ from degan.settings.schema.modes.one_shot import OneShot
 from degan.training import build
 from degan.training.device import pick_device
 from degan.utils import console
+from degan.utils.durations import duration
 
 MINUTES = 10.0
 TIMED_CALLS, TIMED_IMAGES = 3, 16

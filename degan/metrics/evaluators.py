@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -14,10 +14,12 @@ from degan.data.shard import Shard
 from degan.errors import WeightsError
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.metric import Metric
-from degan.metrics.task_evaluator import TaskEvaluator
 from degan.metrics.utility_evaluator import Conditional
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import SteppedLearner
+
+if TYPE_CHECKING:
+    from degan.metrics.task_evaluator import TaskEvaluator
 
 
 def create_evaluator(
@@ -38,6 +40,8 @@ def create_evaluator(
         return Evaluator(read, settings, inception, device=device, train=train, valid=valid)
     if inception is not None:
         raise WeightsError("Inception evaluates a generator's samples, but this experiment trains a classifier")
+    from degan.metrics.task_evaluator import TaskEvaluator
+
     return TaskEvaluator(read, settings, train, generators)
 
 

@@ -17,7 +17,7 @@ from torch import nn
 from degan.data.base import Batch, Source, batch_size_for
 from degan.data.data_set import Reader, load_part
 from degan.data.shard import Shard
-from degan.metrics import intervals, measures, utility
+from degan.metrics import measures, utility
 from degan.metrics.classifier import reduce
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
@@ -135,6 +135,8 @@ class UtilityEvaluator:
         return utility.train(data.samples, data.labels, len(self.test.classes), seed, self._device)
 
     def _accuracies(self, name: str, network: nn.Module | None, trained_on: int) -> list[Metric]:
+        from degan.metrics import intervals  # It loads SciPy.
+
         test = self.test
         classes = len(self.test.classes)
         is_right = np.full(len(test), math.nan) if network is None else self.is_right(network, test)

@@ -18,7 +18,7 @@ from torch.nn.utils.parametrizations import spectral_norm
 from torch.nn.utils.parametrize import is_parametrized
 
 from degan.errors import SettingsError
-from degan.models import class_statistics, custom, projected, size
+from degan.models import class_statistics, projected, size
 from degan.models.conditional import ConditionalDiscriminator, ConditionalGenerator, LabelledDiscriminator
 from degan.models.evaluating import device_of
 from degan.models.input_forms import latent_of
@@ -46,6 +46,8 @@ def build(settings: AnyModel, sample_shape: tuple[int, ...], classes: int = 0) -
         UsageError: a custom network fails, or returns the wrong shape.
     """
     if isinstance(settings, OwnModel):
+        from degan.models import custom
+
         return custom.build(settings, tuple(sample_shape), classes)
     name = str(settings.__struct_config__.tag)
     builder: Callable[..., tuple[nn.Module, nn.Module]] = importlib.import_module(f"{__name__}.{name}").build

@@ -11,11 +11,12 @@ from typing import Literal, NamedTuple
 
 from degan.reports.blocks import Status
 from degan.reports.labels import Labels
-from degan.reports.text import count, duration, many, seconds
+from degan.reports.text import count, many, seconds
 from degan.storage.runs import facts, metrics, symptoms
 from degan.storage.runs.facts import EvaluationPoint
 from degan.storage.runs.folder import Run
 from degan.storage.runs.state import RunState
+from degan.utils.durations import duration
 
 # Relative tolerance within which two values count as equal. A sampled distance is noisier than an accuracy.
 DISTANCE_TOLERANCE, TOLERANCE = 0.05, 0.01

@@ -6,9 +6,8 @@ import functools
 import logging
 import re
 
-import msgspec
-
 from degan.errors import UsageError
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Epidemic, ErdosRenyi, File, Gossip, Regular, SmallWorld, Torus, Zip
 from degan.utils import text_files
@@ -24,11 +23,6 @@ log = logging.getLogger(__name__)
 
 # The adjacency list of a complete graph of 1,000 workers takes 4 MB.
 MAX_FILE_BYTES = 16 * 1024**2
-
-
-def kind_of(block: msgspec.Struct) -> str:
-    """The tag of a block of settings that is a tagged union."""
-    return str(block.__struct_config__.tag)
 
 
 def graph_of(settings: Experiment) -> Graph:

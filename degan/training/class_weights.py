@@ -17,7 +17,6 @@ from degan import models, user_code
 from degan.data.base import Batch, Source
 from degan.data.names import few
 from degan.errors import UsageError
-from degan.models.custom import trial_samples
 from degan.models.evaluating import evaluating
 from degan.settings.schema.data import NONE, Own
 from degan.settings.schema.experiment import Experiment
@@ -25,7 +24,6 @@ from degan.training.keep_local import LAST_LAYER, local_tensors
 from degan.training.learner import GradientLearner
 from degan.training.names import CLASSIFIER, DISCRIMINATOR, GENERATOR
 from degan.training.random_generators import seeded
-from degan.training.task import has_classes
 from degan.utils.seeds import libraries_seeded
 
 # The axes that have one entry per class, by NETWORK.TENSOR.
@@ -101,6 +99,9 @@ def class_axes(learner: GradientLearner, settings: Experiment) -> Axes | None:
     with seeded(0, learner.device):
         if settings.classifier is None:
             return _gan_class_axes(settings, networks, learner.sample_shape, learner.classes)
+        from degan.models.custom import trial_samples
+        from degan.training.task import has_classes
+
         if not has_classes(settings, learner.sample_shape):
             return None
         samples = trial_samples(networks[CLASSIFIER], 2, learner.sample_shape).to(learner.device)

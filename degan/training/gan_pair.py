@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -30,13 +30,15 @@ from degan.training import device_memory, keep_local, losses
 from degan.training.accumulation import Batches, StepMetrics, mean_gradient
 from degan.training.augment import augment
 from degan.training.class_means import ClassMeans
-from degan.training.encoder import Encoder
 from degan.training.flat import Flat
 from degan.training.learner import GradientLearner, NetworkSection
 from degan.training.names import AVERAGE, DISCRIMINATOR, GENERATOR, MIXTURE
 from degan.training.protocol import ConditionalSampler, Counters, Metrics, Section, State, Step
 from degan.training.random_generators import seeded
 from degan.utils.seeds import spawn_seed
+
+if TYPE_CHECKING:
+    from degan.training.encoder import Encoder
 
 # The checkpoint key of the number of batches that this worker has trained on, for `regularisation.warm_start`.
 BATCHES = "batches"
@@ -103,6 +105,8 @@ class GanPair(GradientLearner):
 
     def adapt_to(self, shard: Shard) -> None:
         if self.settings.regularisation.reconstruction:
+            from degan.training.encoder import Encoder  # It loads SciPy.
+
             classes = self.classes if self.settings.conditional else 1
             self._encoder = Encoder(shard, self.sample_shape, self.latent, classes, self.device)
         if hasattr(self.generator.module, SUMS):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 import torch
@@ -20,9 +20,11 @@ from torch import nn
 
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.training.custom_optimiser import CustomOptimiser
 from degan.training.frozen import Frozen
-from degan.training.summed import Summed
+from degan.training.total import Summed
+
+if TYPE_CHECKING:
+    from degan.training.custom_optimiser import CustomOptimiser
 
 # float32, one-dimensional, by name.
 Vectors = dict[str, np.ndarray]
@@ -37,6 +39,14 @@ Step = tuple[np.ndarray | torch.Tensor, dict[str, Any]]
 
 Metrics = TypeVar("Metrics")
 Part = TypeVar("Part")
+
+
+class Custom(NamedTuple):
+    """The user's functions for a network, unwrapped; None for a missing one."""
+
+    loss: Callable[..., Any] | None
+    metrics: Callable[..., Any] | None
+    optimiser: Callable[..., Any] | None
 
 
 class LeftError(UsageError):

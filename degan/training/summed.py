@@ -14,18 +14,13 @@ workers.
 from __future__ import annotations
 
 import contextlib
-import hashlib
-import json
 import logging
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
-import safetensors
-import safetensors.numpy
 import torch
 from torch import nn
 
@@ -40,39 +35,16 @@ from degan.models.standardise import Standardise
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import Pretrained
 from degan.training.random_generators import seeded
-from degan.utils.atomic import write_atomically
+from degan.training.total import Summed, Total, digest_of
 from degan.utils.seeds import libraries_seeded, spawn_seed
 
 log = logging.getLogger(__name__)
 
-FILE = "sums.safetensors"
 # The name of the standardisers' statistics in a final model.
 STANDARDISERS = "standardisers"
 BATCH_SIZE = 128
 # The time between two progress messages.
 LOG_INTERVAL_S = 30.0
-
-
-class Summed(ABC):
-    """A part of a network that is computed from sums.
-
-    Attributes:
-        what: names the sums for the user.
-        term: this worker's contribution to the sum over all sites, float64 (values,); None if no sum is needed.
-        facts: values on which all workers must agree.
-    """
-
-    what: str
-    term: np.ndarray | None = None
-    facts: dict[str, Any]
-
-    @abstractmethod
-    def fit(self, shard: Shard) -> None:
-        """Compute the part from this shard alone, unless it has values. Raises UsageError."""
-
-    @abstractmethod
-    def take(self, total: np.ndarray) -> None:
-        """Compute the part from the sum of all workers' terms."""
 
 
 class DiscriminantHead(Summed):
@@ -240,39 +212,6 @@ def find_summed(
             "keep_local for each site's own statistics"
         )
     return standardisers
-
-
-# --- the total in a worker's folder ---------------------------------------------------------------------
-
-
-class Total(NamedTuple):
-    """A sum over all sites.
-
-    Attributes:
-        values: float64 (values,).
-        terms: the digest of each site's contribution, by seat name.
-    """
-
-    values: np.ndarray
-    terms: dict[str, str]
-
-    def write(self, home: Path) -> None:
-        """Save the total in a worker's folder. Raises OSError."""
-        write_atomically(home / FILE, safetensors.numpy.save({"total": self.values}, {"terms": json.dumps(self.terms)}))
-
-    @classmethod
-    def read(cls, home: Path) -> Total | None:
-        """Read the total from a worker's folder; None if it is missing or damaged."""
-        try:
-            with safetensors.safe_open(home / FILE, "np") as file:
-                return cls(file.get_tensor("total"), json.loads(file.metadata()["terms"]))
-        except (OSError, KeyError, TypeError, ValueError, safetensors.SafetensorError):
-            return None
-
-
-def digest_of(term: np.ndarray) -> str:
-    """The digest of a term without its low bits, so that rounding on another CPU rarely changes it."""
-    return hashlib.sha256((term.astype("<f8").view("<u8") >> 32).tobytes()).hexdigest()[:16]
 
 
 def build_discriminants(

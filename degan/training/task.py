@@ -25,6 +25,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation, OwnTask
 from degan.training.inner_backward import deduplicate_backward
 from degan.training.moving import move_to_device
+from degan.training.protocol import Custom
 
 # The names of a first parameter that distinguish the two forms.
 MODEL_PARAMETER_NAMES = ("model", "net", "network", "module", "m")
@@ -52,14 +53,6 @@ class Task(NamedTuple):
     step: Callable[[nn.Module, Any], tuple[torch.Tensor, ...]]
     figures: tuple[str, ...]
     backward: Callable[[torch.Tensor], object] = torch.Tensor.backward
-
-
-class Custom(NamedTuple):
-    """The user's functions for a network, unwrapped; None for a missing one."""
-
-    loss: Callable[..., Any] | None
-    metrics: Callable[..., Any] | None
-    optimiser: Callable[..., Any] | None
 
 
 def custom_functions(network: nn.Module) -> Custom:

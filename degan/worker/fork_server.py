@@ -153,7 +153,9 @@ def _serve_run(argv: list[str]) -> int:
     from degan.core.worker import incarnation  # noqa: F401
     from degan.core.worker.process.origin import ProcessContext
     from degan.core.worker.process.signals import ThreadSignals
+    from degan.metrics import intervals, task_evaluator  # noqa: F401
     from degan.storage.runs import environment
+    from degan.training import encoder, gan_pair, task_learner  # noqa: F401
     from degan.worker import __main__ as worker
     from degan.worker import group, prepare
 

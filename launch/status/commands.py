@@ -19,9 +19,9 @@ from rich.text import Text
 from degan.errors import UsageError
 from degan.features.study.stop_message import stop_message
 from degan.reports.labels import Labels
-from degan.reports.text import duration
 from degan.storage.runs import facts, polled, state
 from degan.storage.runs.folder import METRICS, Run, RunReader, check_single_run
+from degan.utils.durations import duration
 from degan.utils.logs import Log
 from degan.utils.pid_files import holder
 from launch import processes

@@ -9,10 +9,11 @@ from degan.features.study.organiser import study_mirror
 from degan.features.study.records.sites import Study
 from degan.features.study.reports import study_table
 from degan.reports.labels import Labels
-from degan.reports.text import byte_size, count, duration, short
+from degan.reports.text import byte_size, count, short
 from degan.settings import Experiment
 from degan.settings.schema.bus import Security
 from degan.storage.runs.records import Records, WorkerRecord
+from degan.utils.durations import duration
 from launch.status import remote, table
 from launch.status.progress import WorkerRow
 from launch.status.table import STATE, VIOLATIONS, WORKER, Column, format_or_dash, format_table

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, NamedTuple
 
-from degan.reports.text import duration
+from degan.utils.durations import duration
 from degan.utils.pacing import Pacer
 
 

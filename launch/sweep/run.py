@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import degan.settings
 from degan.errors import UsageError
 from degan.reports.pages import compare_data, cross_validation
-from degan.reports.text import byte_size, duration, or_dash, word
+from degan.reports.text import byte_size, or_dash, word
 from degan.settings import code_option
 from degan.settings.loading import FILE as SETTINGS
 from degan.settings.schema.data import SITE_DATASETS
@@ -36,6 +36,7 @@ from degan.storage.runs import facts, lock, next_command
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.lines import read_lines
 from degan.utils.atomic import write_atomically
+from degan.utils.durations import duration
 from degan.utils.logs import LOG, Log
 from degan.utils.pacing import Pacer
 from degan.utils.paths import run_folder

@@ -1,32 +1,17 @@
-"""A worker has the parts that its settings ask for, and no others."""
+"""What a worker in plain partial exchange does not import. `benchmarks/worker_start.py --list` lists what it does."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
-import pytest
-
-from degan.features.privacy import privacy_record
-from degan.settings.private_defaults import ROUNDS
-from degan.utils import service_terms
-from tests.pins.test_worker_order import sites  # noqa: F401
-from tests.support import clinics
-from tests.support.fleets import in_threads
-from tests.support.pretrained import RANDOM, random_resnet
-
-PLAIN_WORKER = """
+SMOKE = Path(__file__).parents[2] / "config" / "experiments" / "smoke.yaml"
+WORKER = """
 import sys
-import degan.settings
-from degan import assemble
-from degan.core.worker.incarnation import Incarnation
-from degan.worker import __main__
+from degan.worker.__main__ import main
 
-values = {"data": {"name": "digits"}, "model": {"name": "mlp"}, "mode": {"name": "partial_exchange"}}
-settings = degan.settings.build({"name": "plain", "device": "cpu", "peers": 2, **values})
-plan = assemble.assemble(settings)
-workload = plan.workload(settings, 0, __main__.OWN_PROCESS)
-assemble.needs(settings, workload.learner)
+assert main(sys.argv[1:]) == 0
 print(*sys.modules)
 """
 UNUSED = (
@@ -34,42 +19,33 @@ UNUSED = (
     "degan.core.runtime.on_rounds",
     "degan.core.runtime.on_graph",
     "degan.core.runtime.on_end",
+    "degan.metrics.task_evaluator",
+    "degan.models.custom",
     "degan.models.dcgan",
-    "degan.training.task_learner",
+    "degan.reports",
+    "degan.training.task",
+    "launch",
     "peers.rounds",
     "peers.neighbours",
+    "peers.vectors.graph",
+    "jinja2",
+    "scipy",
+    "sklearn",
+    "torch._dynamo",
+    "torchvision",
 )
+# About ten above the count. Import a new module where it is selected; raise this only if every worker needs it.
+MAX_MODULES = 350
 
 
-@pytest.mark.usefixtures("processes")
-def test_plain_partial_exchange_imports_no_feature_and_no_other_runner():
-    modules = subprocess.run([sys.executable, "-c", PLAIN_WORKER], capture_output=True, text=True, check=True).stdout
-    assert "degan.core.runtime.on_all.runner" in modules.split()
-    assert [name for name in modules.split() if name.startswith(UNUSED)] == []
+def test_a_plain_worker_imports_no_feature_no_other_runner_and_no_reports(redis_url, tmp_path):
+    words = ["0", "--config", str(SMOKE), "--out", str(tmp_path / "run")]
+    for setting in (f"peers=['{redis_url}']", "device=cpu", "run.steps=2", "run.evaluate_every=0"):
+        words += ["--set", setting]
+    done = subprocess.run([sys.executable, "-c", WORKER, *words], capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stderr
 
-
-def test_only_the_first_worker_records_the_guarantee_of_the_noise(sites):  # noqa: F811
-    mode = {"name": "gossip", "noise": {"kind": "gaussian", "std": 0.5, "clip": 1.0}}
-    sites.run(sites.settings(is_study=False, mode=mode))
-    assert [steps[-1] for steps in sites.trace.steps.values()] == ["exit 0"] * 2
-    assert [path.parent.name for path in sites.root.glob("*/privacy.json")] == ["oslo"]
-
-
-def test_a_private_dry_run_counts_its_units_and_reserves_nothing(sites, tmp_path_factory, monkeypatch):  # noqa: F811
-    random_resnet(cache := tmp_path_factory.mktemp("cache"), below="layer4")
-    monkeypatch.setenv("DEGAN_CACHE", str(cache))
-    monkeypatch.setenv(service_terms.UNITS_FOLDER, str(units := tmp_path_factory.mktemp("units")))
-    monkeypatch.setitem(ROUNDS, "classifier", 2)
-    blocks = {
-        "data": clinics.data_of(sites.root / "private", clinics.CLINICS[:2], ("train", "test")),
-        "classifier": {"name": "private", "features": RANDOM, "image_size": clinics.SIDE},
-        "privacy": {"epsilon": 7},
-    }
-    settings = sites.settings(run={"evaluate_every": 0}, mode=None, optimiser=None, **blocks)
-    in_threads([lambda: sites.work(settings, 1, "--dry-run")])
-    assert sites.trace.steps[1][-1] == "exit 0" and not list(sites.root.rglob("*.reserved"))
-    (counts,) = privacy_record.read(units).units
-
-    monkeypatch.setenv(service_terms.MIN_PATIENTS, str(counts.units + 1))
-    in_threads([lambda: sites.work(settings, 1, "--dry-run")])
-    assert sites.trace.steps[1][-1] == "exit 2" and (sites.root / "berlin" / service_terms.TOO_FEW_PATIENTS).exists()
+    modules = done.stdout.split()
+    assert {"degan.core.runtime.on_all.runner", "peers.bus.redis.bus"} <= set(modules)
+    assert [name for name in modules if name.startswith(UNUSED)] == []
+    assert len([name for name in modules if name.partition(".")[0] in ("degan", "peers")]) <= MAX_MODULES

@@ -30,7 +30,6 @@ from peers.doctor.checkup import admit
 from peers.doctor.node import NodeRequirements
 from peers.session.lease import heartbeat_s
 from peers.session.processes import is_dead
-from peers.vectors.graph import build
 from peers.wire.header import VERSION
 
 # The timeout for a worker's own Redis with `bus.on_isolation: wait`: effectively unlimited.
@@ -82,7 +81,7 @@ def open_bus(
         worker=worker,
         urls=settings.peers,
         incarnation=_new_incarnation(settings),
-        peers=build("complete", settings.workers).neighbours(worker) if peers is None else peers,
+        peers=[peer for peer in range(settings.workers) if peer != worker] if peers is None else peers,
         later=later,
         connect_timeout_s=FOREVER_S if settings.bus.on_isolation == "wait" else settings.connect_timeout_s,
         patience_s=max(settings.bus.lease_s, settings.connect_timeout_s),

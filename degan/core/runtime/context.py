@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from degan.core.runtime.deployment import Deployment
 from degan.core.runtime.requirements import Requirements
 from degan.data.shard import Shard
-from degan.metrics.evaluate import Evaluator
-from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.outgoing import Outgoing
 from degan.training.protocol import Learner
 from peers.chaos.attacks import Attack
+
+if TYPE_CHECKING:
+    from degan.metrics.evaluate import Evaluator
+    from degan.metrics.task_evaluator import TaskEvaluator
 
 
 class Context(NamedTuple):

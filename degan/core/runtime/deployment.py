@@ -13,7 +13,7 @@ from typing import Any
 from degan.core.runtime import final_model
 from degan.settings.schema.experiment import Experiment
 from degan.training.protocol import Learner
-from degan.training.summed import Total
+from degan.training.total import Total
 from peers.board import live_leases
 from peers.bus.interface import Bus
 

@@ -16,7 +16,7 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.first_weights import InitialWeights
 from degan.core.runtime.sums import SumOverSites
 from degan.storage.runs.outgoing_fields import has_unchecked_range
-from degan.training.summed import Summed
+from degan.training.total import Summed
 from peers.bus.interface import Bus
 from peers.errors import BusError, LeaseExpiredError, MessageError, PeersError, StalledError
 from peers.options import Options

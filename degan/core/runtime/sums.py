@@ -24,7 +24,7 @@ from degan.core.runtime.context import Context
 from degan.core.runtime.final_model import StopRequestedError
 from degan.errors import UsageError
 from degan.storage.runs.provenance import training_seats
-from degan.training.summed import Summed, Total, digest_of
+from degan.training.total import Summed, Total, digest_of
 from peers.board import Board, Wait, live_leases
 from peers.bus.interface import Bus
 from peers.errors import AbsentError

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -10,13 +11,15 @@ from degan import user_code
 from degan.data.shard import Shard
 from degan.errors import SettingsError, UsageError
 from degan.metrics.evaluate import Evaluator
-from degan.metrics.task_evaluator import TaskEvaluator
 from degan.settings.schema.modes import RoundSettings
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.training import loss_trial
 from degan.training.learner import GradientLearner
 from degan.training.protocol import Step
+
+if TYPE_CHECKING:
+    from degan.metrics.task_evaluator import TaskEvaluator
 
 # The guard skips a bad batch; a loss that is not finite on this many in a row will never train.
 MAX_TRIAL_BATCHES = 3
@@ -41,7 +44,7 @@ def check_task(learner: GradientLearner, shard: Shard, evaluator: Evaluator | Ta
         if learner.custom_optimiser is not None:
             learner.custom_optimiser.saved()
         run = learner.settings.run
-        if isinstance(evaluator, TaskEvaluator) and (run.evaluate_every or run.has_verdict):
+        if not isinstance(evaluator, Evaluator) and (run.evaluate_every or run.has_verdict):
             learner.measure(evaluator.rehearse)
     finally:
         restore()

@@ -27,9 +27,8 @@ from degan.metrics.metric import Metric, score
 from degan.settings.schema.models import OwnTask
 from degan.storage.artifacts.image_grids import save_png
 from degan.storage.runs.folder import CONFUSION, NEAREST
-from degan.storage.runs.folds import POOLED_CASES_KEY
 from degan.storage.runs.journal import Journal
-from degan.storage.runs.metrics import as_fields, is_custom, kind_of, plain
+from degan.storage.runs.metrics import POOLED_CASES_KEY, as_fields, is_custom, kind_of, plain
 from degan.storage.runs.outgoing import Outgoing
 from degan.training.names import CLASSIFIER, MODEL
 from degan.utils.atomic import write_atomically

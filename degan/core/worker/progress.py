@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from degan.core.worker.console import EVALUATING, Console
-from degan.reports.text import duration
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics, symptoms
 from degan.storage.runs.records import Records, WorkerRecord
+from degan.utils.durations import duration
 
 LINE_S = 10.0
 DRAW_S = 1.0

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -33,8 +33,6 @@ from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.evaluators import create_evaluator, measure_utility
 from degan.metrics.metric import validation_metric
-from degan.metrics.task_evaluator import TaskEvaluator
-from degan.models.custom import check_range
 from degan.settings.across_sites import check_model_given
 from degan.settings.code_option import HOOKS
 from degan.settings.schema.data import Own
@@ -53,6 +51,9 @@ from degan.training.random_generators import RNG_LOCK, WorkerRandomState, seeded
 from degan.training.schedule import share
 from degan.utils.allocator import reuse_large_blocks
 from degan.utils.seeds import seed_libraries, spawn_seed
+
+if TYPE_CHECKING:
+    from degan.metrics.task_evaluator import TaskEvaluator
 
 log = logging.getLogger(__name__)
 
@@ -198,6 +199,8 @@ class Setup(Workload):
             return source.take(random.choice(len(source), min(size, len(source)), replace=False))
 
         if isinstance(settings.model, OwnModel):
+            from degan.models.custom import check_range
+
             check_range(learner.modules, sample_reals(64))
         return cls(
             settings=settings,
@@ -258,7 +261,7 @@ class Setup(Workload):
         metrics = []
         if held_out.has_enough_test_samples(self.settings, self.found):
             metrics = [*learner.measure(evaluator.evaluate), *measure_utility(learner, evaluator, self.shard)]
-        if isinstance(evaluator, TaskEvaluator):
+        if not isinstance(evaluator, Evaluator):
             valid = learner.measure(evaluator.validate) if validates else None
             return Evaluation(metrics, valid, confusion=evaluator.newest_confusion)
         pairs = evaluator.nearest

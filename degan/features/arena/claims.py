@@ -18,7 +18,7 @@ from degan.features.arena.budget import AXES, Work
 from degan.features.arena.cells import MEASURES, OWN
 from degan.features.arena.standings import Standing, Standings, value_text
 from degan.reports import text
-from degan.settings.graph import kind_of
+from degan.settings.schema.base import kind_of
 
 HOLDS, FAILS, OPEN = "Holds", "Fails", "Open"
 # (library algorithm, the baseline in its paper, the measure or cost compared); None stands for the ranking measure.

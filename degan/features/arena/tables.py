@@ -12,7 +12,7 @@ from degan.features.arena.cells import MEASURES, Point
 from degan.features.arena.claims import evaluate_claims, identical_baseline, setting_text
 from degan.features.arena.standings import Standing, Standings, value_text
 from degan.reports import text
-from degan.settings.graph import kind_of
+from degan.settings.schema.base import kind_of
 
 # The header, and then a line for each row of `visible_rows`.
 Lines = list[list[str]]

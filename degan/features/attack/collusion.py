@@ -13,7 +13,8 @@ from degan.features.attack.averaging import scale_vector, total
 from degan.features.attack.evidence import Evidence
 from degan.features.attack.measures import membership
 from degan.features.privacy.gossip.releases import is_gossip
-from degan.settings.graph import graph_of, kind_of
+from degan.settings.graph import graph_of
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.findings import AttackFinding

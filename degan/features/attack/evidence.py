@@ -24,8 +24,8 @@ from degan.errors import UsageError
 from degan.features.attack.measures import Trial
 from degan.models.evaluating import evaluating
 from degan.settings import Experiment
-from degan.settings.graph import kind_of
 from degan.settings.loading import FILE
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.folder import DATA, worker_folders
 from degan.storage.runs.lines import read_object

@@ -20,7 +20,7 @@ from degan.errors import UsageError
 from degan.features.secure_sum import masks
 from degan.features.secure_sum.masks import Card, Mask, sha256
 from degan.features.secure_sum.sites import Sites
-from degan.training.summed import Summed, Total, digest_of
+from degan.training.total import Summed, Total, digest_of
 from peers.board import Board
 from peers.bus.interface import Bus
 from peers.session.states import state_layout

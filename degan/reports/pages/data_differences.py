@@ -16,7 +16,7 @@ from degan.features.study.reports.study_table import left_out
 from degan.reports.text import joined
 from degan.storage.runs import metrics, provenance
 from degan.storage.runs.folder import Run
-from degan.storage.runs.folds import POOLED_CASES_KEY
+from degan.storage.runs.metrics import POOLED_CASES_KEY
 from degan.storage.runs.polled import OTHER_SETTINGS
 from degan.utils.content_digests import ContentDigests, PartName
 

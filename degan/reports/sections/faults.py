@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from degan.reports.blocks import Alert, Block, Heading, Table
 from degan.reports.labels import Labels
 from degan.reports.matrix import Matrix
-from degan.reports.text import count, duration, many
+from degan.reports.text import count, many
 from degan.settings.seats import with_seat_names
 from degan.storage.runs import facts, state
 from degan.storage.runs.folder import Run
 from degan.storage.runs.records import WorkerRecord
+from degan.utils.durations import duration
 
 # The update filter occasionally drops an honest worker's update, so fewer violations than this are not reported.
 MIN_VIOLATIONS = 3

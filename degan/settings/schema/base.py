@@ -39,3 +39,8 @@ Name = Annotated[
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Base of all blocks: frozen, and an unknown key is an error."""
+
+
+def kind_of(block: msgspec.Struct) -> str:
+    """The tag of a block of settings that is a tagged union."""
+    return str(block.__struct_config__.tag)

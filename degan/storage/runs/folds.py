@@ -16,12 +16,10 @@ import degan.settings
 from degan.errors import UsageError
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import provenance
-from degan.storage.runs.metrics import Better, kind_of
+from degan.storage.runs.metrics import POOLED_CASES_KEY, Better, kind_of
 from degan.storage.runs.records import as_count, as_finite
 from degan.storage.runs.values import Comparison
 
-# The key in a metrics.jsonl record for the number of cases in all folds together.
-POOLED_CASES_KEY = "of_all_folds"
 # The suffix of a metric's name in a site's report.
 AT_BEST_SUFFIX = " at the best step"
 

@@ -27,6 +27,8 @@ CLASSES, SEARCHED = "classes", "searched_dinov2"
 TEST_SAMPLES = "test_samples_"
 # The prefix with which a metric is shown that a script has measured inside its loop. A user's name may have it too.
 VALIDATION = "validation "
+# The key in a metrics.jsonl record for the number of cases in all folds together.
+POOLED_CASES_KEY = "of_all_folds"
 
 Better = Literal["lower", "higher"]
 _CUSTOM = re.compile(r"(.+)([↓↑])(\*?)(~?)")

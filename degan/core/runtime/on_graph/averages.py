@@ -25,7 +25,7 @@ from degan.core.runtime.on_graph.outgoing_pipeline import clip_norm, state_to_se
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.errors import UsageError
-from degan.settings.graph import kind_of
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip, Zip
 from degan.storage.runs.recordings import Recorder

@@ -24,7 +24,7 @@ import numpy as np
 
 from degan.algorithms import Received
 from degan.core.runtime.on_graph.channel import Boards, VectorParts
-from degan.settings.graph import kind_of
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.modes.gossip import Gossip
 from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates

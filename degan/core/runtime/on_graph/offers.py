@@ -21,7 +21,7 @@ from degan.algorithms import DETAILS, Received, Vectors
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.errors import UsageError
-from degan.settings.graph import kind_of
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.gossip import Gossip

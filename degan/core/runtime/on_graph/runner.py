@@ -34,7 +34,8 @@ from degan.core.runtime.requirements import Requirements
 from degan.core.runtime.training import Training
 from degan.data.base import Batch
 from degan.errors import UsageError
-from degan.settings.graph import graph_of, kind_of
+from degan.settings.graph import graph_of
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.recordings import Recorder, create_recorder

@@ -41,7 +41,7 @@ from degan.settings.schema.modes.multi_discriminator import MultiDiscriminator
 from degan.training import names
 from degan.training.codecs import build_codec, codec_for
 from degan.training.protocol import Learner
-from degan.training.summed import Summed
+from degan.training.total import Summed
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout

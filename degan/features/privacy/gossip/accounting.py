@@ -22,7 +22,8 @@ from degan.features.privacy.gossip.exposure import NO_TIME_LIMIT, TimeLimit, Too
 from degan.features.privacy.gossip.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
 from degan.features.privacy.gossip.view import Mixing, StepView, disconnect
 from degan.features.privacy.outgoing import describe_unnoised
-from degan.settings.graph import graph_of, kind_of
+from degan.settings.graph import graph_of
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
 from degan.settings.schema.modes.gossip import Gossip

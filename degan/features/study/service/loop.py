@@ -29,11 +29,12 @@ from degan.features.study.service.admission import ServiceSite, WorkerCommand
 from degan.features.study.service.inbox import DISK_FULL, QueueInbox
 from degan.features.study.service.starter import WorkerStarter
 from degan.features.study.submission import Submission
-from degan.reports.text import duration, printable
+from degan.reports.text import printable
 from degan.storage.runs import contributors, events
 from degan.utils import service_terms
 from degan.utils.atomic import write_atomically
 from degan.utils.console import ISOLATED
+from degan.utils.durations import duration
 from degan.utils.logs import Log
 from degan.utils.pacing import Pacer
 from launch import processes

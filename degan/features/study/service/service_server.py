@@ -26,6 +26,9 @@ PRELOADED = (
     "degan.core.worker.training_job",
     "degan.core.worker.setup",
     "degan.core.runtime.on_rounds.runner",
+    "degan.metrics.intervals",
+    "degan.metrics.task_evaluator",
+    "degan.training.task_learner",
 )
 
 

@@ -11,7 +11,7 @@ import pytest
 import config
 from degan.core.worker import progress
 from degan.core.worker.progress import StepReport, WorkerProgress, text_of
-from degan.reports.text import duration
+from degan.utils.durations import duration
 
 
 class StandInConsole:

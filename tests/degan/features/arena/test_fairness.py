@@ -15,7 +15,7 @@ from degan.features.arena.entries import parse_entries, task_file
 from degan.features.arena.standings import Standing, Standings
 from degan.features.arena.tuning import Search, TrialSettings
 from degan.settings.algorithms import library_names
-from degan.settings.graph import kind_of
+from degan.settings.schema.base import kind_of
 from tests.degan.features.arena.commands import TINY, arena, ends
 
 pytestmark = pytest.mark.usefixtures("folder")

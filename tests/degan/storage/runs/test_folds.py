@@ -12,6 +12,7 @@ from degan.features.verdict import model_tests
 from degan.features.verdict.model_tests import Estimate, ModelTest
 from degan.storage.runs import folds
 from degan.storage.runs.folds import FoldRun
+from degan.storage.runs.metrics import POOLED_CASES_KEY
 from degan.storage.runs.values import Comparison
 
 
@@ -22,7 +23,7 @@ def settings_of(fold, lr=0.1):
 
 
 def run_of(fold, right, cases, pooled=60, lr=0.1):
-    line = {"step": 4, "value": right / cases, "cases": cases, folds.POOLED_CASES_KEY: pooled}
+    line = {"step": 4, "value": right / cases, "cases": cases, POOLED_CASES_KEY: pooled}
     gain = Comparison(cases, 0.5, right / cases, -1, 1)
     return FoldRun(settings_of(fold, lr), {"0": {"accuracy": line, "auroc": line | {"value": None}}}, {"0": gain})
 
