@@ -20,12 +20,12 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(ROOT))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.processes import POLL_S, check, end_tidily, new_folder, redis_server, running
 from benchmarks.table import finish, show
 
+ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("degan", "peers", "launch")
 WORKERS = 2
 DEADLINE_S = 600.0

@@ -89,6 +89,14 @@ SPLIT_PARAMS = "part", "split", "subset", "phase", "mode"
 TARGET_PARAMS = "y_true", "true", "target", "targets", "label", "labels"
 
 
+class Custom(NamedTuple):
+    """The user's functions for a network, unwrapped; None for a missing one."""
+
+    loss: Callable[..., Any] | None
+    metrics: Callable[..., Any] | None
+    optimiser: Callable[..., Any] | None
+
+
 class LoadedCode(NamedTuple):
     """The user code of a process.
 

@@ -32,9 +32,10 @@ from degan.training.keep_local import local_tensors
 from degan.training.names import AVERAGE, BUFFERS, LOCAL, MOMENTS, network_of
 from degan.training.optimisers import Descent, optimiser_of
 from degan.training.passes import Passes
-from degan.training.protocol import Counters, Custom, Part, Section, State, Step, SteppedLearner, Vectors
+from degan.training.protocol import Counters, Part, Section, State, Step, SteppedLearner, Vectors
 from degan.training.random_generators import generators_of, seeded, swap_states
 from degan.training.transfers import copy_into
+from degan.user_code import Custom
 from degan.utils import memory
 from degan.utils.seeds import libraries_seeded, save_global_generators
 

@@ -41,14 +41,6 @@ Metrics = TypeVar("Metrics")
 Part = TypeVar("Part")
 
 
-class Custom(NamedTuple):
-    """The user's functions for a network, unwrapped; None for a missing one."""
-
-    loss: Callable[..., Any] | None
-    metrics: Callable[..., Any] | None
-    optimiser: Callable[..., Any] | None
-
-
 class LeftError(UsageError):
     """The user's training loop has ended without finishing its pass, so the worker leaves the run."""
 

@@ -25,7 +25,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation, OwnTask
 from degan.training.inner_backward import deduplicate_backward
 from degan.training.moving import move_to_device
-from degan.training.protocol import Custom
+from degan.user_code import Custom
 
 # The names of a first parameter that distinguish the two forms.
 MODEL_PARAMETER_NAMES = ("model", "net", "network", "module", "m")
