@@ -18,9 +18,6 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 
-from degan import assemble
-from degan.assemble_outgoing import outgoing_of
-
 os.environ["OMP_NUM_THREADS"] = "1"
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -30,7 +27,9 @@ import zstandard
 
 import config
 from benchmarks.table import show
+from degan import assemble
 from degan.assemble import build_setup
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.training import names
 from degan.training.codecs import build_codec

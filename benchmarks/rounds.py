@@ -24,8 +24,6 @@ import sys
 import time
 from pathlib import Path
 
-from degan.assemble_outgoing import outgoing_of
-
 # A worker takes the packages of the checkout that is measured, which PYTHONPATH names, and not `peers.py` from here.
 if "--worker" in sys.argv:
     del sys.path[0]
@@ -62,7 +60,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 class Still:
-    """A learner whose local steps change nothing and cost nothing; see `degan.training.learner.Learner`."""
+    """A learner whose local steps change nothing and cost nothing; see `degan.training.protocol.Learner`."""
 
     facts: dict[str, str] = {}
     losses = local_networks = ()
@@ -101,9 +99,13 @@ def worker(options: argparse.Namespace) -> None:
 
     try:
         from degan.assemble import build
+        from degan.assemble_outgoing import outgoing_of
         from degan.core.runtime.context import Context
     except ImportError:  # The other checkout may be the release.
-        from degan.runners import Context, build
+        from degan.runtime.context import Context
+        from degan.runtime.dispatch import build
+
+        outgoing_of = None
 
     settings = config.build(
         {
@@ -116,9 +118,8 @@ def worker(options: argparse.Namespace) -> None:
             "run": {"steps": WARM + options.rounds},
         }
     )
-    mode = build(
-        Context(settings, options.worker, Still(options.values), {}, {"samples": 1}, print, outgoing_of(settings))
-    )
+    outgoing = [outgoing_of(settings)] if outgoing_of else []
+    mode = build(Context(settings, options.worker, Still(options.values), {}, {"samples": 1}, print, *outgoing))
     try:
         mode.begin([], {}, None)
         times = []

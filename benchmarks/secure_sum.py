@@ -17,8 +17,6 @@ import sys
 import time
 from pathlib import Path
 
-from degan.assemble_outgoing import outgoing_of
-
 HERE = Path(__file__).resolve().parent
 # In the place of this folder, whose `peers.py` would hide the package.
 sys.path[0] = str(HERE.parent)
@@ -47,6 +45,7 @@ def worker(options: argparse.Namespace) -> None:
     import config
     from benchmarks.rounds import Still
     from degan.assemble import build
+    from degan.assemble_outgoing import outgoing_of
     from degan.core.runtime.context import Context
 
     runners, steps = {}, {"plain": 0, "secure": 0}

@@ -15,9 +15,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from degan import assemble
-from degan.assemble_outgoing import outgoing_of
-
 os.environ["OMP_NUM_THREADS"] = "1"
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -26,7 +23,9 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import config
+from degan import assemble
 from degan.assemble import build_setup
+from degan.assemble_outgoing import outgoing_of
 from degan.core.runtime.context import Context
 from degan.core.worker.setup import Setup
 from degan.training import losses

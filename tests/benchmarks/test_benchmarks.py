@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,13 @@ import pytest
 from benchmarks import by_seed, cells_quality, few_samples, gossip_quality, heart, one_shot_quality, peers, together
 
 ROOT = Path(__file__).resolve().parents[2]
+
+
+def test_a_benchmark_imports_the_product_only_after_it_has_set_its_path():
+    """An earlier import takes the installed package, not that of the checkout that is measured."""
+    for file in (ROOT / "benchmarks").glob("*.py"):
+        before, found, _ = file.read_text(encoding="utf-8").partition("sys.path")
+        assert not (found and re.search(r"^(from|import) (config|degan|launch|peers)\b", before, re.MULTILINE)), file
 
 
 @pytest.mark.slow
