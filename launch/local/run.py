@@ -137,7 +137,7 @@ def _start(
         raise UsageError(f"cannot write to {folder.path}: {error.strerror or error}") from None
     needs = needs_of(plan.experiment)
     if not needs.why_unchecked:
-        _prepare_data(plan, folder, fleet, log, interrupts)
+        _prepare_data(plan, fleet, log, interrupts)
     for line in needs.data_notices:
         log.log(line)
     log_start(log, plan.experiment, plan.resume, folder.path)
@@ -155,7 +155,7 @@ def log_start(log: Log, settings: Experiment, resume: bool, folder: Path) -> Non
         log.log(line)
 
 
-def _prepare_data(plan: LocalPlan, folder: RunFolder, fleet: Fleet, log: Log, interrupts: Interrupts) -> None:
+def _prepare_data(plan: LocalPlan, fleet: Fleet, log: Log, interrupts: Interrupts) -> None:
     """Prepare the data and the metrics' classifier, once for all workers, before the first worker starts."""
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         process = fleet.prepare(output, errors)

@@ -106,11 +106,9 @@ def first_few(texts: list[str]) -> str:
 METRIC_PREFIX = "measured "
 
 
-def _stats_column(title: str, key: str, text: Callable[[float], str], spare: int = 0, unless: str = "") -> Column:
+def _stats_column(title: str, key: str, text: Callable[[float], str], spare: int = 0) -> Column:
     """The column of one key of the workers' statistics."""
-    return Column(
-        title, lambda row: format_or_dash(row.record.newest(key), text), needs=key, unless=unless, spare=spare, width=5
-    )
+    return Column(title, lambda row: format_or_dash(row.record.newest(key), text), needs=key, spare=spare, width=5)
 
 
 def _metric_column(

@@ -144,11 +144,9 @@ class PrivateProtocol(RoundProtocol):
     def __init__(self, inner: RoundProtocol, site: PrivateSite | None):
         super().__init__(inner.settings, PrivateRounds)
         self._inner, self._site = inner, site
-        self.answer_kind, self.control_kinds, self.follows_all = (
-            inner.answer_kind,
-            inner.control_kinds,
-            inner.follows_all,
-        )
+        self.answer_kind = inner.answer_kind
+        self.control_kinds = inner.control_kinds
+        self.follows_all = inner.follows_all
 
     def answer_layout(self, learner: Learner, rehearsal: Rehearsal) -> tuple[int, Codec]:
         return self._inner.answer_layout(learner, rehearsal)

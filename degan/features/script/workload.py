@@ -125,9 +125,8 @@ class ScriptWorkload(Workload):
         ranks, count = values["kept"]
         self.script.kept = [[parts[rank, index] for index in range(count)] for rank in range(ranks)]
         self.script.is_restored, self.script.passes = True, values["passes"]
-        return {name: one.numpy() for name, one in strip_prefix(MODE_PREFIX, checkpoint.optimiser).items()}, values[
-            "mode"
-        ]
+        arrays = {name: one.numpy() for name, one in strip_prefix(MODE_PREFIX, checkpoint.optimiser).items()}
+        return arrays, values["mode"]
 
     def begin_step(self, step: int) -> None:
         # A first round that is repeated may find the result of a pass in the learner.

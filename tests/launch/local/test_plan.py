@@ -382,7 +382,7 @@ def prepare(request, tmp_path, processes):
         more = {"isolated": request.param == "isolated", "commands": commands, "limits": Limits(prepare_s=60.0)}
         made, folder, log = LocalPlan(config.load("smoke"), tmp_path, REDIS, **more), RunFolder(tmp_path), Heard()
         fleets.append(Fleet(made, folder))
-        local._prepare_data(made, folder, fleets[-1], log, Interrupts())
+        local._prepare_data(made, fleets[-1], log, Interrupts())
         return log.said
 
     yield call

@@ -177,7 +177,7 @@ class SimulatedRounds:
         world, leader, shared = self._world, self._leader, self._leader.shared
         leader.begin(step)
         leader.settle(leader)
-        cohort = self._choose(step)
+        cohort = self._choose()
         asked = leader.driver.ask(shared.by_name())
         sizes = world.rehearsed.asked
         question = shared.model if sizes is None else shared.joined("ask", asked, sizes)
@@ -201,7 +201,7 @@ class SimulatedRounds:
         if self._swapped_names and self._cohort_policy.swaps_after(step, len(cohort)):
             self._swap(step, cohort)
 
-    def _choose(self, step: int) -> list[int]:
+    def _choose(self) -> list[int]:
         """The cohort, out of the workers that the leader believes to be alive."""
         leader, now_s = self._leader, self._world.clock.now_s
         live = [
