@@ -102,7 +102,7 @@ class Host:
         """Send a request to the agent, starting it if necessary, and return the response.
 
         Raises:
-            LostError: there is no connection.
+            ConnectionLostError: there is no connection.
             UsageError: the request failed on the host.
         """
         with self._lock:
@@ -193,7 +193,7 @@ class Host:
             self.packages = response["root"]
 
     def _answer(self, timeout_s: float) -> dict[str, Any]:
-        """Read the agent's next message. Raises LostError, UsageError."""
+        """Read the agent's next message. Raises ConnectionLostError, UsageError."""
         assert self._agent is not None
         agent = self._agent
         timed_out = threading.Event()
@@ -227,7 +227,7 @@ class Host:
         return response
 
     def _frames(self) -> Iterator[bytes]:
-        """Yield the frames of the next message, and remember other lines as the host's output. Raises LostError."""
+        """Yield the frames of the next message, and remember other lines as the host's output. Raises ConnectionLostError."""
         assert self._agent is not None and self._agent.stdout is not None
         while line := self._agent.stdout.readline():
             if frame := FRAME.fullmatch(line):

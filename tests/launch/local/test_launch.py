@@ -34,7 +34,7 @@ role, words = sys.argv[1], sys.argv[2:]
 if role == "forks":
     # The preparation is this file in the role of one; a worker is this file in a fork.
     from multiprocessing.connection import Connection
-    from degan.core.worker.process import fork_server as forks
+    from degan.worker import fork_server as forks
 
     def play(role, *words):
         sys.argv[1:] = [role, *words]
