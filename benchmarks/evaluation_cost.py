@@ -40,7 +40,7 @@ from benchmarks.quality import markdown
 from benchmarks.table import finish, show
 from degan import user_code
 from degan.datasets import dataset
-from degan.metrics import paired
+from degan.metrics import difference_intervals
 from degan.metrics.rows import PerCase, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
 
@@ -106,7 +106,7 @@ def plain_auroc(models: list[nn.Module], data: Dataset[Any], batch_size: int) ->
         outputs.append(scores)
     if len(models) == 2:
         random = np.random.default_rng(0)
-        draws = (random.integers(len(labels), size=len(labels)) for _ in range(paired.RESAMPLES))
+        draws = (random.integers(len(labels), size=len(labels)) for _ in range(difference_intervals.RESAMPLES))
         resampled = [[roc_auc_score(labels[rows], scores[rows]) for scores in outputs] for rows in draws]
         np.quantile(np.diff(resampled), [0.025, 0.975])
     return float(roc_auc_score(labels, outputs[-1]))
@@ -162,11 +162,13 @@ def by_degan(evaluator: TaskEvaluator, models: list[nn.Module]) -> float:
     rows = [evaluator.rows(model, evaluator.test, for_interval=True) for model in models]
     alone, together = (next(iter(one.statistics.values())) for one in rows)
     if isinstance(alone, PerCase) and isinstance(together, PerCase):
-        paired.mean_difference_interval(alone.values[None], together.values[None], evaluator.test.patients)
+        difference_intervals.mean_difference_interval(
+            alone.values[None], together.values[None], evaluator.test.patients
+        )
     else:
         assert isinstance(alone, WholeSet) and isinstance(together, WholeSet), "a mean of batches has no interval"
         with evaluator.isolated(*models):
-            paired.bootstrap_difference_interval(alone, together, evaluator.test.patients)
+            difference_intervals.bootstrap_difference_interval(alone, together, evaluator.test.patients)
     return together.value
 
 

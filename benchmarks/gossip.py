@@ -33,7 +33,7 @@ import config
 from benchmarks.table import finish, show
 from degan.models.classifiers import GnLenetNetwork
 from degan.training.task_learner import TaskLearner
-from peers.vectors.graph import Graph, build
+from peers.graphs.graph import Graph, build
 from tests.support.averages import Member, redis_bus
 from tests.support.servers import redis_server
 

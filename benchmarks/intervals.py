@@ -4,7 +4,7 @@
 
 Two models are simulated on the same test patients. A patient's images share a difficulty, and each model has its own
 affinity for each patient, so the images of a patient are far from independent. A quarter of the patients is ill. The
-intervals are the verdict's (`degan.metrics.paired`). The metrics are quick versions of scikit-learn's, against which
+intervals are the verdict's (`difference_intervals`). The metrics are quick versions of scikit-learn's, against which
 they are checked first. The baseline is the same interval with every image taken for a patient.
 """
 
@@ -21,7 +21,7 @@ from scipy.optimize import brentq
 from scipy.special import expit
 from sklearn.metrics import f1_score, roc_auc_score
 
-from degan.metrics import paired
+from degan.metrics import difference_intervals
 from degan.metrics.rows import WholeSet
 
 METRICS = ("accuracy", "F1", "AUROC", "Dice")
@@ -89,9 +89,9 @@ def outcome(metric: str, trial: Trial, by_patient: bool = True) -> int:
     if math.isnan(value_of(alone)):
         return 0
     if isinstance(alone, WholeSet) and isinstance(together, WholeSet):
-        interval = paired.bootstrap_difference_interval(alone, together, patients)
+        interval = difference_intervals.bootstrap_difference_interval(alone, together, patients)
     else:
-        interval = paired.mean_difference_interval(alone[None], together[None], patients)
+        interval = difference_intervals.mean_difference_interval(alone[None], together[None], patients)
     assert interval.low < interval.high
     return int(interval.low > 0) - int(interval.high < 0)
 

@@ -22,7 +22,7 @@ import numpy as np
 import redis
 
 from benchmarks.table import finish, show
-from peers.vectors.graph import Graph, build
+from peers.graphs.graph import Graph, build
 from tests.support.averages import Member, redis_bus
 from tests.support.fleets import in_threads
 from tests.support.servers import redis_server

@@ -28,7 +28,7 @@ import torch._dynamo
 import config
 from degan import models
 from degan.datasets import load
-from degan.metrics import classifier
+from degan.metrics import feature_classifier
 from degan.settings.schema.experiment import Experiment
 from degan.storage.runs.lines import read_lines
 from degan.worker.__main__ import main as work
@@ -106,7 +106,7 @@ def prepare(settings: Experiment) -> int:
     # A fork is safe only while this process has started no pool of threads.
     torch.set_num_threads(1)
     source = load(settings.data, settings.model.image_size, "train")
-    classifier.load_or_train(source)
+    feature_classifier.load_or_train(source)
     pair = models.build(settings.model, source.sample_shape)
     return sum(weights.numel() for network in pair for weights in network.parameters())
 

@@ -68,8 +68,8 @@ def worker(options: argparse.Namespace) -> None:
     from peers.bus.redis.bus import RedisBus
     from peers.exchange.exchange import Exchange
     from peers.exchange.options import Options
+    from peers.graphs.graph import build
     from peers.session.rendezvous import Rendezvous
-    from peers.vectors.graph import build
     from tests.support.fleets import make_layout
 
     count, size = len(options.urls), options.values

@@ -26,7 +26,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import config
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import load
 from degan.features.arena import world
 from degan.features.arena.conditions import Conditions

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from peers.vectors.graph import Graph, build
+from peers.graphs.graph import Graph, build
 
 WORKERS = (16, 64)
 # Graphs of about four neighbours, where the kind leaves a choice.

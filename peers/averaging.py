@@ -26,11 +26,11 @@ from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access
 from peers.codecs.registry import build as codec_of
 from peers.errors import SetupError
+from peers.graphs.graph import build
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
 from peers.session.rendezvous import Rendezvous
-from peers.vectors.graph import build
 from peers.vectors.tensors import Tensors
 
 __all__ = ["Access", "Averaging"]
@@ -52,7 +52,7 @@ class Averaging:
         values: the initial values, of any shape. They are converted to float32, and should be equal on all workers.
         module: instead of `values`, a `torch.nn.Module` or a list or dict of tensors, on any device. The average is
             written into its parameters and floating-point buffers.
-        graph, degree: the communication graph; see `peers.vectors.graph`.
+        graph, degree: the communication graph; see `peers.graphs.graph`.
         codec: the wire encoding: raw, float16, bfloat16, int8 or int8_zstd.
         slack: how many rounds a neighbour may lag behind; 0 makes the rounds synchronous.
         min_peers: a round waits until at least this many neighbours are alive.

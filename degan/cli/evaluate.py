@@ -49,6 +49,6 @@ def _evaluate(arguments: argparse.Namespace) -> int:
     if not 0 <= arguments.seed < 2**63:
         raise UsageError(f"--seed {arguments.seed}: expected 0 to {2**63 - 1}")
     # Torch takes seconds to load; a mistyped option is reported before that.
-    from degan.cli.evaluation import evaluate
+    from degan.cli.checkpoint_metrics import evaluate
 
     return evaluate(arguments)

@@ -32,8 +32,8 @@ from degan.features.study.reports import card
 from degan.features.verdict import records as verdict
 from degan.features.verdict import verdict_text
 from degan.metrics import intervals
+from degan.metrics.difference_intervals import MIN_PATIENTS
 from degan.metrics.intervals import Bounds, Uncertainty
-from degan.metrics.paired import MIN_PATIENTS
 from degan.metrics.rows import BatchMean, Rows, Statistic, WholeSet
 from degan.metrics.task_evaluator import TaskEvaluator
 from degan.models.standardise import Standardise

@@ -22,7 +22,7 @@ from degan.data.base import Source
 from degan.data.shard import Shard
 from degan.datasets import dataset
 from degan.features.verdict.baseline import NUM_SEEDS
-from degan.metrics import classifier, dinov2_metrics, utility
+from degan.metrics import dinov2_metrics, feature_classifier, utility
 from degan.metrics.dinov2 import Dinov2
 from degan.metrics.utility_evaluator import MIN_SAMPLES
 from degan.models.backbone import PretrainedNetwork
@@ -158,12 +158,12 @@ def costs_of(settings: Experiment, source: Source, machine: Machine) -> Costs:
             1.2 * len(source), dinov2_metrics.MAX_TRAIN_IMAGES + 2 * dinov2_metrics.MAX_HELD_OUT_IMAGES
         )
     elif settings.classifier is None and run.evaluate_every:
-        metric_network = classifier.Classifier(source.sample_shape, len(source.classes))
+        metric_network = feature_classifier.Classifier(source.sample_shape, len(source.classes))
         cpu_samples = batch.samples.cpu()
         shared_s = (
             machine.median_time_s(lambda: metric_network(cpu_samples).sum().backward())
             / size
-            * classifier.samples_to_train(source)
+            * feature_classifier.samples_to_train(source)
         )
     slowdown = machine.slowdown
     return Costs(batch_s * slowdown, evaluation_s * slowdown, once_s * slowdown + shared_s)

@@ -23,7 +23,7 @@ from degan.cli.new_duration import Machine
 from degan.data.base import Source
 from degan.data.data_set import DataSet
 from degan.data.dataset_summary import DatasetSummary
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import dataset, load
 from degan.errors import UsageError, WeightsError
 from degan.features.privacy.gaussian import mu_of

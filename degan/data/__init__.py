@@ -14,6 +14,6 @@ A dataset has a training, a test and optionally a validation split, which identi
 from degan.data.base import Source
 from degan.data.dataset_summary import DatasetSummary
 from degan.data.shard import Shard
-from degan.data.splits import class_counts, split
+from degan.data.sharding import class_counts, split
 
 __all__ = ["DatasetSummary", "Shard", "Source", "class_counts", "split"]

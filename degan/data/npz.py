@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from degan.data import history, npz_arrays, splitter
+from degan.data import history, npz_arrays, train_test
 from degan.data.base import ImageSource, Source, sha256_of
 from degan.data.data_set import DIGEST_DIGITS, DataSet
 from degan.data.dataset_summary import LeftOut
@@ -29,7 +29,7 @@ from degan.data.names import few, shown
 from degan.data.pixels import FLOATS, INTEGERS, RULE_OF_8_BITS, Ranges, to_pixels
 from degan.data.preprocessing import Preprocessing
 from degan.data.scaling import Scaling
-from degan.data.splitter import COPY, MIN_TEST_IMAGES, Past, SampleTable, SplitRules
+from degan.data.train_test import COPY, MIN_TEST_IMAGES, Past, SampleTable, SplitRules
 from degan.errors import DataError
 from degan.settings.schema.data import NONE, Data, Own
 
@@ -126,12 +126,12 @@ def dataset(data: Data, file: Path) -> DataSet:
     rules = SplitRules(
         data.is_private, independent_skips_inherited=True, min_test=MIN_TEST_IMAGES, always_joins_copies=True
     )
-    parts = splitter.assign(samples, past, rules)
+    parts = train_test.assign(samples, past, rules)
     origin = "those of the file" if samples.given is not None else _describe_holdout(parts.unit, any(patients), data)
     left_out.add(COPY, *parts.copies)
     kept_indices = [kept_indices[position] for position in parts.kept]
     images, samples, is_test = images[kept_indices], parts.samples, parts.is_test
-    warnings = [*classes.warnings, *parts.warnings, *splitter.patient_warnings(samples.patients, is_test)]
+    warnings = [*classes.warnings, *parts.warnings, *train_test.patient_warnings(samples.patients, is_test)]
     if all(is_test) or not (any(is_test) or data.is_external or data.folds or isinstance(data.split, Own)):
         fix = EMPTY_HOLDOUT_HINT if data.is_private and not any(is_test) else "add some"
         raise DataError(f"{where} leaves no images for {'training' if any(is_test) else 'testing'}; {fix}")
@@ -193,7 +193,7 @@ def dataset(data: Data, file: Path) -> DataSet:
         left_out.add("validation image of a class that is not trained on", *[file.name] * volume_labels.count(-1))
         valid_digests = [history.short_hash(volume.tobytes()) for volume in valid.images]
         listed = SampleTable.unnamed(valid_digests, volume_labels, valid.patients, file.name)
-        validated = splitter.assign_validation(listed, parts, past)
+        validated = train_test.assign_validation(listed, parts, past)
         left_out.add(COPY, *validated.copies)
         warnings += validated.warnings
         if chosen := [position for position in validated.kept if volume_labels[position] >= 0]:

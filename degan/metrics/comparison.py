@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from degan.metrics import paired
+from degan.metrics import difference_intervals
 from degan.metrics.rows import BatchMean, PerCase, Rows, Statistic, WholeSet
 from degan.storage.runs import metrics
 from degan.storage.runs.values import MAX_MAGNITUDE, Comparison
@@ -35,7 +35,7 @@ def compare(alone: Rows, other: Rows, tick: Callable[[], None] = lambda: None) -
     """Compare the model trained alone with another model; return the reason as a string if that is impossible.
 
     Args:
-        tick: as in `degan.metrics.paired.bootstrap_difference_interval`.
+        tick: as in `degan.metrics.difference_intervals.bootstrap_difference_interval`.
     """
     if reason := why_incomparable(other, "together") or why_incomparable(alone, "alone"):
         return reason
@@ -67,7 +67,7 @@ def compare_pooled(sites: Sequence[tuple[Rows, Rows]], tick: Callable[[], None] 
 
 def compare_accuracies(alone: np.ndarray, together: np.ndarray, patients: np.ndarray) -> Comparison:
     """Compare two classifiers by the cases that each gets right, bool `(seeds, n)`."""
-    interval = paired.mean_difference_interval(alone, together, patients)
+    interval = difference_intervals.mean_difference_interval(alone, together, patients)
     return Comparison(
         samples=len(patients),
         alone=float(alone.mean()),
@@ -92,9 +92,11 @@ def _compare_statistics(
         if not is_kept.any():
             return f"no test case has a value of {kind.word} with both models; check your function"
         first, second, patients = PerCase(first.values[is_kept]), PerCase(second.values[is_kept]), patients[is_kept]
-        interval = paired.mean_difference_interval(first.values[None], second.values[None], patients)
+        interval = difference_intervals.mean_difference_interval(first.values[None], second.values[None], patients)
     else:
-        interval = paired.bootstrap_difference_interval(_as_whole_set(first), _as_whole_set(second), patients, tick)
+        interval = difference_intervals.bootstrap_difference_interval(
+            _as_whole_set(first), _as_whole_set(second), patients, tick
+        )
 
     # A difference of proportions lies between -1 and 1.
     are_proportions = all(isinstance(one, PerCase) and np.isin(one.values, (0, 1)).all() for one in (first, second))

@@ -24,7 +24,7 @@ from degan.data.base import Source, batch_size_for
 from degan.data.data_set import Reader, load_part
 from degan.data.shard import Shard
 from degan.errors import DataError, WeightsError
-from degan.metrics import classifier, frechet, measures
+from degan.metrics import feature_classifier, frechet, measures
 from degan.metrics.dinov2 import Dinov2
 from degan.metrics.dinov2_metrics import Dinov2Metrics
 from degan.metrics.measures import Features, FeatureSets
@@ -247,7 +247,7 @@ class Evaluator:
         # Cache both before the test set is released.
         _ = self.classes, self.sample_shape
         del self._test
-        self._classifier = classifier.load_or_train(train).to(self._device)
+        self._classifier = feature_classifier.load_or_train(train).to(self._device)
         if self._dinov2 is not None:
             self._dinov2_metrics = Dinov2Metrics(self._dinov2, train, test, self._valid)
         chosen = np.random.default_rng(_FLOOR_SEED).permutation(len(train))[: self.count]

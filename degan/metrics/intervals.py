@@ -1,4 +1,4 @@
-"""The 95% confidence interval of one model's metric, clustered by patient. For differences, see `paired`.
+"""The 95% confidence interval of one model's metric, clustered by patient. See also `difference_intervals`.
 
 | metric | interval |
 | --- | --- |
@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy.special import ndtri, stdtrit
 
-from degan.metrics.paired import MIN_PATIENTS, RESAMPLES, resamples, undefined_caveat, undefined_fraction
+from degan.metrics.difference_intervals import MIN_PATIENTS, RESAMPLES, resamples, undefined_caveat, undefined_fraction
 from degan.metrics.rows import PerCase, Statistic, WholeSet
 from degan.storage.runs.values import CONFIDENCE
 

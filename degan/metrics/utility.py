@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from degan.metrics.classifier import reduce
+from degan.metrics.feature_classifier import reduce
 from degan.models.evaluating import device_of
 from degan.training.moving import move_to_device
 from degan.training.random_generators import CPU

@@ -18,7 +18,7 @@ from degan.data.base import Batch, Source, batch_size_for
 from degan.data.data_set import Reader, load_part
 from degan.data.shard import Shard
 from degan.metrics import measures, utility
-from degan.metrics.classifier import reduce
+from degan.metrics.feature_classifier import reduce
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases
 from degan.settings.schema.experiment import Experiment

@@ -14,10 +14,10 @@ from degan.utils import text_files
 from degan.utils.paths import expand
 from degan.utils.seeds import spawn_seed
 from peers.errors import GraphError
-from peers.vectors.edges import Edges
-from peers.vectors.graph import Graph
-from peers.vectors.graph import build as build_graph
-from peers.vectors.graph_file import parse_edges
+from peers.graphs.edges import Edges
+from peers.graphs.graph import Graph
+from peers.graphs.graph import build as build_graph
+from peers.graphs.graph_file import parse_edges
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import torch
 from torch.nn import functional as F
 
-from degan.metrics.classifier import reduce
+from degan.metrics.feature_classifier import reduce
 
 CANDIDATES = 8
 # The largest shift is a side divided by this, as in the augmentation `translation`.

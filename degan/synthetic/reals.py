@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from degan.data.base import Batch, Source, batch_size_for
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import load, prepare
 from degan.errors import UsageError
 from degan.metrics.rows import Cases

@@ -28,7 +28,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from degan.data.base import Batch, Source, scale_pixels
-from degan.data.generators import find_reachable
+from degan.data.random_generators import find_reachable
 from degan.data.shard import Shard
 from degan.errors import DataError, UsageError
 from degan.settings.schema.experiment import Experiment

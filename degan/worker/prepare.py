@@ -25,10 +25,10 @@ from degan.core.worker.rehearse import rehearse
 from degan.core.worker.setup import LoadedData, check_classes, read
 from degan.data.base import Source
 from degan.data.shard import Shard
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import dataset
 from degan.errors import DamagedError, DataError
-from degan.metrics import classifier, held_out
+from degan.metrics import feature_classifier, held_out
 from degan.metrics.evaluators import create_evaluator
 from degan.models import classifiers, pretrained
 from degan.settings import code_option
@@ -94,7 +94,7 @@ def prepare(
         # With DINOv2 step 0 is not evaluated, so the first samples need not wait for the classifier.
         for worker, data in enumerate(sites):
             if settings.run.evaluate_every and settings.classifier is None and "fd_dinov2" not in settings.run.metrics:
-                run_isolated(functools.partial(classifier.load_or_train, data.source))
+                run_isolated(functools.partial(feature_classifier.load_or_train, data.source))
             if settings.classifier is not None and code:
                 run_isolated(functools.partial(_check_task, settings.at_site(worker), data.source))
         if settings.mode.is_own:

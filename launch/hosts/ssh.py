@@ -227,7 +227,7 @@ class Host:
         return response
 
     def _frames(self) -> Iterator[bytes]:
-        """Yield the frames of the next message, and remember other lines as the host's output. Raises ConnectionLostError."""
+        """Yield the next message's frames, and keep other lines as the host's output. Raises ConnectionLostError."""
         assert self._agent is not None and self._agent.stdout is not None
         while line := self._agent.stdout.readline():
             if frame := FRAME.fullmatch(line):

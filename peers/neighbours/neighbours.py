@@ -4,7 +4,7 @@
         post(t, state) -> take(t, state): wait for the neighbours of this round -> mix: the weighted average
 
 Only the neighbours read a state, and only the latest one matters, so a worker's traffic, connections and memory depend
-only on its number of neighbours. The graph is a pure function of the round (`peers.vectors.graph`), so every worker
+only on its number of neighbours. The graph is a pure function of the round (`peers.graphs.graph`), so every worker
 knows whom to read, even if the graph is redrawn in each round.
 
 Invariants: the weights of a round sum to 1. The weight of a dead, late or rejected neighbour goes to this worker's
@@ -27,6 +27,7 @@ import numpy as np
 
 from peers.bus.interface import Bus
 from peers.errors import MessageError
+from peers.graphs.graph import Graph
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options
 from peers.neighbours.reachability import Reachability
@@ -39,7 +40,6 @@ from peers.session.roster import Roster
 from peers.session.session import Session, names
 from peers.session.states import JoinStates, Vectors, await_state, state_layout
 from peers.vectors.buffers import BufferPool
-from peers.vectors.graph import Graph
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_fields, encode_state
 

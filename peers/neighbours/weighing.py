@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 import numpy as np
 
+from peers.graphs.graph import Graph
 from peers.neighbours.states import NeighbourState
 from peers.types import PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
-from peers.vectors.graph import Graph
 from peers.vectors.reduce import distance, weighted_sum
 from peers.vectors.update_filter import UpdateFilter
 

@@ -1,1 +1,1 @@
-"""Vectors: slices, reductions, the update filter, buffers and graphs. No network I/O."""
+"""Vectors: slices, reductions, the update filter and buffers. No network I/O."""

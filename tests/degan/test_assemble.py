@@ -27,7 +27,7 @@ UNUSED = (
     "launch",
     "peers.rounds",
     "peers.neighbours",
-    "peers.vectors.graph",
+    "peers.graphs.graph",
     "jinja2",
     "scipy",
     "sklearn",

@@ -10,7 +10,7 @@ import torch
 
 import config
 from degan.cli import evaluate, report
-from degan.metrics import classifier
+from degan.metrics import feature_classifier
 from tests.golden import cases, runs, weights
 from tests.golden.__main__ import COMPARED, FOLDERS
 from tests.support.run_folders import Page
@@ -81,7 +81,9 @@ def test_kept_runs_compare_as_they_did(tmp_path):
 def test_a_kept_run_is_evaluated(folder, capsys, monkeypatch):
     # An untrained classifier will do, because only the names of the metrics are compared.
     monkeypatch.setattr(
-        classifier, "load_or_train", lambda source: classifier.Classifier(source.sample_shape, 10).eval()
+        feature_classifier,
+        "load_or_train",
+        lambda source: feature_classifier.Classifier(source.sample_shape, 10).eval(),
     )
     assert evaluate.main([str(folder), "--samples", "64", "--json"]) == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]

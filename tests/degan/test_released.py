@@ -16,7 +16,7 @@ import config
 import launch.__main__ as launcher
 from degan.cli import compare, evaluate, export, generate, report
 from degan.data.shard import Shard
-from degan.metrics import classifier
+from degan.metrics import feature_classifier
 from degan.storage.artifacts.checkpoints import check_same_experiment, read
 from degan.storage.runs.folder import read_run
 from tests.golden.__main__ import FOLDERS
@@ -53,7 +53,9 @@ def test_a_run_of_an_earlier_version_is_drawn_exported_and_reported(run, tmp_pat
 def test_a_run_of_an_earlier_version_is_measured_and_its_settings_are_known(run, monkeypatch, capsys):
     # An untrained classifier will do, because no figure is compared.
     monkeypatch.setattr(
-        classifier, "load_or_train", lambda source: classifier.Classifier(source.sample_shape, 10).eval()
+        feature_classifier,
+        "load_or_train",
+        lambda source: feature_classifier.Classifier(source.sample_shape, 10).eval(),
     )
     assert evaluate.main([str(run), "--worker", "0", "--samples", "64", *code_of(run)]) == 0
     assert len(capsys.readouterr().out.splitlines()) >= 3

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from degan.settings.graph import graph_of
 from docs import graphs
-from peers.vectors.graph import KINDS
+from peers.graphs.graph import KINDS
 from tests.support.gossips import settings_of
 
 GOSSIP = (Path(graphs.__file__).parent / "modes" / "gossip.md").read_text(encoding="utf-8")

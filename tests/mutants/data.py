@@ -28,7 +28,7 @@ MUTANTS = (
     ),
     Mutant(
         "own data is cut all the same",
-        "degan/data/splits.py",
+        "degan/data/sharding.py",
         "return [np.arange(len(labels))] * workers",
         "return np.array_split(np.arange(len(labels)), workers)",
         "tests/degan/data/test_training_data.py::test_with_own_data_a_worker_has_all_it_finds_and_knows_only_itself",

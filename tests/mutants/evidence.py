@@ -98,14 +98,14 @@ MUTANTS = (
     ),
     Mutant(
         "an interval has 90%",
-        "degan/metrics/paired.py",
+        "degan/metrics/difference_intervals.py",
         "stdtrit(dof, (1 + CONFIDENCE) / 2)",
         "stdtrit(dof, CONFIDENCE)",
         f"{T}the_interval_of_a_mean_is_the_t_interval_of_the_patients",
     ),
     Mutant(
         "many images make up for too few patients",
-        "degan/metrics/paired.py",
+        "degan/metrics/difference_intervals.py",
         "_few_patients_caveat(observations)",
         "_few_patients_caveat(count)",
         f"{T}five_patients_prove_nothing_however_many_images_they_have",
@@ -133,7 +133,7 @@ MUTANTS = (
     ),
     Mutant(
         "evaluate tests every worker at the first site",
-        "degan/cli/evaluation.py",
+        "degan/cli/checkpoint_metrics.py",
         "site_settings = settings.at_site(worker)",
         "site_settings = settings.at_site(0)",
         AT_SITES,

@@ -5,10 +5,10 @@ from tests.mutants.mutant import Mutant
 RUNNER, RELEASE, CHANNEL = (
     f"degan/core/runtime/on_graph/{name}.py" for name in ("averages", "outgoing_pipeline", "channel")
 )
-NOISE, CHURN = "peers/vectors/noise.py", "peers/vectors/churn.py"
+NOISE, CHURN = "peers/vectors/noise.py", "peers/graphs/churn.py"
 TESTS = "tests/degan/modes/test_gossip.py::"
 OF_NOISE = "tests/peers/vectors/test_noise.py::"
-OF_CHURN = "tests/peers/vectors/test_churn.py::"
+OF_CHURN = "tests/peers/graphs/test_churn.py::"
 RETURNS = "tests/peers/neighbours/test_returns.py::"
 
 MUTANTS = (

@@ -29,7 +29,7 @@ MUTANTS = (
     ),
     Mutant(
         "copies are held out apart",
-        "degan/data/splitter.py",
+        "degan/data/train_test.py",
         "yield unit, samples.joined(groups)",
         "yield unit, groups",
         OVERLAP + "test_copies_are_held_out_together",
@@ -43,7 +43,7 @@ MUTANTS = (
     ),
     Mutant(
         "a warm start knows trained images by their files alone",
-        "degan/data/splitter.py",
+        "degan/data/train_test.py",
         "if pixels in known)",
         "if False)",
         OVERLAP + "test_a_second_export_of_trained_images_is_not_held_out",

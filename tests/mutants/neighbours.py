@@ -83,7 +83,7 @@ MUTANTS = (
     ),
     Mutant(
         "an absent neighbour keeps its weight",
-        "peers/vectors/graph.py",
+        "peers/graphs/graph.py",
         "set(present).issuperset(self.neighbours(worker, round))",
         "set(present).issubset(self.neighbours(worker, round))",
         f"{FLEET}test_the_weight_of_a_worker_that_is_gone_goes_to_its_neighbours_own_states",

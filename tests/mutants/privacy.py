@@ -2,7 +2,7 @@
 
 from tests.mutants.mutant import Mutant
 
-ACCOUNT, ACCOUNTING = "degan/features/privacy/gossip/account.py", "degan/features/privacy/gossip/accounting.py"
+ACCOUNT, ACCOUNTING = "degan/features/privacy/gossip/account.py", "degan/features/privacy/gossip/accountant.py"
 GAUSSIAN, PROVEN, VIEW = (
     "degan/features/privacy/gaussian.py",
     "degan/features/privacy/gossip/proven.py",

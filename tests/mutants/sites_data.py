@@ -5,7 +5,7 @@ from tests.mutants.mutant import Mutant
 DECLARED, FORMATS, GROWTH, HOLDOUT = (
     f"tests/degan/data/test_{name}.py::" for name in ("declared", "formats", "growth", "holdout")
 )
-SPLITTER = "degan/data/splitter.py"
+SPLITTER = "degan/data/train_test.py"
 
 MUTANTS = (
     Mutant(

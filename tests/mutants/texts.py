@@ -4,7 +4,7 @@ from tests.mutants.mutant import Mutant
 
 TEXT, GRAPH, LISTS = (
     "tests/degan/utils/test_text_files.py::",
-    "tests/peers/vectors/test_graph.py::",
+    "tests/peers/graphs/test_graph.py::",
     "tests/degan/data/test_label_lists.py::",
 )
 
@@ -18,7 +18,7 @@ MUTANTS = (
     ),
     Mutant(
         "a weight of an edge is a neighbour",
-        "peers/vectors/graph_file.py",
+        "peers/graphs/graph_file.py",
         "        return FileEdges(edges, True)\n",
         "        return FileEdges(_parse_adjacency(rows, workers, name), False)\n",
         GRAPH + "test_the_weights_of_edges_are_no_neighbours",

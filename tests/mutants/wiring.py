@@ -26,7 +26,7 @@ MUTANTS = (
     ),
     Mutant(
         "a script's cases are sorted, and their patients are not",
-        "degan/features/script/scores.py",
+        "degan/features/script/score_statistics.py",
         "return order, np.unique(texts[order], return_inverse=True)[1], digest.hexdigest()",
         "return order, np.unique(texts, return_inverse=True)[1], digest.hexdigest()",
         SCRIPT,
@@ -390,7 +390,7 @@ MUTANTS = (
     ),
     Mutant(
         "values by case are not sorted with their patients",
-        "degan/features/script/scores.py",
+        "degan/features/script/score_statistics.py",
         "_reshape_per_case(name, values, count)[order]",
         "_reshape_per_case(name, values, count)",
         "tests/degan/features/script/test_scores.py::test_the_order_of_the_cases_changes_no_pair",

@@ -11,7 +11,7 @@ import torch
 
 import config
 from degan.data.shard import Shard
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import load
 from degan.storage.runs.recordings import Recorder
 from degan.training import build

@@ -8,7 +8,7 @@ import torch
 import config
 from degan.core.runtime.on_end.bundle import Bundle
 from degan.data.shard import Shard
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import dataset, load
 from degan.features.one_shot.parts import build_gan
 from degan.features.one_shot.stages import Stages

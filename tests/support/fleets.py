@@ -16,9 +16,9 @@ from peers.exchange.auto import INITIAL_PARTS, PART_COUNTS
 from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
+from peers.graphs.graph import build
 from peers.session.rendezvous import Rendezvous, Start
 from peers.types import PeerMessage, Slice
-from peers.vectors.graph import build
 from peers.vectors.partition import Schedule
 from peers.vectors.reduce import norm
 from tests.support.memory_bus import MemoryHub

@@ -16,9 +16,9 @@ from peers.exchange.auto import AutoParts
 from peers.exchange.exchange import Exchange
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
+from peers.graphs.graph import build
 from peers.session.rendezvous import Start
 from peers.types import Lease
-from peers.vectors.graph import build
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub
 

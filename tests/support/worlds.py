@@ -37,12 +37,12 @@ from degan.core.worker.incarnation import Incarnation
 from degan.core.worker.isolation import Isolation
 from degan.core.worker.process.cores import Cores
 from degan.core.worker.process.signals import Signals
-from degan.data import splits
+from degan.data import sharding
 from degan.data.base import ImageSource
 from degan.data.data_set import DataSet
 from degan.data.shard import Shard
 from degan.features.cellular.coevolution import mixture, population
-from degan.metrics import classifier
+from degan.metrics import feature_classifier
 from degan.metrics.evaluate import Evaluator
 from degan.modes.cellular import Cellular
 from degan.storage.artifacts.checkpoints import Checkpoints
@@ -57,6 +57,8 @@ from peers.exchange.gradients import GradientRule
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
 from peers.exchange.parameters import ParameterRule
+from peers.graphs.churn import Churn
+from peers.graphs.graph import Graph, lattice
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.options import Options as NeighbourOptions
 from peers.neighbours.parcels import Parcels
@@ -70,8 +72,6 @@ from peers.session.roster import Roster
 from peers.session.sender import Sender
 from peers.session.states import JoinStates
 from peers.vectors import reduce as robust
-from peers.vectors.churn import Churn
-from peers.vectors.graph import Graph, lattice
 from peers.vectors.update_filter import UpdateFilter
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryBus, MemoryHub
@@ -125,7 +125,7 @@ METHODS_WATCHED = (
 FUNCTIONS_WATCHED = (
     *(
         spawn_seed,
-        splits.split,
+        sharding.split,
         robust.build,
         selection.quorum,
         selection.uniform,
@@ -249,7 +249,7 @@ class World:
         read = calls.noted(make_source, "read")
         calls.stand_in(datasets.dataset, "dataset", lambda data: DataSet(read, "two parts", "8 bits"))
         calls.stand_in(setup.pick_device, "pick_device", lambda name, place: DEVICE)
-        calls.stand_in(classifier.load_or_train, "obtain", lambda train: FeatureNetwork())
+        calls.stand_in(feature_classifier.load_or_train, "obtain", lambda train: FeatureNetwork())
         # Threads may not install signal handlers.
         patch.setattr(Signals, "install", lambda signals, is_site: None)
         keep_in_step(patch, workers)

@@ -32,7 +32,7 @@ from degan.core.worker.process.signals import Signals, ThreadSignals
 from degan.features.script import environment, rounds, site
 from degan.features.script.starting import StartupLock
 from degan.features.verdict import records as verdict
-from degan.metrics.paired import mean_difference_interval
+from degan.metrics.difference_intervals import mean_difference_interval
 from degan.settings import code_option
 from tests.support import clinics
 from tests.support.fleets import in_threads

@@ -10,7 +10,7 @@ from sklearn.metrics import roc_auc_score
 import degan
 from degan import user_code
 from degan.features.verdict import records as verdict
-from degan.metrics.paired import mean_difference_interval
+from degan.metrics.difference_intervals import mean_difference_interval
 from degan.storage.runs import choice
 from tests.support import clinics
 from tests.wiring import plain

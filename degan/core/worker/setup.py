@@ -27,7 +27,7 @@ from degan.data.dataset_summary import DatasetSummary
 from degan.data.history import History
 from degan.data.pixels import WIDE_KINDS
 from degan.data.shard import Shard
-from degan.data.splits import check_all_held, class_counts, split
+from degan.data.sharding import check_all_held, class_counts, split
 from degan.errors import UsageError
 from degan.metrics import held_out
 from degan.metrics.evaluate import Evaluator

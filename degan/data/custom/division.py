@@ -1,4 +1,4 @@
-"""Lists the items of a custom dataset for `degan.data.splitter`. They have indices instead of names."""
+"""Lists the items of a custom dataset for `degan.data.train_test`. They have indices instead of names."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import numpy as np
 
 from degan.compat import unrecorded_runs
-from degan.data import history, splitter
+from degan.data import history, train_test
 from degan.data.history import Rules
 from degan.data.holdout import can_have_copies
-from degan.data.splitter import Past, SampleTable, SplitRules
+from degan.data.train_test import Past, SampleTable, SplitRules
 from degan.settings.schema.data import Data
 
 
@@ -36,7 +36,7 @@ def divide(
         samples = samples._replace(given=was_test)
     else:
         samples = samples._replace(default=was_test, files=[b"%d" % group for group in groups.tolist()])
-    parts = splitter.assign(samples, past, SplitRules(finds_copies=can_have_copies(contents), keeps_given=True))
+    parts = train_test.assign(samples, past, SplitRules(finds_copies=can_have_copies(contents), keeps_given=True))
     return list(map(dict(zip(parts.kept, parts.is_test, strict=True)).get, range(len(contents)))), parts.warnings
 
 

@@ -33,7 +33,7 @@ from degan.data.declared import UNUSED_WINDOW, ClassMap, class_map
 from degan.data.history import Rules, SampleRecord
 from degan.data.names import shown
 from degan.data.pixels import COLOUR, GREY, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, to_pixels
-from degan.data.splitter import Past
+from degan.data.train_test import Past
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own, RunData
 from degan.utils.paths import expand

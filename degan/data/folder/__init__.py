@@ -8,7 +8,7 @@
 | `label_lists`, `tables` | read the labels, patients and split from files next to the images |
 | `patients` | determines each image's patient |
 | `released_rules` | guesses what the settings do not say; frozen |
-| `parts` | maps the labels to the classes, and lists the samples for `degan.data.splitter` |
+| `parts` | maps the labels to the classes, and lists the samples for `degan.data.train_test` |
 | `check` | scans every image before the first step, and caches its metadata |
 | `image_format`, `header_rules` | the interface of formats that Pillow does not read; what their headers decide |
 | `layout_warnings` | warns of probable mistakes in the data |

@@ -1,4 +1,4 @@
-"""Maps the files of a folder to classes, lists them for `degan.data.splitter`, and describes its result.
+"""Maps the files of a folder to classes, lists them for `degan.data.train_test`, and describes its result.
 
 A split column has precedence over the split folders.
 """
@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
-from degan.data import splitter
+from degan.data import train_test
 from degan.data.dataset_summary import NO_PART, LeftOut
 from degan.data.declared import class_map, find_class_index
 from degan.data.folder.image_format import ImageMetadata
@@ -20,7 +20,7 @@ from degan.data.folder.patients import PatientResolver
 from degan.data.folder.tree import ImageFile
 from degan.data.history import Rules, short_hash
 from degan.data.names import normal, shown
-from degan.data.splitter import COPY, MIN_TEST_IMAGES, Assignment, Past, SampleTable, SplitRules
+from degan.data.train_test import COPY, MIN_TEST_IMAGES, Assignment, Past, SampleTable, SplitRules
 from degan.errors import DataError
 from degan.settings.schema.data import Data, Own
 
@@ -175,7 +175,7 @@ class PartAssigner:
             samples = samples._replace(given=[given[path] for path in samples.paths])
         is_site = isinstance(self.data.split, Own) and not self.layout.is_first_release
         rules = SplitRules(self.data.is_private, min_test=MIN_TEST_IMAGES if is_site else 0, tops_up=is_site)
-        parts = splitter.assign(samples, self.past, rules)
+        parts = train_test.assign(samples, self.past, rules)
         left_out.add(COPY, *parts.copies)
         records, patients = [records[position] for position in parts.kept], parts.samples.patients
         if parts.unit in ("file", "slice") and any(patients) and self.data.group_by is not None:
@@ -194,7 +194,10 @@ class PartAssigner:
             *self.labelled.warnings,
             *["no class has a second volume, so test slices come from volumes that are trained on"] * is_sliced,
             *parts.warnings,
-            *(splitter.patient_warnings(patients, parts.is_test) or splitter.patient_warnings(named, parts.is_test)),
+            *(
+                train_test.patient_warnings(patients, parts.is_test)
+                or train_test.patient_warnings(named, parts.is_test)
+            ),
         ]
         if any(patients) and (count := patients.count("")):
             parts.warnings.append(f"{count:,} images have no patient, so each counts as a separate patient")
@@ -209,7 +212,7 @@ class PartAssigner:
     ) -> AssignedSamples:
         """Return the frames of the provided validation set, all of which are marked as test samples."""
         records, samples = self._list(files, facts, left_out)
-        valid = splitter.assign_validation(samples, parts.assignment, self.past)
+        valid = train_test.assign_validation(samples, parts.assignment, self.past)
         left_out.add(COPY, *valid.copies)
         for name, is_test in (("training", False), ("test", True)):
             others = set(parts.select(parts.assignment.samples.patients, is_test)) - {""}

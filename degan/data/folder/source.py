@@ -35,7 +35,7 @@ from degan.data.names import few, shown
 from degan.data.pixels import COLOUR, CT, FILE_RANGE, RULE_OF_8_BITS, WIDE_KINDS, Ranges, Scale, decode, to_pixels
 from degan.data.preprocessing import Preprocessing
 from degan.data.scaling import Scaling
-from degan.data.splitter import Past
+from degan.data.train_test import Past
 from degan.errors import DataError, UsageError
 from degan.settings.schema.data import Data, Own
 from degan.utils import memory

@@ -31,7 +31,7 @@ from degan.features.arena.simulation import Simulator
 from degan.features.arena.standings import Standing, tuning_cost
 from degan.features.arena.tuning import Search, TrialSettings
 from degan.features.arena.world.custom_state import CustomState, modules_of
-from degan.metrics import classifier, held_out
+from degan.metrics import feature_classifier, held_out
 from degan.settings import code_option
 from degan.settings.graph import graph_of
 from degan.settings.schema.modes.federated import Federated
@@ -340,7 +340,7 @@ class Contest:
             settings = self._entries[0].settings
             if settings.classifier is None and UTILITY.setting not in settings.run.metrics:
                 # The evaluator then finds the classifier cached, and this process runs no backward pass.
-                forking.run_in_fork(lambda: classifier.load_or_train(self._source), processes.COMMAND)
+                forking.run_in_fork(lambda: feature_classifier.load_or_train(self._source), processes.COMMAND)
             _ = self._simulator.metric
         reason = forking.why_fork_is_unsafe(self._descriptors)
         return reason and f"this one {reason}"

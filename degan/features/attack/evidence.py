@@ -18,7 +18,7 @@ import torch
 
 import degan.settings
 from degan.data.base import Batch, Source, stars
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import load, prepare
 from degan.errors import UsageError
 from degan.features.attack.measures import Trial

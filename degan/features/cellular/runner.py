@@ -34,7 +34,7 @@ from degan.training import names
 from degan.training.protocol import Learner, stepped
 from degan.utils.cache import locked
 from peers.bus.interface import Bus
-from peers.vectors.graph import Graph, lattice
+from peers.graphs.graph import Graph, lattice
 
 # The learning rate of a neighbour's individual may be at most this many times the configured rate.
 MAX_RATE_FACTOR = 100.0

@@ -40,7 +40,7 @@ def _distill(arguments: argparse.Namespace) -> int:
     # Torch takes seconds to load; a mistyped option is reported before that.
     from degan.core.runtime.on_end.bundle import FOLDER
     from degan.data.shard import Shard
-    from degan.data.splits import split
+    from degan.data.sharding import split
     from degan.datasets import dataset, load
     from degan.features.one_shot.stages import Stages
     from degan.metrics.task_evaluator import TaskEvaluator

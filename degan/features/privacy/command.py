@@ -12,7 +12,7 @@ from degan.assemble_outgoing import outgoing_of
 from degan.errors import UsageError
 from degan.features.privacy import protection, run_units
 from degan.features.privacy.gaussian import mu_of
-from degan.features.privacy.gossip.accounting import DELTA, account
+from degan.features.privacy.gossip.accountant import DELTA, account
 from degan.features.privacy.gossip.releases import GOSSIP_RELEASES, Releases, is_gossip, noise_of
 from degan.features.privacy.gossip.resumes import with_resumes
 from degan.features.privacy.gossip.text import tables

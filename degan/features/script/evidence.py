@@ -12,7 +12,7 @@ import xxhash
 from torch import nn
 
 from degan.errors import UsageError
-from degan.features.script.scores import Scores
+from degan.features.script.score_statistics import Scores
 from degan.features.script.tensors import Tensors, tensors_of
 
 Digest: TypeAlias = str

@@ -13,7 +13,7 @@ from degan.errors import UsageError
 from degan.features.script import environment, ranks, site
 from degan.features.script.evidence import ScoreTracker
 from degan.features.script.place import RoundsCall
-from degan.features.script.scores import Scores
+from degan.features.script.score_statistics import Scores
 from degan.features.script.site import ScriptSite, StopScript
 
 

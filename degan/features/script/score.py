@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from degan.features.script import rounds
-from degan.features.script.scores import compute_scores
+from degan.features.script.score_statistics import compute_scores
 from degan.storage.runs.metrics import Better
 
 

@@ -21,9 +21,9 @@ import safetensors.torch
 import torch
 
 from degan.features.script import environment, own_files, rounds, without_peers
-from degan.features.script import scores as stored
+from degan.features.script import score_statistics as stored
 from degan.features.script.evidence import ScoreTracker
-from degan.features.script.scores import Scores
+from degan.features.script.score_statistics import Scores
 from degan.features.script.site import INITIAL, ScriptSite
 from degan.features.script.without_peers import CHOICE, PLAN, PROGRESS, TEST, WEIGHTS, Name, RerunPlan, RerunProgress
 from degan.features.verdict import own_models, personal

@@ -27,11 +27,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from degan.errors import UsageError
 from degan.features.script import environment
-from degan.features.script import scores as stored
+from degan.features.script import score_statistics as stored
 from degan.features.script.evidence import Digest, digest_of
 from degan.features.script.loop import Rounds
 from degan.features.script.ranks import Ranks
-from degan.features.script.scores import Scores
+from degan.features.script.score_statistics import Scores
 from degan.features.script.site import StopScript
 from degan.features.script.tensors import Tensors
 from degan.features.verdict import personal

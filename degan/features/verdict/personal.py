@@ -67,7 +67,7 @@ def choose(validation: Results, folds: Sequence[Fold] = (), tick: Callable[[], N
 
     Args:
         validation: empty without validation data; otherwise it has the lone model, and `joint` or `fine-tuned`.
-        tick: as for `degan.metrics.paired.bootstrap_difference_interval`.
+        tick: as for `degan.metrics.difference_intervals.bootstrap_difference_interval`.
     """
     rival = FINE_TUNED if validation and JOINT not in validation else JOINT
     folds = [

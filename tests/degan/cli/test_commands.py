@@ -15,7 +15,7 @@ from PIL import Image
 
 from degan import __main__
 from degan.cli import evaluate, export, generate, report
-from degan.metrics import classifier
+from degan.metrics import feature_classifier
 from degan.storage.artifacts.checkpoints import Checkpoints
 from tests.support.workers import Worker, experiment
 
@@ -160,9 +160,9 @@ def quick_classifier(monkeypatch):
 
     def untrained(source) -> torch.nn.Module:
         torch.manual_seed(0)
-        return classifier.Classifier(source.sample_shape, len(source.classes)).eval()
+        return feature_classifier.Classifier(source.sample_shape, len(source.classes)).eval()
 
-    monkeypatch.setattr(classifier, "load_or_train", untrained)
+    monkeypatch.setattr(feature_classifier, "load_or_train", untrained)
 
 
 @pytest.mark.parametrize("ending", ["onnx", "pt", "safetensors"])

@@ -141,7 +141,7 @@ def test_own_data_may_differ_in_pictures_and_not_in_kind(tmp_path):
 def test_a_folder_that_changes_during_the_run_stops_it_at_the_evaluation(tmp_path, monkeypatch, learner):
     """Another picture may move one from the training part to the part that is held out."""
     monkeypatch.setattr(
-        "degan.metrics.classifier.load_or_train", lambda train: pytest.fail("is trained on changed data")
+        "degan.metrics.feature_classifier.load_or_train", lambda train: pytest.fail("is trained on changed data")
     )
     root = make(tmp_path / "data", *NAMES)
     chosen = settings(root)

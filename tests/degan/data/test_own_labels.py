@@ -14,7 +14,7 @@ from degan import user_code
 from degan.cli import export
 from degan.data.custom import division
 from degan.data.history import Rules
-from degan.data.splitter import Past
+from degan.data.train_test import Past
 from degan.datasets import dataset
 from degan.errors import UsageError
 from degan.settings.schema.data import Data

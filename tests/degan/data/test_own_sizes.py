@@ -10,7 +10,7 @@ import config
 from degan import user_code
 from degan.data.shard import Shard
 from degan.datasets import dataset
-from degan.metrics import classifier
+from degan.metrics import feature_classifier
 from degan.metrics.evaluators import create_evaluator
 from degan.storage.artifacts.image_grids import grid
 from degan.training import build
@@ -23,8 +23,8 @@ CPU = torch.device("cpu")
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     # One epoch is enough for features.
-    monkeypatch.setattr(classifier, "_EPOCHS", (1, 1))
-    monkeypatch.setattr(classifier, "load_or_train", classifier.train_classifier)
+    monkeypatch.setattr(feature_classifier, "_EPOCHS", (1, 1))
+    monkeypatch.setattr(feature_classifier, "load_or_train", feature_classifier.train_classifier)
     yield
     user_code.give({})
 

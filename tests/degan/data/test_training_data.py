@@ -15,7 +15,7 @@ from degan.assemble import build_setup
 from degan.core.worker.describe import shards_json
 from degan.core.worker.setup import Setup
 from degan.datasets import load
-from degan.metrics import classifier
+from degan.metrics import feature_classifier
 from degan.worker import prepare
 from tests.support.learner_views import tensors_of
 
@@ -205,7 +205,9 @@ def test_a_worker_measures_with_all_that_it_was_given(monkeypatch, digits, tmp_p
     """The evaluator loads the test part and does not load the training part again."""
     pixels, _ = digits
     learnt, loaded = [], []
-    monkeypatch.setattr("degan.metrics.classifier.load_or_train", lambda source: learnt.append(source) or Brightness())
+    monkeypatch.setattr(
+        "degan.metrics.feature_classifier.load_or_train", lambda source: learnt.append(source) or Brightness()
+    )
     monkeypatch.setattr(
         "degan.metrics.evaluate.load_part", lambda read, *words: loaded.append(words[2]) or load(*words)
     )
@@ -240,7 +242,7 @@ class Brightness(torch.nn.Module):
 def asked(monkeypatch):
     """The data for which the classifier of the metrics was requested."""
     sources = []
-    monkeypatch.setattr(classifier, "load_or_train", sources.append)
+    monkeypatch.setattr(feature_classifier, "load_or_train", sources.append)
     return sources
 
 

@@ -10,8 +10,8 @@ import torch
 from torch.nn import functional as F
 
 from degan.data.base import ImageSource, PointSource
-from degan.metrics import classifier as classifiers
-from degan.metrics.classifier import Classifier, train_classifier
+from degan.metrics import feature_classifier as classifiers
+from degan.metrics.feature_classifier import Classifier, train_classifier
 
 
 class Watched(PointSource):
@@ -52,7 +52,7 @@ def test_it_learns_every_sample_with_its_own_label_in_new_order_each_epoch(monke
 
 
 def test_its_training_is_logged_at_the_beginning_and_every_ten_seconds(monkeypatch, caplog):
-    caplog.set_level(logging.INFO, "degan.metrics.classifier")
+    caplog.set_level(logging.INFO, "degan.metrics.feature_classifier")
     clock = iter(range(0, 4000, 4))
     monkeypatch.setattr(classifiers, "time", type("", (), {"monotonic": staticmethod(lambda: next(clock))}))
     train_classifier(points(300))

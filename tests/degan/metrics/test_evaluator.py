@@ -79,7 +79,7 @@ class Planted:
             for part, pixels in self.parts.items()
         }
         patch.setattr("degan.metrics.evaluate.load_part", lambda read, *words: self.load(*words))
-        patch.setattr("degan.metrics.classifier.load_or_train", self.obtain)
+        patch.setattr("degan.metrics.feature_classifier.load_or_train", self.obtain)
         # A stand-in for the module that loads torchvision's models.
         patch.setitem(
             sys.modules, "degan.metrics.inception", SimpleNamespace(InceptionFeatures=lambda *words: FeatureNetwork(1))

@@ -8,7 +8,7 @@ import torch
 
 import config
 from degan.datasets import dataset
-from degan.metrics import classifier
+from degan.metrics import feature_classifier
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.kid_precision_recall import cover, density, kid, precision
 
@@ -54,8 +54,8 @@ def test_equal_far_and_collapsed_samples():
 
 def test_the_evaluator_has_them_where_they_are_asked_for(monkeypatch):
     # One epoch is enough for features.
-    monkeypatch.setattr(classifier, "_EPOCHS", (1, 1))
-    monkeypatch.setattr(classifier, "load_or_train", classifier.train_classifier)
+    monkeypatch.setattr(feature_classifier, "_EPOCHS", (1, 1))
+    monkeypatch.setattr(feature_classifier, "load_or_train", feature_classifier.train_classifier)
     words = ["run.evaluate_samples=64", "run.metrics=[kid, precision_recall, density_cover]"]
     settings = config.load("smoke", words)
     random = torch.Generator().manual_seed(1)

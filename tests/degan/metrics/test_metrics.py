@@ -18,7 +18,7 @@ from safetensors.torch import save_file
 from degan.data.base import ImageSource
 from degan.datasets import dataset, load
 from degan.errors import CacheError, DataError
-from degan.metrics import classifier as classifiers
+from degan.metrics import feature_classifier as classifiers
 from degan.metrics.evaluate import Evaluator
 from degan.metrics.frechet import Gaussian, distance, fit
 from degan.settings.schema.data import Data

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 import torch
 
-from degan.cli import evaluation
+from degan.cli import checkpoint_metrics
 from degan.core.worker.progress import text_of
 from degan.data.base import ImageSource
 from degan.datasets import dataset
-from degan.metrics import classifier as classifiers
+from degan.metrics import feature_classifier as classifiers
 from degan.metrics import measures
 from degan.metrics.evaluate import MIN_SAMPLES_PER_FEATURE, Evaluator
 from degan.metrics.kid_precision_recall import cover, density, kid, precision
@@ -100,9 +100,11 @@ def test_few_test_samples_are_among_the_metrics(plant, tests, few):
 def test_the_remark_stands_beside_each_distance(capsys):
     values = {"fid64_classifier": 12.5, "fid64_classifier_floor": 9.0, "tv64_labels": 0.5}
     metrics = [Metric(name, value, 0.0) for name, value in values.items()]
-    evaluation._print_metrics("w0", 0, 20, metrics, is_json=False)
+    checkpoint_metrics._print_metrics("w0", 0, 20, metrics, is_json=False)
     assert "means little" not in capsys.readouterr().out
-    evaluation._print_metrics("w0", 0, 20, [*metrics, Metric("test_samples_classifier", 20.0, 0.0)], is_json=False)
+    checkpoint_metrics._print_metrics(
+        "w0", 0, 20, [*metrics, Metric("test_samples_classifier", 20.0, 0.0)], is_json=False
+    )
     fid, floor, rest = capsys.readouterr().out.splitlines()
     assert fid.endswith("12.5  (means little with only 20 test samples)") and floor.endswith("20 test samples)")
     assert rest.endswith("0.5")

@@ -8,7 +8,7 @@ from scipy.stats import binomtest, bootstrap, ttest_rel
 from sklearn.metrics import roc_auc_score
 
 from benchmarks import intervals
-from degan.metrics import paired
+from degan.metrics import difference_intervals
 from degan.metrics.comparison import compare_accuracies
 from degan.metrics.rows import WholeSet
 
@@ -75,7 +75,9 @@ def test_the_interval_of_values_per_case_is_that_of_a_paired_t_test_of_the_patie
     alone = random.normal(50, 20, (200, 1)) + random.normal(0, 1, (200, 3))
     together = alone + random.normal(0.3, 1, (200, 1)) + random.normal(0, 0.1, (200, 3))
     expected = ttest_rel(together.mean(1), alone.mean(1)).confidence_interval()
-    found = paired.mean_difference_interval(alone.reshape(1, -1), together.reshape(1, -1), np.arange(600) // 3)
+    found = difference_intervals.mean_difference_interval(
+        alone.reshape(1, -1), together.reshape(1, -1), np.arange(600) // 3
+    )
     assert found[:2] == pytest.approx(tuple(expected), abs=0.006)
 
 
@@ -92,21 +94,21 @@ def test_the_interval_of_an_auroc_is_that_of_a_paired_bootstrap_of_the_patients(
         return together - alone
 
     expected = bootstrap((np.arange(150),), difference, n_resamples=150, method="percentile", rng=0).confidence_interval
-    found = paired.bootstrap_difference_interval(*aurocs(trial), trial.patients)
+    found = difference_intervals.bootstrap_difference_interval(*aurocs(trial), trial.patients)
     assert found[:2] == pytest.approx(tuple(expected), abs=0.2 * (expected.high - expected.low)) and not found.doubt
 
 
 @pytest.mark.parametrize("metric", intervals.METRICS)
 @pytest.mark.parametrize("patients", [4, 30])
 def test_without_a_true_difference_one_verdict_in_twenty_claims_one(metric, patients, monkeypatch):
-    monkeypatch.setattr(paired, "RESAMPLES", 60)
+    monkeypatch.setattr(difference_intervals, "RESAMPLES", 60)
     assert np.mean(intervals.claims(metric, patients, "1 to 100", intervals.SKILL, trials=100) != 0) <= 0.07
 
 
 def test_too_few_events_are_unclear_however_large_the_difference():
     labels = np.arange(100) < 3
     trial = intervals.Trial(np.arange(100), labels, np.stack([-1.0 * labels, 1.0 * labels]))
-    found = paired.bootstrap_difference_interval(*aurocs(trial), trial.patients)
+    found = difference_intervals.bootstrap_difference_interval(*aurocs(trial), trial.patients)
     assert found.low <= 0 < found.high and "event" in found.doubt
 
 
@@ -114,7 +116,7 @@ def test_too_few_events_are_unclear_however_large_the_difference():
 def test_no_interval_is_without_width(values):
     constants = [WholeSet(value, lambda places, value=value: value) for value in values]
     for found in (
-        paired.bootstrap_difference_interval(*constants, np.arange(40)),
-        paired.mean_difference_interval(*np.full((40, 1, 2), values).T),
+        difference_intervals.bootstrap_difference_interval(*constants, np.arange(40)),
+        difference_intervals.mean_difference_interval(*np.full((40, 1, 2), values).T),
     ):
         assert found.high - found.low > 0.05

@@ -8,7 +8,7 @@ import torch
 from scipy.stats import binomtest
 
 import degan.settings
-from degan.cli import evaluation
+from degan.cli import checkpoint_metrics
 from degan.datasets import dataset
 from degan.metrics import utility
 from degan.metrics.utility_evaluator import Conditional, UtilityEvaluator
@@ -36,5 +36,5 @@ def test_the_record_the_table_and_evaluate_have_the_samples_and_the_interval(tmp
     for worker, value in enumerate((0.9, metric.value)):
         records.add_metric({"step": 1, "worker": worker, "metric": "utility", "value": value, **metric.details})
     assert facts.metric_caveats(records)[0].startswith(f"the lowest utility, 66.7%: {basis}")
-    evaluation._print_metrics("w0", 0, 1, [metric], is_json=False)
+    checkpoint_metrics._print_metrics("w0", 0, 1, [metric], is_json=False)
     assert basis in capsys.readouterr().out

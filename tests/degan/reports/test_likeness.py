@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-from degan.cli import evaluation
+from degan.cli import checkpoint_metrics
 from degan.metrics.metric import Metric
 from degan.reports.pages import compare_data, compare_tables
 from degan.reports.pages.run_page import render_sections, run_page
@@ -115,5 +115,5 @@ def test_the_status_knows_the_runs_loss(folder, capsys):
 
 
 def test_evaluate_has_the_word_of_a_distance(capsys):
-    evaluation._print_metrics("w0", 0, 1, [Metric("fid64_classifier", 1.0, 0.0)], False)
+    checkpoint_metrics._print_metrics("w0", 0, 1, [Metric("fid64_classifier", 1.0, 0.0)], False)
     assert "fid64_classifier (classifier distance)" in capsys.readouterr().out

@@ -12,7 +12,7 @@ from degan.reports.figures import MAX_CURVES, band
 from degan.reports.sections import neighbours
 from degan.storage.runs.folder import read_run
 from degan.storage.runs.records import SeriesPoint
-from peers.vectors import graph
+from peers.graphs import graph
 from tests.degan.reports.reading import fields_of
 from tests.support.run_folders import Page, make_run
 

@@ -14,7 +14,7 @@ from degan.features.verdict import across_sites, model_advice, verdict_text
 from degan.features.verdict import records as verdict
 from degan.features.verdict.model_tests import Estimate, ModelTest
 from degan.features.verdict.records import OfClass, Personal, Verdict
-from degan.metrics import intervals, paired
+from degan.metrics import difference_intervals, intervals
 from degan.metrics.rows import WholeSet
 from degan.reports.pages.run_page import render_sections
 from degan.storage.runs.folder import read_run
@@ -42,18 +42,20 @@ def share_in(doubt):
 @pytest.mark.parametrize(("events", "patients"), [(1, 2), (1, 5), (1, 40), (3, 40), (12, 40)])
 def test_the_stated_share_is_the_chance_of_a_resample_with_one_class(events, patients):
     expected = (1 - events / patients) ** patients + (events / patients) ** patients
-    close = pytest.approx(expected, abs=3 * math.sqrt(expected * (1 - expected) / paired.RESAMPLES) + 1e-5)
+    close = pytest.approx(
+        expected, abs=3 * math.sqrt(expected * (1 - expected) / difference_intervals.RESAMPLES) + 1e-5
+    )
     first, second, ids = auroc(events, patients), auroc(events, patients, 1), np.arange(patients)
-    share = share_in(paired.bootstrap_difference_interval(first, second, ids).doubt)
+    share = share_in(difference_intervals.bootstrap_difference_interval(first, second, ids).doubt)
     assert share == close
-    if patients >= paired.MIN_PATIENTS:
+    if patients >= difference_intervals.MIN_PATIENTS:
         bounds, doubt = intervals.with_doubt(first, ids)
         assert share_in(doubt) == share and bool(doubt) == (events < 5)
         assert bounds is None if events == 1 else bounds is not None or share_in(doubt) >= 0.05
 
 
 def compared(share):
-    return Comparison(9, 0.5, 0.75, -0.1, 0.6, "AUROC", doubt=paired.undefined_caveat(share))
+    return Comparison(9, 0.5, 0.75, -0.1, 0.6, "AUROC", doubt=difference_intervals.undefined_caveat(share))
 
 
 VERDICT = Verdict(
@@ -101,7 +103,7 @@ def test_means_over_sites_and_folds_name_the_site(tmp_path, fold):
 
 
 def test_a_test_without_an_interval_says_why(tmp_path):
-    estimates = {"auroc": Estimate(0.9, doubt=paired.undefined_caveat(0.37))}
+    estimates = {"auroc": Estimate(0.9, doubt=difference_intervals.undefined_caveat(0.37))}
     test = ModelTest(model="joint", weights="w", step=10, cases=40, patients=40, metrics=estimates)
     texts = report(tmp_path, [site(0, 0.5), site(1, 0.5), site(2, 0.5, tests=[test])], ACROSS)
     (row,) = across_sites.csv_rows({"oslo": [test]})

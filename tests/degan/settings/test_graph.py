@@ -68,7 +68,7 @@ def test_a_file_that_is_not_there(tmp_path):
 
 
 def test_chebyshev_on_a_large_graph_warns_once_of_its_slow_start(monkeypatch, caplog):
-    monkeypatch.setattr("peers.vectors.graph.LARGE", 4)
+    monkeypatch.setattr("peers.graphs.graph.LARGE", 4)
     for workers, gossip in ((4, "chebyshev"), (5, "plain"), (6, "chebyshev"), (6, "chebyshev")):
         graph_of(settings_of(workers, gossip=gossip, averaging_rounds=2))
     (line,) = caplog.messages
@@ -77,7 +77,7 @@ def test_chebyshev_on_a_large_graph_warns_once_of_its_slow_start(monkeypatch, ca
 
 @pytest.mark.parametrize(("large", "gossip"), [(4, "plain"), (3, "plain"), (3, "chebyshev")])
 def test_a_large_graph_trains_without_its_gap_unless_chebyshev_needs_it(monkeypatch, large, gossip):
-    monkeypatch.setattr("peers.vectors.graph.LARGE", large)
+    monkeypatch.setattr("peers.graphs.graph.LARGE", large)
     fleet = Fleet(settings_of(4, graph={"kind": "ring"}, gossip=gossip, averaging_rounds=2))
     fleet.run(1)
     assert ("gap" in fleet.modes[0].stats()) == (large == 4 or gossip == "chebyshev")

@@ -19,7 +19,7 @@ from torchvision.datasets import ImageFolder
 
 from degan.cli import generate
 from degan.data.base import Batch
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import load
 from degan.features.cellular.mixture_files import Mixture
 from degan.metrics import utility

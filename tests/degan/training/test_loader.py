@@ -18,7 +18,7 @@ from torch import nn
 import config
 import degan
 from degan.data.base import ImageSource, PointSource
-from degan.data.generators import find_reachable
+from degan.data.random_generators import find_reachable
 from degan.data.shard import Shard
 from degan.datasets import dataset
 from degan.errors import DataError, SettingsError

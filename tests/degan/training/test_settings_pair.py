@@ -16,7 +16,7 @@ from torch import nn
 import config
 from degan.core.runtime.split_step import SplitStep
 from degan.core.runtime.training import Training
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.errors import DataError
 from degan.training import losses
 from degan.training.gan_pair import GanPair

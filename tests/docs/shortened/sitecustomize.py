@@ -54,7 +54,7 @@ AFTER_IMPORT = {
     "degan.settings.loading": shorten_runs,
     "degan.models.pretrained": lambda module: module.DIGESTS.clear(),
     "degan.metrics.utility": lambda module: setattr(module, "STEPS", 10),
-    "degan.metrics.classifier": lambda module: setattr(module, "_EPOCHS", (1, 1)),
+    "degan.metrics.feature_classifier": lambda module: setattr(module, "_EPOCHS", (1, 1)),
 }
 
 

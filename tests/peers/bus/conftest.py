@@ -7,7 +7,7 @@ import os
 import pytest
 
 from peers.bus.redis.bus import RedisBus
-from peers.vectors.graph import build
+from peers.graphs.graph import build
 from tests.support.memory_bus import MemoryHub
 
 RUNS = iter(range(10**6))

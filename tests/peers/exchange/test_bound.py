@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from peers.errors import LeaseExpiredError, PeersError, StalledError
 from peers.exchange.bound import Bound
+from peers.graphs.graph import build
 from peers.options import Options
 from peers.session.roster import Roster
 from peers.types import MembershipView
-from peers.vectors.graph import build
 from tests.support.fleets import in_threads
 
 

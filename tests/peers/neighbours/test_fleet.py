@@ -10,7 +10,7 @@ import pytest
 import redis
 
 from peers.errors import AbsentError
-from peers.vectors.graph import Graph, build
+from peers.graphs.graph import Graph, build
 from tests.support.averages import SIZE, Member, memory_bus, redis_bus, run, vector
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub

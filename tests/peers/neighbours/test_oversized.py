@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from peers.vectors.graph import build
+from peers.graphs.graph import build
 from tests.support.averages import Member, redis_bus, run
 
 

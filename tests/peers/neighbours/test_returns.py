@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from peers.vectors.graph import Graph, build
+from peers.graphs.graph import Graph, build
 from tests.support.averages import SIZE, Member, memory_bus
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from peers.codecs.registry import CODECS, build
+from peers.graphs import graph
 from peers.neighbours import sharing
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.states import NeighbourState
-from peers.vectors import graph
 from tests.support.averages import Member, memory_bus, vector
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub

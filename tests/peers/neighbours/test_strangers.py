@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
+from peers.graphs.graph import build
 from peers.types import Lease
-from peers.vectors.graph import build
 from tests.support.averages import Member, memory_bus, run
 from tests.support.memory_bus import MemoryHub
 

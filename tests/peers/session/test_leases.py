@@ -11,13 +11,13 @@ import msgspec
 import pytest
 
 from peers.errors import BusError, DisagreementError, LeaseExpiredError, UnreachableError
+from peers.graphs.graph import build
 from peers.options import Options
 from peers.session import rendezvous
 from peers.session.lease import LeaseKeeper
 from peers.session.processes import this_host
 from peers.session.rendezvous import Rendezvous, heartbeat_s
 from peers.types import Lease
-from peers.vectors.graph import build
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub
 

@@ -12,12 +12,12 @@ import msgspec
 import pytest
 
 from peers.errors import AbsentError, DisagreementError, DuplicateError, LeaseExpiredError
+from peers.graphs.graph import build
 from peers.options import Options
 from peers.session.lease import LeaseKeeper
 from peers.session.processes import is_dead, process_birth, this_host
 from peers.session.rendezvous import Rendezvous
 from peers.types import Lease
-from peers.vectors.graph import build
 from tests.support.fleets import in_threads
 from tests.support.memory_bus import MemoryHub
 

@@ -7,10 +7,10 @@ import time
 import pytest
 
 from peers.errors import DisagreementError, LeaseExpiredError
+from peers.graphs.graph import build
 from peers.options import Options
 from peers.session import rendezvous
 from peers.session.rendezvous import Rendezvous
-from peers.vectors.graph import build
 from tests.support.fleets import HANG_S, in_threads
 from tests.support.memory_bus import MemoryHub
 

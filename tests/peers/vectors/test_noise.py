@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from peers.vectors.graph import build
+from peers.graphs.graph import build
 from peers.vectors.noise import normal, zero_sum_noise
 
 SIZE = 20_000

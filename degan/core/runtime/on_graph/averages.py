@@ -33,13 +33,13 @@ from degan.training.names import is_moment
 from degan.training.protocol import Counters, Learner
 from degan.utils.integer_vectors import holds_integers
 from degan.utils.seeds import spawn_seed
+from peers.graphs.churn import Churn
+from peers.graphs.graph import Graph
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import kept_rounds
 from peers.neighbours.sharing import MODEL
 from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates
-from peers.vectors.churn import Churn
-from peers.vectors.graph import Graph
 
 
 def layout_of(channels: Mapping[str, Channel], fingerprint: bytes = bytes(8)) -> StateLayout:

@@ -26,9 +26,9 @@ from degan.algorithms import Received
 from degan.core.runtime.on_graph.channel import Boards, VectorParts
 from degan.settings.schema.base import kind_of
 from degan.settings.schema.modes.gossip import Gossip
+from peers.graphs.graph import Graph
 from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates
-from peers.vectors.graph import Graph
 
 # The extra fields of a state that hold the repair steps. Two may be pending: one in an even period, one in an odd.
 REPAIR_FIELDS = "repair0", "repair1"

@@ -30,11 +30,11 @@ from degan.training.codecs import build_codec, codec_for
 from degan.training.protocol import Counters, Learner
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec
+from peers.graphs.graph import Graph
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours, kept_rounds
 from peers.neighbours.parcels import Parcels, ParcelVersion
 from peers.neighbours.states import NeighbourState
-from peers.vectors.graph import Graph
 from peers.vectors.reduce import is_finite, weighted_sum
 from peers.wire.layout import payload_sizes
 

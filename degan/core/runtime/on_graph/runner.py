@@ -3,7 +3,7 @@
     step of the algorithm, with its exchanges -> EMA -> states for joiners
 
 No worker is special, and a worker follows only its neighbours. The graph is a pure function of the settings and the
-round (`peers.vectors.graph`). Each kind of exchange has a file: `degan.core.runtime.on_graph.averages`,
+round (`peers.graphs.graph`). Each kind of exchange has a file: `degan.core.runtime.on_graph.averages`,
 `degan.core.runtime.on_graph.offers`.
 
 Invariants: with slack 0, and a seed for the noise, a run is bitwise reproducible.
@@ -41,11 +41,11 @@ from degan.settings.schema.modes.gossip import Gossip
 from degan.storage.runs.recordings import Recorder, create_recorder
 from degan.training.protocol import Counters, Learner
 from peers.bus.interface import Bus
+from peers.graphs.graph import Graph
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
 from peers.neighbours.sharing import MODEL
-from peers.vectors.graph import Graph
 
 
 class GraphTransport(Protocol):

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from degan.data.generators import find_reachable
+from degan.data.random_generators import find_reachable
 from degan.utils.heap import tracked_objects
 
 

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from degan.features.arena.world.workers import SimulatedWorker, World
 from degan.settings.schema.modes.gossip import Gossip
+from peers.graphs.graph import Graph
 from peers.neighbours.states import NeighbourState
-from peers.vectors.graph import Graph
 
 BROADCAST = -1
 

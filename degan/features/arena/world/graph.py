@@ -20,10 +20,10 @@ from degan.settings.graph import graph_of
 from degan.settings.schema.modes.gossip import Gossip
 from degan.training import names
 from peers.codecs.base import round_trip
+from peers.graphs.graph import Graph
 from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates, StateMixer
 from peers.vectors.buffers import BufferPool
-from peers.vectors.graph import Graph
 from peers.vectors.reduce import is_finite
 from peers.vectors.update_filter import UpdateFilter
 from peers.wire.encode import encode_state

@@ -17,7 +17,7 @@ from degan.core.runtime.training import Training
 from degan.core.runtime.unshared import effective_settings
 from degan.data.base import Batch, Source
 from degan.data.shard import Shard
-from degan.data.splits import class_counts, split
+from degan.data.sharding import class_counts, split
 from degan.errors import UsageError
 from degan.features.arena.budget import Work
 from degan.features.arena.conditions import Conditions, MachineTimeline, sample_timelines

@@ -1,7 +1,7 @@
 """The privacy accountant of gossip noise.
 
 It uses the settings alone: no torch, no bus, no run.
-`accounting` turns an experiment into an `account`, which has two results:
+`accountant` turns an experiment into an `account`, which has two results:
 
 * `together`: what all other workers learn about one worker if they pool all that they receive. It holds whatever they
   compute from it, so it is the guarantee.

@@ -25,7 +25,7 @@ def log_guarantee(
     if noise_of(settings) is None:
         return None
     # These load scipy, which a run without noise does not need.
-    from degan.features.privacy.gossip.accounting import account
+    from degan.features.privacy.gossip.accountant import account
     from degan.features.privacy.gossip.exposure import TooLongError
     from degan.features.privacy.gossip.text import line
 

@@ -48,7 +48,7 @@ class Mixing(NamedTuple):
 
     Attributes:
         noise: gaussian, muffliato, anticorrelated or zip.
-        weights: float64 (workers, workers), as `peers.vectors.graph.Graph.matrix`.
+        weights: float64 (workers, workers), as `peers.graphs.graph.Graph.matrix`.
         rounds: the number of averaging rounds per step.
         rho: for `chebyshev`, the second largest modulus of an eigenvalue of `weights`; None for plain rounds.
         own_noise: the setting `own_noise` of zip.

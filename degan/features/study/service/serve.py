@@ -26,7 +26,7 @@ from degan.features.study.service.admission import ServiceSite
 from degan.features.study.service.folder import ServiceFolder
 from degan.features.study.service.loop import Service
 from degan.features.study.service.starter import WorkerStarter
-from degan.features.study.site import allowed, check, policy, seat
+from degan.features.study.site import allowed, join_check, policy, seat
 from degan.settings.credentials import access_of
 from degan.settings.loading import FILE, PRIVATE
 from degan.settings.peers_wording import degan_wording
@@ -213,7 +213,7 @@ def _check(site: ServiceSite, log: Log) -> int:
         terms |= seat.unit_environment(site.own)
         return processes.start(command, None, None, environment=processes.environment_for_degan() | terms).wait()
 
-    return check.run(site.settings, invited.worker, [], "", dry_run, log)
+    return join_check.run(site.settings, invited.worker, [], "", dry_run, log)
 
 
 def _run(service: Service, site: ServiceSite, log: Log) -> None:

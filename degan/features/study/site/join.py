@@ -20,7 +20,7 @@ from degan.features.privacy.run_units import RunUnits
 from degan.features.secure_sum.identities import Identities
 from degan.features.study import invitation, study_code
 from degan.features.study.disclosure import approver_page, disclosure
-from degan.features.study.site import check, seat
+from degan.features.study.site import join_check, seat
 from degan.settings import Experiment, code_option, script
 from degan.settings.loading import FILE
 from degan.settings.schema.bus import Bus
@@ -149,7 +149,7 @@ def run(
                 complete_page(Path(secrets))
                 return exit_code
 
-            return check.run(experiment, invited.worker, changed, review_hint, dry_run, log)
+            return join_check.run(experiment, invited.worker, changed, review_hint, dry_run, log)
         if review_hint:
             raise UsageError(review_hint)
 

@@ -13,11 +13,11 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from degan.data import dataset_summary, declared, splitter
+from degan.data import dataset_summary, declared, train_test
 from degan.data.base import Source, batch_size_for
 from degan.data.data_set import PARTS, DataSet
 from degan.data.folder import header_rules, parts, tree
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import reader
 from degan.features.study.stats.messages import (
     ALL_SAMPLES,
@@ -43,7 +43,7 @@ OMISSIONS = {
     **dict.fromkeys((parts.BLANK, header_rules.OTHER_PLANE, *header_rules.REASONS.values()), Omission.NO_SAMPLE),
     dataset_summary.UNREADABLE: Omission.UNREADABLE,
     dataset_summary.MASK: Omission.MASK,
-    splitter.COPY: Omission.COPY,
+    train_test.COPY: Omission.COPY,
     tree.EXCLUDED: Omission.EXCLUDED,
 }
 

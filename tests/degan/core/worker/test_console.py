@@ -70,7 +70,7 @@ def test_every_line_is_one_json_object(tmp_path, capsys):
     with console.taking_over(), warnings.catch_warnings():
         warnings.simplefilter("always")
         write_all(console)
-        logging.getLogger("degan.metrics.classifier").info("training (%d of %d epochs)", 2, 5)
+        logging.getLogger("degan.metrics.feature_classifier").info("training (%d of %d epochs)", 2, 5)
         warnings.warn("an old call", stacklevel=1)
         console.write("error", "Traceback\n  two lines \udcff")
     lines = [json.loads(line) for line in capsys.readouterr().err.splitlines()]

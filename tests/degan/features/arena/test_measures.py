@@ -10,7 +10,7 @@ import torch.nn.functional as F
 
 from degan.data.base import PointSource
 from degan.data.shard import Shard
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import load
 from degan.features.arena.command import main
 from degan.features.arena.entries import parse_entries, task_file

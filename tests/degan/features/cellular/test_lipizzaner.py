@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from degan.cli import evaluation
+from degan.cli import checkpoint_metrics
 from degan.cli.evaluate import main as evaluate
 from degan.cli.generate import main as generate
 from degan.features.cellular.ensemble.command import main
@@ -59,7 +59,7 @@ def test_generate_and_evaluate_take_the_folder(folder, tmp_path, capsys, monkeyp
         def evaluate(self, sample):
             return [Metric("size", float(sample(40).numel()), 0.0)]
 
-    monkeypatch.setattr(evaluation, "create_evaluator", lambda read, settings, inception, device: Evaluator())
+    monkeypatch.setattr(checkpoint_metrics, "create_evaluator", lambda read, settings, inception, device: Evaluator())
     out = str(tmp_path / "out")
     assert main([str(folder), "--lipizzaner", "--out", out]) == 0
     assert generate([out, "--mixture", "--count", "8", "--out", str(tmp_path / "x.png")]) == 0

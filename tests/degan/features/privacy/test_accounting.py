@@ -15,7 +15,7 @@ import config
 from degan.assemble import program_of
 from degan.features.privacy.gaussian import delta_of, epsilon_of
 from degan.features.privacy.gossip import start
-from degan.features.privacy.gossip.accounting import account
+from degan.features.privacy.gossip.accountant import account
 from degan.features.privacy.gossip.exposure import TimeLimit
 from degan.features.privacy.gossip.hook import GuaranteeHook
 from degan.features.privacy.gossip.text import line
@@ -160,7 +160,7 @@ def test_a_run_without_noise_logs_nothing():
 def test_a_start_waits_for_the_guarantee_and_not_for_the_pairs(monkeypatch):
     """The clock of this test ticks once for each look."""
     monkeypatch.setattr(
-        "degan.features.privacy.gossip.accounting.TimeLimit", lambda wait_s: TimeLimit(wait_s, count().__next__)
+        "degan.features.privacy.gossip.accountant.TimeLimit", lambda wait_s: TimeLimit(wait_s, count().__next__)
     )
     lines = []
     assert start.log_guarantee(experiment(), lines.append, wait_s=100)["worst"] is not None

@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.stats import norm
 
-from degan.features.privacy.gossip.accounting import AttackerExposure, together
+from degan.features.privacy.gossip.accountant import AttackerExposure, together
 from degan.features.privacy.gossip.exposure import NO_TIME_LIMIT, TimeLimit, TooLongError
 from degan.features.privacy.gossip.view import Mixing
-from peers.vectors.graph import build
+from peers.graphs.graph import build
 from tests.support.linear_gossip import Messages
 
 EDGES = {

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from degan.core.runtime.on_graph.outgoing_pipeline import Release
-from degan.features.privacy.gossip.accounting import AttackerExposure
+from degan.features.privacy.gossip.accountant import AttackerExposure
 from degan.features.privacy.gossip.exposure import NO_TIME_LIMIT
 from peers.neighbours.sharing import MODEL
 from tests.degan.features.privacy.test_exposure import EDGES, KINDS, WHERE, messages_of, mixing_of

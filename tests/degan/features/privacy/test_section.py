@@ -11,7 +11,7 @@ import pytest
 
 import config
 from degan.cli import report
-from degan.features.privacy.gossip.accounting import account
+from degan.features.privacy.gossip.accountant import account
 from tests.degan.features.privacy.test_accounting import GAUSSIAN, experiment
 from tests.support.run_folders import Page, write_lines
 

@@ -8,9 +8,9 @@ import torch
 from sklearn import metrics as sklearn
 
 from degan.errors import UsageError
-from degan.features.script import scores
-from degan.features.script.scores import compute_scores
-from degan.metrics import paired
+from degan.features.script import score_statistics
+from degan.features.script.score_statistics import compute_scores
+from degan.metrics import difference_intervals
 from degan.storage.runs import metrics as table
 
 RANDOM = torch.Generator().manual_seed(0)
@@ -66,8 +66,8 @@ def test_a_field_of_the_record_tells_a_validation_from_a_metric_that_is_named_li
 
 def test_the_accuracy_by_class_is_the_recall_of_scikit_learn(tmp_path):
     logits = torch.cat([LOGITS, torch.full((60, 1), -9.0)], dim=1)
-    scores.write(tmp_path / "scores", compute_scores(logits, LABELS, {"f1": f1, "error": "loss"}, PATIENTS))
-    cases, accuracies = zip(*scores.read(tmp_path / "scores").by_class, strict=True)
+    score_statistics.write(tmp_path / "scores", compute_scores(logits, LABELS, {"f1": f1, "error": "loss"}, PATIENTS))
+    cases, accuracies = zip(*score_statistics.read(tmp_path / "scores").by_class, strict=True)
     assert cases == (30, 8, 22, 0) and accuracies[3] is None
     assert accuracies[:3] == pytest.approx(sklearn.recall_score(LABELS, LOGITS.argmax(1), average=None))
     # Neither a function nor the AUROC of one column says which class is predicted.
@@ -90,10 +90,15 @@ def test_the_order_of_the_cases_changes_no_pair():
 
 def test_an_interval_is_the_same_after_the_way_through_a_file(tmp_path):
     found = [compute_scores(logits, LABELS, "auroc", PATIENTS) for logits in (LOGITS, LOGITS + torch.eye(3)[LABELS])]
-    scores.write(tmp_path / "rows", found[0])
-    stored, first, second = (next(iter(one.statistics.values())) for one in (scores.read(tmp_path / "rows"), *found))
-    interval = paired.bootstrap_difference_interval(stored, second, found[0].patients)
-    assert interval == paired.bootstrap_difference_interval(first, second, found[0].patients) and interval.low > 0
+    score_statistics.write(tmp_path / "rows", found[0])
+    stored, first, second = (
+        next(iter(one.statistics.values())) for one in (score_statistics.read(tmp_path / "rows"), *found)
+    )
+    interval = difference_intervals.bootstrap_difference_interval(stored, second, found[0].patients)
+    assert (
+        interval == difference_intervals.bootstrap_difference_interval(first, second, found[0].patients)
+        and interval.low > 0
+    )
 
 
 @pytest.mark.parametrize(

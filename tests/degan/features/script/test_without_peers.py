@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 
 import degan
 from degan.errors import UsageError
-from degan.features.script import environment, evidence, rounds, scores, verdict
+from degan.features.script import environment, evidence, rounds, score_statistics, verdict
 from degan.features.script.site import StopScript
 from degan.features.script.without_peers import CHOICE, PLAN, PROGRESS, RerunPlan, RerunProgress
 from degan.features.verdict.records import OfClass, Personal
@@ -53,7 +53,7 @@ def again(tmp_path, monkeypatch):
         (tmp_path / PLAN).write_bytes(msgspec.json.encode(RerunPlan(name, passes, samples, validated_at)))
         with pytest.raises(StopScript):
             script(**how)
-        test = scores.read(tmp_path / f"{name}.test").values["mae"]
+        test = score_statistics.read(tmp_path / f"{name}.test").values["mae"]
         return load_file(tmp_path / f"{name}.safetensors")[KEY].item(), round(test - 100)
 
     return run
@@ -83,10 +83,12 @@ def test_the_personal_model_is_the_best_candidate(again, tmp_path, how, joint, c
 def test_the_rows_by_class_need_the_same_labels_in_both_runs():
     labels = torch.tensor([0, 0, 1])
     alone, together = (
-        scores.compute_scores(torch.tensor(one), labels, "accuracy") for one in ([2.0, -2, 2], [-2.0] * 3)
+        score_statistics.compute_scores(torch.tensor(one), labels, "accuracy") for one in ([2.0, -2, 2], [-2.0] * 3)
     )
     assert verdict._by_class(alone, together) == [OfClass("0", None, 2, 0.5, 1), OfClass("1", None, 1, 1, 0)]
-    assert verdict._by_class(alone, scores.compute_scores(torch.full((3,), 2.0), 1 - labels, "accuracy")) == []
+    assert (
+        verdict._by_class(alone, score_statistics.compute_scores(torch.full((3,), 2.0), 1 - labels, "accuracy")) == []
+    )
 
 
 def test_a_script_with_other_data_than_before_is_refused(again):

@@ -186,7 +186,7 @@ def real(monkeypatch):
     pixels = {"train": random.integers(0, 100, (90, 1, 32, 32)), "test": random.integers(50, 256, (70, 1, 32, 32))}
     sources = {part: ImageSource(values, np.arange(len(values)) % 2, "ab") for part, values in pixels.items()}
     monkeypatch.setattr("degan.metrics.evaluate.load_part", lambda read, data, size, part: sources[part])
-    monkeypatch.setattr("degan.metrics.classifier.load_or_train", lambda train: Corners())
+    monkeypatch.setattr("degan.metrics.feature_classifier.load_or_train", lambda train: Corners())
     return {part: values / 127.5 - 1 for part, values in pixels.items()}
 
 

@@ -28,8 +28,8 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import OwnTask
 from degan.settings.schema.modes.gossip import Gossip
 from degan.utils.seeds import spawn_seed
-from peers.vectors.churn import Churn
-from peers.vectors.graph import Graph
+from peers.graphs.churn import Churn
+from peers.graphs.graph import Graph
 
 DELTA = 1e-5
 

@@ -8,7 +8,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from degan.data import class_counts, split
-from degan.data.splits import _allocate
+from degan.data.sharding import _allocate
 from degan.errors import DataError
 from degan.settings.schema.data import All, Classes, Dirichlet, Fegan, Iid, Mixed, People, Sample, Shards
 

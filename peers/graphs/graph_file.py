@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from peers.errors import GraphError
-from peers.vectors.edges import Edges, connected_components, format_components
+from peers.graphs.edges import Edges, connected_components, format_components
 
 _NUMBER = re.compile(r"[-+]?[0-9]*[.,]?[0-9]+(?:[eE][-+]?[0-9]+)?")
 _HEADER_CELL = re.compile(r"(?:source|src|from|node|worker|peer|u|i)[ _]?[01]?", re.IGNORECASE)

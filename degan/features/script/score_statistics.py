@@ -24,7 +24,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from degan import user_code
 from degan.errors import UsageError
-from degan.metrics import directions, measures, paired
+from degan.metrics import difference_intervals, directions, measures
 from degan.metrics.custom import MAX_NAME_LENGTH
 from degan.metrics.metric import Metric
 from degan.metrics.rows import Cases, PerCase, Rows, WholeSet, nanmean
@@ -427,7 +427,9 @@ def write(path: Path, scores: Scores) -> None:
         recording = WholeSet(
             first.value, lambda indices: stored.of_resamples.setdefault(_resample_key(indices), on(indices))
         )
-        paired.bootstrap_difference_interval(WholeSet(0.0, lambda indices: 0.0), recording, scores.patients)
+        difference_intervals.bootstrap_difference_interval(
+            WholeSet(0.0, lambda indices: 0.0), recording, scores.patients
+        )
     write_atomically(path, msgspec.msgpack.encode(stored))
 
 

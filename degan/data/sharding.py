@@ -77,7 +77,7 @@ def split(
         assert people is not None, "the settings' check has seen that the data has user IDs"
         parts = _by_people(people, workers, random)
     else:
-        raise TypeError(f"no split {type(kind).__name__}; add it to degan/data/splits.py")
+        raise TypeError(f"no split {type(kind).__name__}; add it to degan/data/sharding.py")
     for worker, part in enumerate(parts):
         if len(part) == 0:
             raise DataError(f"data.split leaves worker {worker} of {workers} without samples; use fewer workers")

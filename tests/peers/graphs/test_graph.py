@@ -16,9 +16,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from peers.errors import SetupError
-from peers.vectors import edges
-from peers.vectors.graph import KINDS, LARGE, RANDOM_KINDS, ROUNDS, Graph, GraphError, build
-from peers.vectors.graph_file import parse_edges
+from peers.graphs import edges
+from peers.graphs.graph import KINDS, LARGE, RANDOM_KINDS, ROUNDS, Graph, GraphError, build
+from peers.graphs.graph_file import parse_edges
 
 UNDIRECTED = tuple(kind for kind in KINDS if kind not in ("one_peer_exponential", "epidemic", "file"))
 
@@ -327,7 +327,7 @@ def test_a_large_graph_takes_memory_by_its_edges(kind):
 
 @given(graphs())
 def test_the_diameter_of_a_large_graph_is_a_bound(graph):
-    with mock.patch("peers.vectors.graph.LARGE", 3):
+    with mock.patch("peers.graphs.graph.LARGE", 3):
         bound = graph.diameter
     assert graph.is_dynamic or nx.diameter(seen(graph)) <= bound <= 2 * nx.diameter(seen(graph))
 

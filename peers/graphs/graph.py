@@ -40,8 +40,8 @@ from functools import cached_property, lru_cache, partial, reduce
 import numpy as np
 
 from peers.errors import GraphError
-from peers.vectors import edges
-from peers.vectors.edges import Edges
+from peers.graphs import edges
+from peers.graphs.edges import Edges
 
 KINDS = (
     *("ring", "torus", "complete", "star", "regular", "small_world", "erdos_renyi", "exponential"),
@@ -301,7 +301,7 @@ def build(
         degree: the degree for regular and epidemic, or the mean degree for small_world.
         p: the probability for small_world and erdos_renyi.
         seed: the seed for the random kinds, >= 0.
-        listed: the edges for the kind file, from `peers.vectors.graph_file`.
+        listed: the edges for the kind file, from `peers.graphs.graph_file`.
         shape: width and height of a torus; None for the most nearly square shape.
         is_dynamic: whether to redraw a kind in `RANDOM_KINDS` in each round.
         weights: one of `WEIGHTS`. The weights of epidemic are always uniform, because Metropolis weights need an
@@ -343,7 +343,7 @@ def lattice(width: int, height: int, neighbourhood: str, radius: int = 1) -> Gra
     """Build the graph of a wrapping grid of width x height workers; worker n is at x = n mod width.
 
     Args:
-        neighbourhood: as in `peers.vectors.edges.neighbourhood_offsets`, or `ring`: `radius` workers on each side.
+        neighbourhood: as in `peers.graphs.edges.neighbourhood_offsets`, or `ring`: `radius` workers on each side.
     """
     if neighbourhood == "ring":
         graph_edges = edges.circulant(width * height, [*range(1, radius + 1), *range(-radius, 0)])

@@ -22,7 +22,7 @@ from degan.cli import evaluated_data
 from degan.data.base import Source
 from degan.data.dataset_summary import UNDECLARED, DatasetSummary
 from degan.data.shard import Shard
-from degan.data.splits import split
+from degan.data.sharding import split
 from degan.datasets import dataset, load, prepare
 from degan.errors import UsageError
 from degan.features.cellular import mixture_files

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.vectors.churn import Churn
+from peers.graphs.churn import Churn
 
 STEPS = 4000
 
