@@ -17,7 +17,7 @@ import pytest
 LIST = Path("tests/expensive.txt")
 HEADER = "# Tests that cost too much for the quick tier. `make test OPTIONS=--record-expensive` adds to this list.\n"
 # A function is expensive above either limit: the mean of its cases, or their sum.
-CASE_S, FUNCTION_S = 0.35, 2.5
+CASE_S, FUNCTION_S = 0.15, 0.8
 WALL_SHARE = 0.2
 
 

@@ -40,7 +40,7 @@ WATCHED = (
 )
 # These programs only answer a question, as does `--version`. Libraries call them in whichever test comes first.
 QUERIES = ("git", "ldconfig", "uname", "file", "lscpu")
-# The oracles, the golden files and the released surface stay in the quick tier, whatever they cost.
+# The wiring, the oracles, the golden files and the released surface stay in the quick tier, whatever they cost.
 CORE = (
     "tests/pins/test_outgoing.py",
     "tests/wiring/test_accumulation.py",
@@ -53,6 +53,9 @@ CORE = (
     "tests/wiring/test_service.py",
     "tests/wiring/test_stats.py",
     "tests/wiring/test_verdict.py",
+    "tests/pins/test_outgoing.py",
+    "tests/pins/test_worker_order.py",
+    "tests/degan/features/secure_sum/test_sum_guard.py",
     "tests/degan/modes/test_oracles.py",
     "tests/degan/modes/test_cellular.py::test_a_lone_cell_without_chance_is_plain_training",
     "tests/degan/modes/test_classifier_oracles.py::test_one_worker_is_the_local_mode",

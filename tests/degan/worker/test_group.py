@@ -15,7 +15,7 @@ from degan.worker.group import ThreadJob
 def told(monkeypatch, tmp_path):
     """Run a group of calls; returns the exit codes by name, and the logs."""
     installed: list[Signals] = []
-    monkeypatch.setattr(Signals, "install", lambda signals: installed.append(signals))
+    monkeypatch.setattr(Signals, "install", lambda signals, may_stop_others: installed.append(signals))
 
     def run(**works) -> tuple[dict[str, list[int]], dict[str, str]]:
         codes: dict[str, list[int]] = {name: [] for name in works}
