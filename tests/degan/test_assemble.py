@@ -27,7 +27,7 @@ UNUSED = (
     "launch",
     "peers.rounds",
     "peers.neighbours",
-    "peers.graphs.graph",
+    "peers.graphs",
     "jinja2",
     "scipy",
     "sklearn",

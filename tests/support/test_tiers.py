@@ -98,7 +98,7 @@ costs.time = types.SimpleNamespace(process_time=lambda: sum(spent), monotonic=la
 
 @pytest.fixture(scope="module")
 def shared():
-    spent.append(1.0)
+    spent.append(0.5)
 
 def test_first_user(shared):
     pass
