@@ -79,10 +79,10 @@ SECTIONS = {
     },
     "a study of several sites": {
         "relay": Command(
-            "degan.features.study.relay.server:relay", "start the relay, to which all sites connect", options.relay
+            "degan.features.study.relay.server:relay", "start the relay, to which all sites connect", study.relay
         ),
-        "invite": Command("degan.features.study.organiser.invite:invite", "write a site's invitation", options.invite),
-        "join": Command("degan.features.study.site.join:run", "take part in a study with an invitation", options.join),
+        "invite": Command("degan.features.study.organiser.invite:invite", "write a site's invitation", study.invite),
+        "join": Command("degan.features.study.site.join:run", "take part in a study with an invitation", study.join),
         "serve": Command(
             "degan.features.study.service.serve:serve", "stay online for all experiments of a study", study.serve
         ),

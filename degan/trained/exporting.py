@@ -13,7 +13,7 @@ from degan.models.endings import remove_corrections, without_corrections
 from degan.storage.artifacts import model_file
 from degan.storage.artifacts.description import Description, with_output_type
 from degan.storage.runs.model_names import Name
-from degan.trained import formats
+from degan.trained import export_formats
 from degan.trained.as_called import describe_input, trace_call
 from degan.trained.saved import Saved, check_no_model_options
 
@@ -29,22 +29,26 @@ def export(read: Reader, saved: Saved, out: Path) -> tuple[Description, float | 
         The exported description, and the largest difference from the network's outputs (None if not compared).
 
     Raises:
-        UsageError, OSError: as `formats.write`.
+        UsageError, OSError: as `export_formats.write`.
     """
     described = saved.description
     if described.kind == "model" and out.suffix == model_file.SAFETENSORS:
-        formats.write_tensors(saved.network, out, described.as_metadata())
+        export_formats.write_tensors(saved.network, out, described.as_metadata())
         return described, None
     if described.kind == "model":
         called, traced = trace_call(read, saved)
         described = msgspec.structs.replace(described, inputs=traced)
-        return described, formats.write(called, called.inputs, out, is_relative=True, metadata=described.as_metadata())
+        return described, export_formats.write(
+            called, called.inputs, out, is_relative=True, metadata=described.as_metadata()
+        )
 
     described = _describe(saved)
     with without_corrections(saved.network):
         # Logits may have any magnitude.
         is_relative = described.kind != "generator"
-        return described, formats.write(saved.network, _trial_inputs(saved), out, is_relative, described.as_metadata())
+        return described, export_formats.write(
+            saved.network, _trial_inputs(saved), out, is_relative, described.as_metadata()
+        )
 
 
 def load_for_user(path: Path, worker: int | None, model: Name | None) -> torch.nn.Module:
@@ -76,7 +80,7 @@ def _describe(saved: Saved) -> Description:
     return msgspec.structs.replace(described, inputs=tuple(inputs))
 
 
-def _trial_inputs(saved: Saved) -> formats.Inputs:
+def _trial_inputs(saved: Saved) -> export_formats.Inputs:
     random = torch.Generator().manual_seed(SEED)
     if saved.description.kind == "recommender":
         cells = [torch.randint(count, (TRIAL_BATCH_SIZE,), generator=random) for count in saved.sample_shape]

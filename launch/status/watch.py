@@ -68,4 +68,4 @@ class ChangePrinter:
         elif new := [line for key, line in states.items() if key not in previous]:
             self._show("\n".join(new))
         elif is_due and self._previous == previous:
-            self._show(f"after {duration(self._now() - self._began_s)}: {'; '.join(positions) or 'no change'}")
+            self._show(f"after {duration(self._now() - self._began_s)}: {'; '.join(positions) or 'no further change'}")

@@ -1,14 +1,109 @@
-"""The options of the commands for a study's queue. Each `dest` is a parameter of the command's function."""
+"""The options of a study's commands. Each `dest` is a parameter of the command's function."""
 
 from __future__ import annotations
 
+import functools
+import json
 from argparse import ArgumentParser
 
 from degan.settings import code_option
 from launch import options
 
 
-def _add_overrides(parser: ArgumentParser, text: str) -> None:
+def relay(parser: ArgumentParser) -> None:
+    parser.add_argument("file", metavar="EXPERIMENT", help="experiment file, or a copied folder `relay`")
+    parser.add_argument("--out", metavar="DIR", help="the folder with the study's secrets; default: EXPERIMENT.study")
+    parser.add_argument(
+        "--memory", metavar="SIZE", help="memory limit, such as 2gb; default: half of this machine's memory"
+    )
+    parser.add_argument(
+        "--port",
+        metavar="N",
+        type=int,
+        help="local port, if the public one is forwarded; default: the port of peers.relay",
+    )
+    code_option.add_options(parser, "the study's custom code, if the experiment needs it")
+
+
+def invite(parser: ArgumentParser) -> None:
+    parser.add_argument("file", metavar="EXPERIMENT", help="experiment file of the study")
+    parser.add_argument("--site", metavar="NAME", required=True, help="the site's name in peers.seats")
+    parser.add_argument("--out", metavar="FILE", help="the invitation file; default: NAME.invite")
+    parser.add_argument("--study", metavar="DIR", help="the folder with the study's secrets; default: EXPERIMENT.study")
+    parser.add_argument(
+        "--days", metavar="N", type=int, default=90, help="days until the invitation expires; default: 90"
+    )
+    code_option.add_options(parser, "the study's custom code, which the site reviews; default: the code given last")
+    parser.add_argument(
+        "--withdraw",
+        dest="is_withdrawn",
+        action="store_true",
+        help="withdraw the invitation, which locks the site out at once",
+    )
+    parser.add_argument(
+        "--new-key", dest="has_new_key", action="store_true", help="renew the run key; all sites need new invitations"
+    )
+
+
+def join(parser: ArgumentParser) -> None:
+    parser.add_argument("file", metavar="INVITATION", help="the invitation file from the study's organiser")
+    parser.add_argument("--root", metavar="DIR", help="the folder with this site's data")
+    parser.add_argument("--out", metavar="DIR", help="the run folder; default: runs/STUDY-SITE")
+    options.add_overrides(parser, "override a setting of this site; repeatable")
+    parser.add_argument(
+        "--check",
+        dest="is_check",
+        action="store_true",
+        help="check the data and the connection, and list what would be sent, without sending it",
+    )
+    parser.add_argument(
+        "--page", metavar="FILE.md", help="also write what this study sends and hides, for its approver"
+    )
+    parser.add_argument("--init-from", metavar="FILE", help="the study's initial weights, if any")
+    parser.add_argument(
+        "--approve",
+        dest="approvals",
+        action="append",
+        default=[],
+        metavar="DIFFERENCE",
+        help="allow a sum that differs from this site's earlier ones, as its refusal names it; repeatable",
+    )
+    _add_site_data_options(parser)
+
+
+def _add_site_data_options(parser: ArgumentParser) -> None:
+    """The options that say how a site's files are read."""
+    for flag, metavar, key, text in (
+        ("--label-file", "FILE", "data.label_file", "the file that lists the labels"),
+        ("--label-column", "NAME", "data.label_column", "the class column of the label list"),
+        ("--group-by", "NAME", "data.group_by", "the patient column, or `folder`, or `none`"),
+    ):
+        as_setting = functools.partial(_override, key)
+        parser.add_argument(flag, dest="overrides", metavar=metavar, action="append", type=as_setting, help=text)
+    parser.add_argument(
+        "--batch-size",
+        dest="overrides",
+        metavar="N",
+        action="append",
+        type="data.batch_size={}".format,
+        help="this site's batch size",
+    )
+    parser.add_argument(
+        "--label",
+        dest="labels",
+        metavar="SPELLING=CLASS",
+        action="append",
+        default=[],
+        help="this site's name for a class of the study; repeatable",
+    )
+
+
+def _override(key: str, text: str) -> str:
+    """Build the `--set` for a string, quoted so that it is never parsed as another type."""
+    return f"{key}={json.dumps(text, ensure_ascii=False)}"
+
+
+def _add_set(parser: ArgumentParser, text: str) -> None:
     parser.add_argument("--set", dest="overrides", metavar="a.b=c", action="append", default=[], help=text)
 
 
@@ -16,7 +111,7 @@ def serve(parser: ArgumentParser) -> None:
     parser.add_argument("file", metavar="INVITATION", help="the invitation file from the study's organiser")
     parser.add_argument("--root", metavar="DIR", help="the folder with this site's data")
     parser.add_argument("--out", metavar="DIR", help="the service's folder; default: runs/STUDY-SITE-service")
-    _add_overrides(parser, "override a setting of this site, such as device; repeatable")
+    _add_set(parser, "override a setting of this site, such as device; repeatable")
     exclusive = parser.add_mutually_exclusive_group()
     exclusive.add_argument(
         "--check", dest="is_check", action="store_true", help="write the policy, check data and connection, and exit"
@@ -24,12 +119,12 @@ def serve(parser: ArgumentParser) -> None:
     exclusive.add_argument(
         "--systemd", dest="is_unit", action="store_true", help="print a systemd unit for this command"
     )
-    options.add_site_data_options(parser)
+    _add_site_data_options(parser)
 
 
 def submit(parser: ArgumentParser) -> None:
     parser.add_argument("file", metavar="EXPERIMENT", help="experiment file of the study")
-    _add_overrides(parser, "override a setting; repeatable")
+    _add_set(parser, "override a setting; repeatable")
     parser.add_argument(
         "--grid",
         dest="grids",

@@ -16,7 +16,7 @@ import degan.settings
 from degan.cli import export
 from degan.errors import UsageError
 from degan.storage.runs import named_classes
-from degan.trained import formats
+from degan.trained import export_formats
 from degan.trained.saved import Saved
 from tests.golden.__main__ import FOLDERS
 from tests.golden.runs import live
@@ -51,7 +51,7 @@ def test_a_file_with_other_answers_does_not_replace_the_old_one(monkeypatch, cap
     out = tmp_path / "generator.safetensors"
     out.write_text("old")
     monkeypatch.setattr(
-        formats, "_write_safetensors", lambda network, inputs, file, _: file.write_text("new") * torch.ones(1)
+        export_formats, "_write_safetensors", lambda network, inputs, file, _: file.write_text("new") * torch.ones(1)
     )
     assert "would differ from the network's outputs" in refused(capsys, out)
     assert out.read_text() == "old" and list(tmp_path.iterdir()) == [out]
@@ -73,7 +73,7 @@ def test_onnx_refuses_a_network_that_replaces_its_parameters(tmp_path):
             return super().forward(latents)
 
     with pytest.raises(UsageError, match="replaces its parameters in forward; use a file that ends with .pt"):
-        formats._write_onnx(Network(2, 2), {"latents": torch.ones(3, 2)}, tmp_path / "x.onnx", {})
+        export_formats._write_onnx(Network(2, 2), {"latents": torch.ones(3, 2)}, tmp_path / "x.onnx", {})
 
 
 def test_layers_that_share_a_tensor_are_exported(tmp_path):
@@ -81,7 +81,8 @@ def test_layers_that_share_a_tensor_are_exported(tmp_path):
     network[1].weight = network[0].weight
     latents = torch.ones(3, 2)
     assert torch.equal(
-        formats._write_safetensors(network, {"latents": latents}, tmp_path / "x.safetensors", {}), network(latents)
+        export_formats._write_safetensors(network, {"latents": latents}, tmp_path / "x.safetensors", {}),
+        network(latents),
     )
 
 

@@ -20,7 +20,7 @@ from degan.cli import evaluate, export, generate
 from degan.models import pretrained
 from degan.models.backbone import PretrainedNetwork
 from degan.storage.artifacts import model_file
-from degan.trained import formats
+from degan.trained import export_formats
 from degan.trained.saved import Saved
 from tests.degan.prediction.conftest import CLASSES, as_in_training, trained
 from tests.degan.prediction.test_predict import dataset, write_tiff
@@ -93,7 +93,7 @@ def test_torchscript_holds_views_and_unused_tensors_too(run, tmp_path):
     network.register_buffer("unused", torch.tensor([1.5], dtype=torch.bfloat16))
     network.register_buffer("empty", torch.zeros(0, 2))
     metadata = Saved.load(run, None).description.as_metadata()
-    formats.write(network, {"samples": torch.ones(2, 2)}, tmp_path / "m.pt", metadata=metadata)
+    export_formats.write(network, {"samples": torch.ones(2, 2)}, tmp_path / "m.pt", metadata=metadata)
     torch.testing.assert_close(model_file.read(tmp_path / "m.pt")[1], dict(network.state_dict()), rtol=0, atol=0)
     with warnings.catch_warnings(action="ignore"):
         torch.testing.assert_close(torch.jit.load(tmp_path / "m.pt")(torch.ones(1, 2)), network(torch.ones(1, 2)))
@@ -141,7 +141,7 @@ def test_the_file_of_a_pretrained_classifier_needs_no_download(run, tmp_path, mo
     torch.nn.init.normal_(network.head.weight)
     settings = described.settings | {"classifier": {"name": "pretrained", "image_size": 16}}
     described = msgspec.structs.replace(described, settings=settings, sample_shape=(3, 16, 16))
-    formats.write_tensors(network, tmp_path / "m.safetensors", described.as_metadata())
+    export_formats.write_tensors(network, tmp_path / "m.safetensors", described.as_metadata())
     monkeypatch.delattr(pretrained, "load")
     images = torch.rand(2, 3, 16, 16)
     torch.testing.assert_close(degan.load(tmp_path / "m.safetensors")(images), network(images))
