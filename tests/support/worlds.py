@@ -245,13 +245,13 @@ class World:
         calls = self.calls
         calls.stand_in(RedisBus, "RedisBus", bus)
         # A site's brief connections outside the training have their own fixed timeouts.
-        calls.replace(wire.open_briefly, lambda settings, worker, home=None: hub.bus(worker, (), f"brief{worker}"))
+        calls.replace(wire.open_briefly, lambda settings, worker, *_, **__: hub.bus(worker, (), f"brief{worker}"))
         read = calls.noted(make_source, "read")
         calls.stand_in(datasets.dataset, "dataset", lambda data: DataSet(read, "two parts", "8 bits"))
         calls.stand_in(setup.pick_device, "pick_device", lambda name, place: DEVICE)
         calls.stand_in(feature_classifier.load_or_train, "obtain", lambda train: FeatureNetwork())
         # Threads may not install signal handlers.
-        patch.setattr(Signals, "install", lambda signals, is_site: None)
+        patch.setattr(Signals, "install", lambda signals, may_stop_others: None)
         keep_in_step(patch, workers)
         patch.chdir(self.folder)
         for worker in range(workers):
