@@ -190,7 +190,7 @@ def test_reconstruction_teaches_the_classes_in_a_few_batches():
         optimiser = {"generator_lr": 5e-3, "ema_decay": 0.5}
         model = {"name": "mlp", "latent": 8, "hidden": 32, "image_size": 8}
         played = simulated(experiment({"name": "partial_exchange"}, 150, optimiser=optimiser, model=model, **more))
-        real = read(played.settings).source
+        real = read(dataset, played.settings).source
         means = torch.stack([real.take(np.flatnonzero(real.labels == label)).mean(0) for label in range(10)])
         samples = played.learner.sample(torch.randn(250, 8, generator=torch.Generator().manual_seed(0)))
         return float((samples.unflatten(0, (25, 10)).mean(0) - means).square().mean())

@@ -153,10 +153,10 @@ def captured(settings, out, monkeypatch):
 
         return tap
 
-    def tapping(gate, bus, *arguments):
+    def tapping(gate, bus, *arguments, **options):
         for name in WRITES:
             setattr(bus, name, tapped(bus, name, getattr(bus, name)))
-        begin(gate, bus, *arguments)
+        begin(gate, bus, *arguments, **options)
 
     outgoing_progress = "step", "sent_bytes", "received_bytes", "live_peers", "retries"
     with monkeypatch.context() as patch:

@@ -15,6 +15,7 @@ import config
 from degan.assemble import build_setup, program_of
 from degan.core.runtime.alone import AloneRunner
 from degan.core.runtime.split_step import SplitStep
+from degan.metrics.evaluate import Evaluator
 from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoints
 from degan.storage.artifacts.image_grids import grid
@@ -70,7 +71,7 @@ def test_samples_are_those_of_the_average_in_its_evaluation_mode(model, count):
     assert all(torch.equal(before[name], after[name]) for name in before), "looking changes nothing"
 
 
-class Gauge:
+class Gauge(Evaluator):
     """A stand-in for the evaluator: keeps the samples, three and then two of them."""
 
     nearest = None
