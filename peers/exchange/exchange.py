@@ -34,6 +34,7 @@ from peers.exchange.inbox import Inbox
 from peers.exchange.joining import HelperProgress, merge_rule_vectors, split_rule_vectors
 from peers.exchange.layout import ExchangeLayout
 from peers.exchange.options import Options
+from peers.exchange.parameters import ParameterRule
 from peers.exchange.remote import Remote, Vector
 from peers.exchange.rule import ExchangeRule, OutgoingPart, Owner
 from peers.session.rendezvous import Start
@@ -435,8 +436,6 @@ def make_rule(
     filters_identically = options.slack is not None if options.exchange == "parameters" else options.own == "delayed"
     update_filter = UpdateFilter(worker, options.norm_gate, options.offences, filters_identically, log)
     if options.exchange == "parameters":
-        from peers.exchange.parameters import ParameterRule
-
         return ParameterRule(
             worker,
             layout,

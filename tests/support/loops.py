@@ -25,6 +25,7 @@ from degan.core.worker.progress import StepReport
 from degan.core.worker.setup import Setup
 from degan.data.base import Batch
 from degan.data.dataset_summary import DatasetSummary
+from degan.metrics.evaluate import Evaluator
 from degan.metrics.metric import Metric
 from degan.storage.artifacts.checkpoints import Checkpoint, Checkpoints
 from peers.types import MembershipView
@@ -67,6 +68,9 @@ class StandInPair:
         # The places in `asked` of the draws that left the random generators alone.
         self.observed_calls: list[int] = []
         self.is_shown = True
+
+    def by_class(self) -> None:
+        """The generator is unconditional."""
 
     def show(self, count: int) -> torch.Tensor | None:
         self.asked.append(("show", count))
@@ -163,7 +167,7 @@ class StandInMode:
         return {"sent_bytes": self.sent_bytes, "staleness_max": 3, **seconds}
 
 
-class StandInSetup(Setup):
+class StandInSetup(Setup, Evaluator):
     """A setup whose data, networks, evaluator and checkpoints are stand-ins."""
 
     nearest = None

@@ -81,7 +81,7 @@ def open_bus(
         worker=worker,
         urls=settings.peers,
         incarnation=_new_incarnation(settings),
-        peers=[peer for peer in range(settings.workers) if peer != worker] if peers is None else peers,
+        peers=tuple(peer for peer in range(settings.workers) if peer != worker) if peers is None else peers,
         later=later,
         connect_timeout_s=FOREVER_S if settings.bus.on_isolation == "wait" else settings.connect_timeout_s,
         patience_s=max(settings.bus.lease_s, settings.connect_timeout_s),
