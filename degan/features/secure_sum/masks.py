@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
@@ -29,7 +29,7 @@ from degan.storage.runs.provenance import training_seats
 SEED_BYTES, NONCE_BYTES = 32, 16
 
 Key = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
-BeforeMask = Callable[[Collection[str]], None]
+BeforeMask = Callable[[Mapping[str, int]], None]
 
 
 class RefusedError(Exception):
@@ -123,7 +123,7 @@ class Keyring:
         weight: int,
         identities: Identities,
         log: Callable[[str], None],
-        before_mask: BeforeMask = lambda cohort: None,
+        before_mask: BeforeMask,
     ):
         self._before_mask = before_mask
         self._settings, self._identities, self._log = settings, identities, log

@@ -32,7 +32,7 @@ class SumGuard:
         warn: called with a warning.
 
     Raises:
-        HeldError: in `check` and `release`, if the operator must approve the contribution first.
+        HeldError: in each method, if the operator must approve the contribution first.
         UsageError: the record cannot be used, and the contribution is masked.
     """
 
@@ -53,16 +53,22 @@ class SumGuard:
                 f"{', '.join(new.cohort)} is another site here, the difference of the sums gives away its part"
             )
 
-    def release(self, cohort: Collection[str]) -> None:
-        """Check and record the contribution to a sum over these seats, just before it leaves.
+    def release_masked(self, weights: Mapping[str, int]) -> None:
+        """Check and record the contribution to a sum with these weights by seat, just before it leaves."""
+        if (seats := tuple(sorted(weights))) not in self._released:
+            new = msgspec.structs.replace(self._contribution, cohort=seats, weights=dict(weights))
+            self._ask(SumRecord.release, new)
+            self._released.add(seats)
+
+    def release_unmasked(self, seats: list[str]) -> None:
+        """Check and record a contribution that the others can read. Its cohort lacks the seats known to be absent.
 
         Args:
-            cohort: for a masked sum, a mapping to the seats' weights.
+            seats: all seats, in the order of the workers.
         """
-        if (seats := tuple(sorted(cohort))) not in self._released:
-            weights = dict(cohort) if isinstance(cohort, Mapping) else {}
-            self._ask(SumRecord.release, msgspec.structs.replace(self._contribution, cohort=seats, weights=weights))
-            self._released.add(seats)
+        absent = {seats[worker] for worker in service_terms.absent_workers()} - {self._contribution.seat}
+        cohort = tuple(seat for seat in self._contribution.seats if seat not in absent)
+        self._ask(SumRecord.release, msgspec.structs.replace(self._contribution, cohort=cohort))
 
     def _ask(self, method: Callable[[SumRecord, Contribution, Collection[str]], None], new: Contribution) -> None:
         try:
@@ -91,9 +97,9 @@ def guard_training(setup: Workload, run: Path, has_trained: bool, warn: Callable
     if contribution.is_masked:
         guard.check()
     else:
-        guard.release(present_seats(contribution, seats_of(setup.settings)))
+        guard.release_unmasked(seats_of(setup.settings))
     # Rounds over some of the seats promise nothing about their cohorts.
-    return lambda cohort: guard.release(cohort) if len(cohort) == len(contribution.seats) else None
+    return lambda weights: guard.release_masked(weights) if len(weights) == len(contribution.seats) else None
 
 
 class SumGuardHook(WorkerHook):
@@ -114,16 +120,6 @@ class SumGuardHook(WorkerHook):
     def running(self, site: Site, is_resumed: bool) -> contextlib.AbstractContextManager[None]:
         self.before_mask = guard_training(site.workload, site.run, is_resumed, site.console.warn)
         return contextlib.nullcontext()
-
-
-def present_seats(contribution: Contribution, seats: list[str]) -> list[str]:
-    """The seats of a contribution, without the others that the site's service knows to be absent.
-
-    Args:
-        seats: all seats, in the order of the workers.
-    """
-    absent = {seats[worker] for worker in service_terms.absent_workers()} - {contribution.seat}
-    return [seat for seat in contribution.seats if seat not in absent]
 
 
 def contribution_of(setup: Workload, has_trained: bool = False) -> Contribution | None:

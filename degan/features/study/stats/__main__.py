@@ -23,7 +23,7 @@ from degan.errors import UsageError
 from degan.features.secure_sum.differences import is_guarded
 from degan.features.secure_sum.identities import Identities
 from degan.features.secure_sum.masks import BeforeMask, Keyring
-from degan.features.secure_sum.sum_guard import SumGuard, present_seats
+from degan.features.secure_sum.sum_guard import SumGuard
 from degan.features.secure_sum.sum_record import SumRecord
 from degan.features.study.outgoing import of_statistics
 from degan.features.study.site.deployment import MARK_TTL_S
@@ -123,13 +123,13 @@ def _check_record(
         return (), lambda cohort: None
     new = contribution_of(dataset, settings, worker, options.min_count, is_masked=options.share == "sum")
     if not new.is_masked:
-        SumGuard(new, options.out, log).release(present_seats(new, seats_of(settings)))
+        SumGuard(new, options.out, log).release_unmasked(seats_of(settings))
         return (), lambda cohort: None
 
     cohort = accepted_cohort(new, SumRecord().of_seat(new.study, new.seat), approved())
     guard = SumGuard(msgspec.structs.replace(new, cohort=cohort or new.seats), options.out, log)
     guard.check()
-    return cohort, guard.release
+    return cohort, guard.release_masked
 
 
 def _keyring(

@@ -70,3 +70,11 @@ def test_rounds_have_no_default_protocol():
     settings = settings_of(**SECURE)
     with pytest.raises(AssertionError, match="protocol"):
         RoundsRunner.open(Program(settings, assemble.algorithm_class(settings.mode)), context_of(settings))
+
+
+def test_the_guard_gets_the_weight_of_each_seat_before_a_mask_is_made():
+    seen = []
+    protocol = assemble.program_of(settings_of(**SECURE), seen.append)
+    keyrings = [protocol.create_keyring(worker, samples, None, silent) for worker, samples in enumerate((10, 40, 26))]
+    keyrings[0].pair_masks([keyring.card for keyring in keyrings], [])
+    assert seen == [dict(zip(keyrings[0].seats, (10, 40, 26), strict=False))]

@@ -63,7 +63,9 @@ class Sites:
             masker.hold(b"model", self.encoding.update(pack_integers(answer), ASKED))
 
     def keyring(self, worker, weight=1):
-        return Keyring(self.settings, worker, weight, Identities(self.settings, worker, None), silent)
+        return Keyring(
+            self.settings, worker, weight, Identities(self.settings, worker, None), silent, lambda weights: None
+        )
 
     def attempt(self, workers=range(4)):
         return Attempt.among(self.keyrings[worker].card for worker in workers)

@@ -91,7 +91,7 @@ class Site:
 def run(settings, has_trained=False):
     """Do what a worker does up to its first masked message; returns its setup."""
     setup = build_setup(settings, 0)
-    sum_guard.guard_training(setup, Path(), has_trained, print)(settings.seats)
+    sum_guard.guard_training(setup, Path(), has_trained, print)(dict.fromkeys(settings.seats, 1))
     return setup
 
 
@@ -180,9 +180,9 @@ def test_two_runs_at_once_are_compared_before_the_second_leaves(tmp_path):
     Site(tmp_path)
     setups = [build_setup(settings_of(tmp_path, seats), 0) for seats in ("abc", "abcd")]
     first, second = (sum_guard.guard_training(setup, tmp_path, False, print) for setup in setups)
-    first("abc")
+    first(dict.fromkeys("abc", 1))
     with pytest.raises(HeldError, match="--approve a[+]b[+]c[+]d"):
-        second("abcd")
+        second(dict.fromkeys("abcd", 1))
 
 
 def test_other_data_in_another_study_is_another_site(tmp_path):
@@ -205,7 +205,7 @@ def test_the_sums_of_a_table_wait_if_a_row_has_changed(tmp_path, monkeypatch, is
             blocks = {"classifier": {"name": "own"}, "privacy": {"secure_sum": secure_sum}}
             setup = build_setup(settings_of("", "abcd", data=table, **blocks), 0)
             setup.history = setup.history if is_hashable else None
-            sum_guard.guard_training(setup, tmp_path, False, print)("abcd")
+            sum_guard.guard_training(setup, tmp_path, False, print)(dict.fromkeys("abcd", 1))
         except HeldError as error:
             return error.difference
         finally:
@@ -261,7 +261,7 @@ def test_a_record_that_cannot_be_used_stops_only_a_masked_sum(tmp_path, monkeypa
     (entry,) = SumRecord().folder.glob("*.json")
     entry.write_text("{")
     warnings = []
-    sum_guard.SumGuard(contribution("abc", is_masked=False), tmp_path, warnings.append).release("abc")
+    sum_guard.SumGuard(contribution("abc", is_masked=False), tmp_path, warnings.append).release_unmasked(list("abc"))
     assert entry.name in warnings[0]
     with pytest.raises(UsageError, match=entry.name):
         sum_guard.SumGuard(contribution("abc"), tmp_path, print).check()

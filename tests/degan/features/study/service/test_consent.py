@@ -52,7 +52,7 @@ def work(secure, seats):
                 patch.setenv(name, value)
             try:
                 sum_guard.guard_training(build_setup(settings, run.worker), Path(words[4]), False, print)(
-                    settings.seats
+                    dict.fromkeys(settings.seats, 1)
                 )
                 run.process.returncode = 0
             except HeldError:
