@@ -1,4 +1,8 @@
-"""Decides which features a run has. No other module maps settings to features."""
+"""Decides which features a worker has.
+
+Code that must not reach torch selects its own part: `degan.assemble_outgoing` what may be sent, and
+`launch.local.plan.needs_of` how workers are started. `degan.datasets` selects the reader of the data.
+"""
 
 from __future__ import annotations
 

@@ -78,10 +78,6 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
                 raise
             board = ProgressBoard(folder, fleet.workers, plan.experiment.run.steps, plan.experiment)
             with open_display(board, log, plan.limits.plain_every_s) as display:
-                # With a secure sum, the others would wait forever for the failed site.
-                survives_errors = (
-                    needs_of(plan.experiment).survives_errors and not plan.experiment.privacy.has_secure_sum
-                )
                 outcome = Supervisor(
                     fleet,
                     servers,
@@ -89,7 +85,7 @@ def _run(plan: LocalPlan, log: Output, command_line: list[str]) -> int:
                     log,
                     plan.limits,
                     display.update,
-                    survives_errors,
+                    needs_of(plan.experiment).survives_errors,
                     sites_in_a_round(plan.experiment),
                 ).run()
         except Interrupted as interrupted:

@@ -5,6 +5,7 @@ import pytest
 import degan.settings
 from degan.errors import SettingsError, UsageError
 from degan.settings import code_option, script
+from launch.local.plan import needs_of
 
 
 @pytest.fixture
@@ -22,6 +23,11 @@ def test_without_a_file_all_workers_are_averaged_after_every_pass_without_a_dead
     assert (mode.algorithm, mode.fraction, mode.local_steps, mode.weighting) == ("Federated", 1, 1, "size")
     assert mode.deadline.floor_s == settings.bus.stall_timeout_s == script.MAX_PASS_S
     assert settings.checkpoint_every == 1
+
+
+def test_a_launcher_stops_all_after_a_scripts_error_only_with_a_secure_sum(load):
+    assert needs_of(load("peers=3")).survives_errors
+    assert not needs_of(load("peers=3", "privacy.secure_sum=all")).survives_errors
 
 
 def test_the_scripts_rounds_count_until_run_steps_is_set(load, tmp_path):
