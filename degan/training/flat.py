@@ -23,7 +23,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-import operator
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -193,7 +192,7 @@ class Flat(Group):
         self._initial_shapes = self._saved_shapes()
         self._has_trained = self.has_gradient = False
         self.backs_up_frozen = True
-        self.call_fn: Callable[..., Any] = operator.call
+        self.call_fn: Callable[..., Any] = lambda module, *inputs: module(*inputs)
 
         statistics = [path for path, one in module.named_buffers() if self._is_statistic(path, one)]
         shared = [one for path, one in parameters.items() if path not in local]

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -117,7 +116,7 @@ class GradientLearner(SteppedLearner):
             name: Flat(module, values, gradient, name, local[name]) for (name, module), values, gradient in views
         }
         for flat in self._trained.values():
-            flat.call_fn = self.passes.forward(operator.call)
+            flat.call_fn = self.passes.forward(flat.call_fn)
         self.local_networks = [name for name, flat in self._trained.items() if flat.is_empty]
         self._flats = dict(self._trained)
         if average is not None:
