@@ -7,14 +7,21 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
+from degan.settings.schema.modes.partial_exchange import PartialExchange
 from degan.utils.integer_vectors import holds_integers
 from peers.codecs.base import Codec
+from peers.codecs.compact import Compact
 from peers.codecs.octets import Octets, Segments
 from peers.codecs.registry import build
+
+if TYPE_CHECKING:
+    from degan.settings.schema.experiment import Experiment
+    from degan.training.protocol import Learner
 
 
 def torch_cast(source: np.ndarray, target: np.ndarray) -> None:
@@ -24,6 +31,21 @@ def torch_cast(source: np.ndarray, target: np.ndarray) -> None:
 
 # A codec by its name; see `peers.codecs.registry`.
 build_codec = functools.partial(build, cast=torch_cast)
+
+
+def model_codec(settings: Experiment, learner: Learner) -> Codec:
+    """The codec of `mode.codec` for this learner's weights.
+
+    With `raw`, a learner whose tensors may have any dtype gets `Compact`: exact, named `raw`, two bytes for what 16
+    bits hold, and readable at sites with other dtypes. A mean needs more bits than its terms; whoever publishes one
+    sends `Compact.rounded` of it if `Compact.holds` all terms.
+    """
+    mode: Any = settings.mode
+    if mode.codec == "raw" and learner.dtypes:
+        return Compact(learner.dtypes, torch_cast)
+    if isinstance(mode, PartialExchange):
+        return build_codec(mode.codec, mode.topk_fraction, mode.rounding, learner.shapes)
+    return build_codec(mode.codec)
 
 
 def codec_for(name: str, sizes: Mapping[str, int]) -> Codec:
