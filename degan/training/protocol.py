@@ -111,6 +111,11 @@ class Learner:
         return list(self.layers.values())
 
     @property
+    def dtypes(self) -> Sequence[tuple[int, str]]:
+        """The size and dtype name of each tensor in `model`; empty if all workers' tensors are always float32."""
+        return ()
+
+    @property
     def fixed_sizes(self) -> dict[str, int]:
         """As `sizes`, for the vectors that belong to the final model but are never exchanged."""
         return {}

@@ -78,6 +78,10 @@ class SharedWeights(Learner):
             for one in self.layout.trained
         }
 
+    @property
+    def dtypes(self) -> Sequence[tuple[int, str]]:
+        return [(one.size, one.dtype) for one in (*self.layout.trained, *self.layout.statistics)]
+
     def parameters(self, section: Section) -> np.ndarray:
         return self._vectors[CLASSIFIER][section[0] : section[1]]
 
