@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import getpass
-import os
 import secrets
 import sys
 import tempfile
@@ -22,6 +20,7 @@ from degan.features.study.disclosure import disclosure
 from degan.features.study.organiser import drafts
 from degan.features.study.relay import relay_queue
 from degan.features.study.relay.relay_queue import RelayQueue
+from degan.features.study.service import systemd
 from degan.features.study.service.admission import ServiceSite
 from degan.features.study.service.folder import ServiceFolder
 from degan.features.study.service.loop import Service
@@ -45,31 +44,6 @@ ACTIVE_POLL_S = 0.2
 IDLE_POLL_S = 1.0
 # The private settings that the service or the study decides.
 RESERVED = ("peers", "init_from", "bus.on_isolation", "privacy.budget", "run.record", "run.test_sites")
-UNIT = """\
-[Unit]
-Description=degan: the site {site} of the study {study}
-Wants=network-online.target
-After=network-online.target remote-fs.target
-
-[Service]
-User={user}
-WorkingDirectory={folder}
-{environment}ExecStart={command}
-Restart=always
-RestartSec=60
-# Only the service gets SIGTERM. It lets its worker save first.
-KillMode=mixed
-TimeoutStopSec=660
-# A worker that runs out of memory does not end the service.
-OOMPolicy=continue
-NoNewPrivileges=yes
-
-[Install]
-WantedBy=multi-user.target
-"""
-# The environment variables copied into a systemd unit. Proxy variables are excluded: they may hold a password, and a
-# unit is world-readable.
-UNIT_VARIABLES = ("DEGAN_CACHE", "DEGAN_LEDGER", "CUDA_VISIBLE_DEVICES", "PYTHONPATH")
 
 
 def serve(
@@ -106,7 +80,7 @@ def serve(
         if is_unit:
             arguments = list(command_line[command_line.index("serve") :])
             arguments.remove("--systemd")
-            log.show(unit(invited, arguments).rstrip("\n"))
+            systemd.show_unit(invited.study, invited.site, arguments, log)
             return 0
 
         with lock.held(folder.path, log.warn), degan_wording(is_site=True), log.named(invited.site):
@@ -230,24 +204,3 @@ def _run(service: Service, site: ServiceSite, log: Log) -> None:
             service.stop_worker(is_forced=interrupts.count > 1)
             time.sleep(processes.POLL_S)
     log.log("the service has stopped; the same command resumes")
-
-
-def unit(invited: invitation.Invitation, arguments: Sequence[str]) -> str:
-    """A systemd unit that runs `degan ARGUMENTS` as this user, in this folder."""
-    variables = [f"{name}={os.environ[name]}" for name in UNIT_VARIABLES if name in os.environ]
-    return UNIT.format(
-        site=invited.site,
-        study=invited.study,
-        user=getpass.getuser(),
-        folder=str(Path.cwd()).replace("%", "%%"),
-        environment="".join(f"Environment={_quote_for_systemd(one)}\n" for one in variables),
-        command=" ".join(
-            _quote_for_systemd(word.replace("$", "$$")) for word in [sys.executable, "-m", "degan", *arguments]
-        ),
-    )
-
-
-def _quote_for_systemd(word: str) -> str:
-    """Quote a word for a systemd unit file."""
-    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("\n", "\\n")
-    return word if word and all(char.isalnum() or char in "/._-=:," for char in word) else f'"{escaped}"'
