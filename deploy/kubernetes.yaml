@@ -168,12 +168,19 @@ spec:
       restartPolicy: Never
       # Two minutes to save, and one to stay for the others.
       terminationGracePeriodSeconds: 180
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, fsGroup: 1000}
+      # With those of the containers, these settings meet the Pod Security Standard "restricted".
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        fsGroup: 1000
+        seccompProfile: {type: RuntimeDefault}
       initContainers:
         # A sidecar: it is ready before the worker, and ends after it.
         - name: redis
           image: redis:7
           restartPolicy: Always
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [redis-server, --port, '6379', --requirepass, $(PASSWORD), --save, '', --appendonly, 'no',
                     --maxmemory-policy, noeviction, --client-output-buffer-limit, normal 64mb 32mb 5]
           env:
@@ -189,6 +196,7 @@ spec:
       containers:
         - name: worker
           image: registry/degan:1
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command:
             - sh
             - -c
@@ -204,11 +212,14 @@ spec:
               exit ${asked:-$code}
           env:
             - {name: HOME, value: /runs}
+            # The image may have no name for this user, and PyTorch asks for one.
+            - {name: USER, value: degan}
             - {name: OMP_NUM_THREADS, value: '1'}
           volumeMounts:
             - {name: settings, mountPath: /etc/degan, readOnly: true}
             - {name: claim-0, mountPath: /data}
             - {name: claim-1, mountPath: /runs}
+            - {name: shared-memory, mountPath: /dev/shm}
       volumes:
         - name: settings
           secret: {secretName: eight, defaultMode: 0444}
@@ -216,3 +227,6 @@ spec:
           persistentVolumeClaim: {claimName: pictures}
         - name: claim-1
           persistentVolumeClaim: {claimName: runs}
+        # Data loaders and NCCL need more than a container's 64 MB. Only what they use takes memory.
+        - name: shared-memory
+          emptyDir: {medium: Memory, sizeLimit: 8Gi}

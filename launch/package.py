@@ -53,7 +53,7 @@ def _files() -> Iterator[tuple[str, bytes]]:
                 yield f"{name}/{path.relative_to(root)}", path.read_bytes()
 
 
-def dependencies() -> list[str]:
-    """Return degan's requirements, without PyTorch and the extras."""
-    requirements = [line for line in importlib.metadata.requires("degan") or [] if "extra ==" not in line]
-    return sorted(line for line in requirements if re.split(r"[^\w-]", line)[0] not in TORCH)
+def dependencies(extra: str) -> list[str]:
+    """Return the requirements of degan with one of its extras, without PyTorch."""
+    listed = (re.sub(rf"; extra == .{extra}.$", "", line) for line in importlib.metadata.requires("degan") or [])
+    return sorted(line for line in listed if "extra ==" not in line and re.split(r"[^\w-]", line)[0] not in TORCH)

@@ -21,6 +21,8 @@ x-worker: &worker
   volumes:
     - ./runs:/runs
     - /pictures:/data:ro
+  # Data loaders and NCCL need more than a container's 64 MB. Only what they use takes memory.
+  shm_size: 8gb
   # A worker that has died begins again at its newest checkpoint, and joins the others.
   restart: on-failure:5
   # By this signal all workers agree on a last step, and save.

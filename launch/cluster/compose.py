@@ -100,7 +100,7 @@ def files(
     )
     return {
         "compose.yaml": services,
-        "Dockerfile": manifests.render("Dockerfile", needed=package.dependencies(), user=user),
+        "Dockerfile": manifests.render("Dockerfile", needed=package.dependencies("medical"), user=user),
         "redis.conf": password_conf(manifests.PORT, password),
         **worker_files,
     }

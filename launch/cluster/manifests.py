@@ -4,6 +4,8 @@
 | --- | --- |
 | `quoted` | one shell word |
 | `scalar` | a YAML string on one line |
+| `literal` | a `scalar` in which Compose substitutes no variable |
+| `directive` | one word of a line `#SBATCH` |
 | `block(indent)` | a file's content as a YAML literal block, if YAML allows that |
 """
 
@@ -23,6 +25,8 @@ from degan.utils.command_names import rewrite_commands
 
 # The port of the Redis in each container.
 PORT = 6379
+# The limit of a worker's /dev/shm.
+SHARED_MEMORY_GIB = 8
 # Strings that every YAML parser reads as strings without quotes, unless they are one of `_YAML_KEYWORDS`.
 _PLAIN = re.compile(r"(?:[A-Za-z/]|\./|--)[\w./@:-]*\w", re.ASCII)
 _YAML_KEYWORDS = ("yes", "no", "on", "off", "true", "false", "null")
@@ -37,7 +41,15 @@ def render(template: str, **values: object) -> str:
         lstrip_blocks=True,
         keep_trailing_newline=True,
     )
-    environment.filters.update(quoted=lambda word: shlex.quote(str(word)), scalar=scalar, block=block)
+    environment.filters.update(
+        quoted=lambda word: shlex.quote(str(word)),
+        scalar=scalar,
+        literal=lambda text: scalar(text.replace("$", "$$")),
+        # Unlike a shell, sbatch reads a backslash as an escape within single quotes too.
+        directive=lambda word: shlex.quote(word.replace("\\", "\\\\")),
+        block=block,
+    )
+    environment.globals.update(shared_memory_gib=SHARED_MEMORY_GIB)
     return environment.get_template(f"{template}.j2").render(values, launcher=rewrite_commands("python -m launch"))
 
 

@@ -71,6 +71,8 @@ def run(
     options = processes.split_args("--sbatch", sbatch)
     if not_options := [option for option in options if not option.startswith("-")]:
         raise UsageError(f"--sbatch: {not_options[0]!r} is not an option; write --partition=gpu, with an equals sign")
+    if any("\n" in word for word in (str(folder), *options)):
+        raise UsageError("--out or --sbatch has a line break, which a job script cannot hold; remove it")
     parcel = code_option.pack(code, experiment)
     # The workers' settings have the password of the nodes.
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -100,11 +102,18 @@ def render_script(
         name=experiment.name,
         workers=experiment.places,
         folder=folder,
+        output=_filename_pattern(folder / OUTPUT),
         options=options,
         python=python,
         words=words,
         unfinished=batch.EXIT_UNFINISHED,
     )
+
+
+def _filename_pattern(path: Path) -> str:
+    """The pattern that Slurm expands to this path. It expands `%j` and the like, unless the pattern has a backslash."""
+    text = str(path)
+    return text.replace("\\", "\\\\") if "\\" in text else text.replace("%", "%%")
 
 
 def _submit(script: Path, folder: Path, is_awaited: bool, log: Log) -> int:

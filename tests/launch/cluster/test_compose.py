@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import subprocess
 import sys
 import tarfile
@@ -96,3 +98,21 @@ def test_names_and_paths_that_yaml_would_read_as_something_else(tmp_path):
     assert write(tmp_path / "run", mounts=["/my #1 {pictures}:/data, all"]) == 0
     worker = yaml.safe_load((tmp_path / "run" / "compose.yaml").read_text())["services"]["worker-1"]
     assert worker["volumes"] == ["./runs:/runs", "/my #1 {pictures}:/data, all:ro"]
+
+
+def test_compose_substitutes_no_variable_in_a_path():
+    text = compose.files(config.load("smoke"), "secret", ["/share/scans$/$HOME:/data"])["compose.yaml"]
+    assert yaml.safe_load(text)["services"]["worker-1"]["volumes"][1] == "/share/scans$$/$$HOME:/data:ro"
+
+
+def test_every_worker_has_shared_memory_for_its_loaders():
+    services = content_of("peers=3")["services"]
+    assert [services[f"worker-{number}"]["shm_size"] for number in range(3)] == ["8gb"] * 3
+
+
+def test_the_image_reads_medical_formats_and_has_no_other_extra():
+    lines = compose.files(config.load("smoke"), "secret")["Dockerfile"].splitlines()
+    words = [word for line in lines if line.startswith("RUN pip install") for word in shlex.split(line)]
+    names = {re.split("[>[]", word)[0] for word in words}
+    assert {"redis", "pydicom", "imagecodecs", "pylibjpeg", "pylibjpeg-openjpeg", "nibabel", "openpyxl"} <= names
+    assert not names & {"pytest", "onnx"} and not any("extra" in word for word in words)

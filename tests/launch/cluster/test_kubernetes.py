@@ -36,7 +36,8 @@ def test_eight_workers_by_the_schemas(tmp_path, capsys, version):
     # The Service and the rule of the network mean the pods of the Job.
     labels = job["spec"]["template"]["metadata"]["labels"]
     assert service["spec"]["selector"] == policy["spec"]["podSelector"]["matchLabels"] == labels
-    assert {mount["mountPath"] for mount in pod["containers"][0]["volumeMounts"]} == {"/etc/degan", "/data", "/runs"}
+    paths = {mount["mountPath"] for mount in pod["containers"][0]["volumeMounts"]}
+    assert paths == {"/etc/degan", "/data", "/runs", "/dev/shm"}
     assert password not in yaml.safe_dump(job)
 
 
@@ -60,8 +61,40 @@ def test_a_claim_at_two_paths_is_one_volume(tmp_path):
     assert write(tmp_path / "out.yaml", name="'no'", mounts=["home:/data", "home:/runs"]) == 0
     *_, job = yaml.safe_load_all((tmp_path / "out.yaml").read_text())
     pod = job["spec"]["template"]["spec"]
-    assert [volume["name"] for volume in pod["volumes"]] == ["settings", "claim-0"] and pod["subdomain"] == "no"
-    assert [mount["name"] for mount in pod["containers"][0]["volumeMounts"]] == ["settings", "claim-0", "claim-0"]
+    assert [volume["name"] for volume in pod["volumes"]] == ["settings", "claim-0", "shared-memory"]
+    assert pod["subdomain"] == "no"
+    assert [mount["name"] for mount in pod["containers"][0]["volumeMounts"]][:3] == ["settings", "claim-0", "claim-0"]
+
+
+def pod_of(tmp_path, **more) -> dict:
+    assert write(tmp_path / "out.yaml", **more) == 0
+    *_, job = yaml.safe_load_all((tmp_path / "out.yaml").read_text())
+    return job["spec"]["template"]["spec"]
+
+
+def test_the_pod_meets_the_restricted_security_standard(tmp_path):
+    pod = pod_of(tmp_path, mounts=["pictures:/data"], gpus=1)
+    assert not pod.keys() & {"hostNetwork", "hostPID", "hostIPC"}
+    assert all(volume.keys() <= {"name", "secret", "emptyDir", "persistentVolumeClaim"} for volume in pod["volumes"])
+    for container in pod["initContainers"] + pod["containers"]:
+        context = pod["securityContext"] | container["securityContext"]
+        assert context["runAsNonRoot"] and context["runAsUser"] != 0 and "privileged" not in context
+        assert context["allowPrivilegeEscalation"] is False and context["capabilities"] == {"drop": ["ALL"]}
+        assert context["seccompProfile"] == {"type": "RuntimeDefault"}
+        assert not any("hostPort" in port for port in container.get("ports", []))
+
+
+@pytest.mark.parametrize(
+    ("mounts", "source"),
+    [
+        ([], {"emptyDir": {"medium": "Memory", "sizeLimit": "8Gi"}}),
+        (["own:/dev/shm"], {"persistentVolumeClaim": {"claimName": "own"}}),
+    ],
+)
+def test_a_worker_has_one_volume_for_shared_memory(tmp_path, mounts, source):
+    pod = pod_of(tmp_path, mounts=mounts)
+    (name,) = [mount["name"] for mount in pod["containers"][0]["volumeMounts"] if mount["mountPath"] == "/dev/shm"]
+    assert {"name": name, **source} in pod["volumes"]
 
 
 def test_own_code_comes_with_the_settings(tmp_path):

@@ -40,6 +40,37 @@ def test_the_script_of_a_job(tmp_path, capsys):
         assert said.returncode == 0, said.stdout
 
 
+# Folders, and how a directive names their output file.
+ODD_FOLDERS = {
+    "top-10%j": "{}/top-10%%j/slurm.txt",
+    "100% #1": "'{}/100%% #1/slurm.txt'",
+    "a\\b%j": r"'{}/a\\\\b%j/slurm.txt'",
+}
+
+
+@pytest.mark.parametrize(("name", "pattern"), ODD_FOLDERS.items())
+def test_slurm_expands_nothing_in_the_folder_but_in_the_users_options(tmp_path, name, pattern):
+    assert write(tmp_path / name, "--error=/logs/%j.txt") == 0
+    lines = (tmp_path / name / "job.sh").read_text().splitlines()
+    assert f"#SBATCH --output={pattern.format(tmp_path)}" in lines and "#SBATCH --error=/logs/%j.txt" in lines
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not CAN_RUN, reason="needs root, slurm-wlm and munge")
+def test_a_real_slurm_writes_its_output_into_an_odd_folder(tmp_path):
+    cluster = Slurm(tmp_path)
+    try:
+        for name in (*ODD_FOLDERS, "it's"):
+            out = tmp_path / name
+            assert write(out) == 0
+            directives = [line for line in (out / "job.sh").read_text().splitlines() if line.startswith("#")]
+            (out / "job.sh").write_text("\n".join([*directives, "echo here"]))
+            said = cluster.ask("sbatch", "--wait", str(out / "job.sh"))
+            assert (out / "slurm.txt").read_text() == "here\n", said
+    finally:
+        cluster.close()
+
+
 @pytest.mark.parametrize(("cpus", "code"), [(None, 0), ("4", 75), ("4", 2)])
 def test_the_script_passes_the_cpus_of_a_task_on_and_queues_the_job_again(tmp_path, cpus, code):
     """`srun` inherits no `--cpus-per-task` from Slurm 22.05 to 23.11."""
@@ -113,6 +144,8 @@ def test_a_job_that_cannot_be_written_or_submitted(tmp_path, monkeypatch):
         write(tmp_path / "run")
     with pytest.raises(UsageError, match="--sbatch: 'gpu'"):
         write(tmp_path / "new", "--partition gpu")
+    with pytest.raises(UsageError, match="--out"):
+        write(tmp_path / "new" / "two\nlines")
     monkeypatch.setenv("PATH", "")
     with pytest.raises(UsageError, match="sbatch.*PATH"):
         write(tmp_path / "new", is_submitted=True)
