@@ -1,8 +1,9 @@
-"""Rules for all source files: each has a docstring, and none unpickles, evaluates or calls a shell."""
+"""Rules for all source files: docstrings, no unpickling, evaluation or shell, and where devices are handled."""
 
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -98,3 +99,56 @@ def test_similar_code_is_not_found():
         "model.to(device).eval(); torch.load(f, weights_only=True); subprocess.run(c, shell=False); yaml.safe_load(x)"
     )
     assert banned(allowed) == []
+
+
+TRANSFERS, DEVICE_BACKEND = "degan/training/transfers.py", "degan/utils/device_backend.py"
+# The examples are user code.
+DEVICE_FILES = [path for path in FILES if path.is_relative_to(ROOT / "degan") and "example_files" not in path.parts]
+# An argument of `to` that is not visibly a device or a type may be a tensor, which gives both.
+DEVICE_OR_TYPE = re.compile(r"device|dtype|cpu|'meta'|^torch\.\w+$", re.IGNORECASE)
+DRIVER_QUESTIONS = ("cuda.is_available", "cuda.device_count", "accelerator.is_available", "accelerator.device_count")
+
+
+def unsafe_copies(source: str) -> list[str]:
+    """The calls that may copy between devices without waiting, or convert the type while they copy."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        if not (isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)):
+            continue
+        method, words = node.func.attr, {word.arg: word.value for word in node.keywords}
+        is_unsafe = "non_blocking" in words or method in ("pin_memory", "type_as", "cuda")
+        if method == "to":
+            targets = [*node.args, *(words[name] for name in ("device", "dtype") if name in words)]
+            is_unsafe |= len(targets) > 1 or not all(DEVICE_OR_TYPE.search(ast.unparse(one)) for one in targets)
+        if is_unsafe or (method == "copy_" and len(node.args) > 1):
+            found.append(ast.unparse(node))
+    return found
+
+
+def test_only_one_module_copies_without_waiting_or_converts_while_it_copies():
+    """On MPS the first gives garbage and the second zeros."""
+    found = {path.relative_to(ROOT).as_posix(): unsafe_copies(path.read_text("utf-8")) for path in DEVICE_FILES}
+    assert found.pop(TRANSFERS)
+    assert {name: calls for name, calls in found.items() if calls} == {}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        *("x.to('cpu', torch.float64)", "x.to(device, dtype=dtype)", "x.to(device=device, dtype=y.dtype)", "x.to(y)"),
+        *("x.to(device, non_blocking=True)", "x.copy_(y, True)", "x.pin_memory()", "x.type_as(y)", "f(x).cuda()"),
+    ],
+)
+def test_an_unsafe_copy_is_found(source):
+    assert unsafe_copies(source)
+
+
+def test_a_plain_copy_is_not_found():
+    assert unsafe_copies("x.to(y.device).to(torch.int16); x.to('cpu', copy=True); x.copy_(y); x.cpu().double()") == []
+
+
+def test_only_one_module_counts_the_devices():
+    """Counting may start the driver, which no fork can use afterwards."""
+    texts = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in DEVICE_FILES}
+    asking = [name for name, text in texts.items() if any(f"torch.{one}(" in text for one in DRIVER_QUESTIONS)]
+    assert asking == [DEVICE_BACKEND]

@@ -28,6 +28,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.models import MatrixFactorisation
 from degan.storage.runs.metrics import Better, custom_name
 from degan.training import task
+from degan.training.transfers import to_host
 
 log = logging.getLogger(__name__)
 
@@ -283,7 +284,7 @@ def _to_float64(key: str, value: Any, count: int, user_fn: Callable[..., Any]) -
             _checked_shape(key, (len(value),), count, user_fn)
         )
     if isinstance(value, torch.Tensor):
-        value = value.detach().to("cpu", torch.float64).numpy()
+        value = to_host(value.detach(), torch.float64).numpy()
     if not isinstance(value, int | float | np.ndarray | np.generic) or np.asarray(value).dtype.kind not in "buif":
         raise user_code.result_error("metrics", user_fn, f"returns a {type(value).__name__} as {key}; return a number")
     array = np.array(value, dtype=np.float64)

@@ -11,6 +11,7 @@ import torch
 import torch.nn.functional as F
 
 from degan.models import pretrained
+from degan.training.transfers import to_device
 
 PATCH_SIZE, WIDTH, HEADS, LAYERS = 14, 384, 6, 12
 # Images up to `MAX_SMALL_SIDE` pixels are resized to half of `INPUT_SIDE`, in a quarter of the time.
@@ -35,7 +36,9 @@ class Dinov2:
     def features(self, images: torch.Tensor) -> torch.Tensor:
         """Images (batch, 1 or 3, height, width) in [-1, 1] to float32 (batch, WIDTH) on the CPU."""
         side = INPUT_SIDE // 2 if max(images.shape[2:]) <= MAX_SMALL_SIDE else INPUT_SIDE
-        images = F.interpolate(images.to(self._device, torch.float32), (side, side), mode="bicubic", antialias=True)
+        images = F.interpolate(
+            to_device(images, self._device, torch.float32), (side, side), mode="bicubic", antialias=True
+        )
         tokens = self._embed(pretrained.normalise(images.clamp(-1, 1)))
         for layer in range(LAYERS):
             tokens = self._block(f"encoder.layer.{layer}", tokens)

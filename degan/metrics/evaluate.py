@@ -34,6 +34,7 @@ from degan.settings.schema.experiment import Experiment
 from degan.storage.runs import metrics as table
 from degan.storage.runs.metrics import MetricKind, Network
 from degan.training import device_memory
+from degan.training.transfers import to_device
 
 log = logging.getLogger(__name__)
 
@@ -296,7 +297,7 @@ class Evaluator:
         return _concatenate([self._batch_features(network, batch) for batch in samples.split(size)])
 
     def _batch_features(self, network: Network, samples: torch.Tensor) -> Features:
-        samples = samples.to(self._device, torch.float32)
+        samples = to_device(samples, self._device, torch.float32)
         if self._inception is not None and network == "inception":
             return Features(self._inception.features(samples).cpu().numpy(), np.empty(0, dtype=np.int64))
         values = self._classifier.features(samples)

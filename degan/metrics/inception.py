@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 
 from degan.errors import UsageError, WeightsError
 from degan.training.random_generators import seeded
+from degan.training.transfers import to_device
 from degan.utils.cache import sha256_of_file
 from degan.utils.paths import expand
 
@@ -68,7 +69,7 @@ class InceptionFeatures:
         """
         if samples.ndim != 4 or samples.shape[1] not in (1, 3):
             raise ValueError(f"Inception needs images (batch, 1 or 3, H, W), got {tuple(samples.shape)}")
-        scaled = (samples.to(self._device, torch.float32) + 1) * 127.5
+        scaled = (to_device(samples, self._device, torch.float32) + 1) * 127.5
         pixels = scaled.round().clamp(0, 255).to(torch.uint8)
         found: torch.Tensor = self._network(pixels.expand(-1, 3, -1, -1))[0]
         return found

@@ -21,6 +21,7 @@ from degan.metrics.feature_classifier import reduce
 from degan.models.evaluating import device_of
 from degan.training.moving import move_to_device
 from degan.training.random_generators import CPU
+from degan.training.transfers import to_host
 
 STEPS = 400
 BATCH_SIZE = 48
@@ -44,7 +45,7 @@ def train(samples: torch.Tensor, labels: Labels, classes: int, seed: int = 0, de
         labels: integers `(n,)` below `classes`. A class may have no samples.
         device: the classifier's device; the samples are moved there batch by batch.
     """
-    samples, targets = reduce(samples.detach().to("cpu", torch.float32)), torch.as_tensor(labels).to("cpu", torch.int64)
+    samples, targets = reduce(to_host(samples.detach(), torch.float32)), to_host(torch.as_tensor(labels), torch.int64)
     if not 0 < len(samples) == len(targets):
         raise ValueError(f"expected one label for each of one or more samples, got {len(targets)} for {len(samples)}")
     random = torch.Generator().manual_seed(seed)
@@ -71,7 +72,7 @@ def train(samples: torch.Tensor, labels: Labels, classes: int, seed: int = 0, de
 def predict(network: nn.Module, samples: torch.Tensor) -> np.ndarray:
     """Predict the class of each sample, int64 `(n,)`; the samples have the same shape as in `train`."""
     device = device_of(network)
-    batches = (reduce(batch.to("cpu", torch.float32)).to(device) for batch in samples.split(_INFERENCE_BATCH))
+    batches = (reduce(to_host(batch, torch.float32)).to(device) for batch in samples.split(_INFERENCE_BATCH))
     return torch.cat([network(batch).argmax(dim=1) for batch in batches]).cpu().numpy()
 
 

@@ -34,11 +34,11 @@ def to_cpu(network: nn.Module) -> nn.Module:
 @contextlib.contextmanager
 def on_original_device(network: nn.Module) -> Iterator[torch.device]:
     """Temporarily move the network to its original device, where it may have tensors that `to` does not move."""
-    before = device_of(network)
+    device = device_of(network)
     try:
-        yield device_of(network.to(vars(network).get(_BUILT_ON, before)))
+        yield device_of(network.to(vars(network).get(_BUILT_ON, device)))
     finally:
-        network.to(before)
+        network.to(device)
 
 
 @contextlib.contextmanager
@@ -66,7 +66,9 @@ def preserve_modes(network: nn.Module) -> Iterator[None]:
                 if (tensor.dtype, tensor.device) != (before.dtype, before.device):
                     # Such as `network.half()`. A mere cast does not count as new values.
                     tensor.grad = None
-                    tensor.data = before if torch.equal(before.to(tensor), tensor) else tensor.detach().to(before)
+                    values = tensor.detach().cpu()
+                    is_cast = torch.equal(before.cpu().to(values.dtype), values)
+                    tensor.data = before if is_cast else values.to(before.dtype).to(before.device)
                 if tensor.requires_grad != needs_gradient:
                     tensor.requires_grad_(needs_gradient)
 

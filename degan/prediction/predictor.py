@@ -34,6 +34,7 @@ from degan.trained.saved import Saved, check_no_model_options
 from degan.training import device_memory, task
 from degan.training.device import pick_for_command
 from degan.training.random_generators import CPU
+from degan.training.transfers import to_device
 
 PROBABILITIES = "probabilities"
 _BATCH_SIZE = 64
@@ -147,7 +148,8 @@ class Predictor:
         # NumPy defaults to float64.
         dtype = next((one.dtype for one in self._network.parameters() if one.is_floating_point()), torch.float32)
         named = {
-            name: one.to(self._device, dtype if one.is_floating_point() else None) for name, one in tensors.items()
+            name: to_device(one, self._device, dtype if one.is_floating_point() else None)
+            for name, one in tensors.items()
         }
         # Hooks and positional-only parameters expect the required arguments by position.
         positional = [

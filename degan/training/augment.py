@@ -19,6 +19,8 @@ from collections.abc import Sequence
 
 import torch
 
+from degan.training.transfers import to_device
+
 MAX_SHIFT_FRACTION = 1 / 8
 
 
@@ -75,13 +77,13 @@ def _cutout(images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
 
 def _uniform(count: int, random: torch.Generator, device: torch.device) -> torch.Tensor:
     """Numbers between 0 and 1, (count, 1, 1, 1)."""
-    return torch.rand(count, 1, 1, 1, generator=random, device=random.device).to(device, non_blocking=True)
+    return to_device(torch.rand(count, 1, 1, 1, generator=random, device=random.device), device)
 
 
 def _randint(low: int, high: int, images: torch.Tensor, random: torch.Generator) -> torch.Tensor:
     """A random integer in [low, high) for each image, int64 (count, 1)."""
     drawn = torch.randint(low, high, (len(images), 1), generator=random, device=random.device)
-    return drawn.to(images.device, non_blocking=True)
+    return to_device(drawn, images.device)
 
 
 _POLICIES = {"color": _color, "translation": _translation, "cutout": _cutout}

@@ -32,6 +32,7 @@ from degan.training.flat import Flat
 from degan.training.names import CUSTOM_STATE
 from degan.training.optimisers import Descent
 from degan.training.task import MODEL_PARAMETER_NAMES
+from degan.training.transfers import to_device
 
 LR_KEY = "lr"
 # The options other than the learning rate that torch's schedulers change.
@@ -257,7 +258,7 @@ class CustomOptimiser(Descent):
             like = entry.like
             state = self._inner.state[self._parameters[entry.index_of_parameter]]
             if isinstance(like, torch.Tensor):
-                state[entry.key] = part.reshape(like.shape).to(entry.device, like.dtype, copy=True)
+                state[entry.key] = to_device(part.reshape(like.shape).clone(), entry.device, like.dtype)
             else:
                 state[entry.key] = float(part) if isinstance(like, float) else type(like)(round(float(part)))
 

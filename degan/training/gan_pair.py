@@ -35,6 +35,7 @@ from degan.training.learner import GradientLearner, NetworkSection
 from degan.training.names import AVERAGE, DISCRIMINATOR, GENERATOR, MIXTURE
 from degan.training.protocol import ConditionalSampler, Counters, Metrics, Section, State, Step
 from degan.training.random_generators import seeded
+from degan.training.transfers import to_device
 from degan.utils.seeds import spawn_seed
 
 if TYPE_CHECKING:
@@ -181,7 +182,7 @@ class GanPair(GradientLearner):
         """Compute these networks' unclipped gradients; without a batch, reuse the previous pass's fakes."""
         metrics = {}
         if batch is not None:
-            real = batch.samples.to(self.device, non_blocking=True)
+            real = to_device(batch.samples, self.device)
             self._labels = self.labels_of(batch)
             with torch.set_grad_enabled(keeps_graph):
                 self._fake = self._generate_like(real)
@@ -269,11 +270,11 @@ class GanPair(GradientLearner):
 
     def draw(self, count: int) -> torch.Tensor:
         """The next latents of this worker, float32 (count, latent)."""
-        return torch.randn(count, self.latent, generator=self._latent_rng).to(self.device, non_blocking=True)
+        return to_device(torch.randn(count, self.latent, generator=self._latent_rng), self.device)
 
     def labels_of(self, batch: Batch) -> torch.Tensor | None:
         """The labels on the device, or None if the pair is unconditional."""
-        return batch.labels.to(self.device, non_blocking=True) if self.settings.conditional else None
+        return to_device(batch.labels, self.device) if self.settings.conditional else None
 
     @device_memory.in_training
     def backward_discriminator(

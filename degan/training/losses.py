@@ -12,6 +12,8 @@ from collections.abc import Callable
 import torch
 import torch.nn.functional as F
 
+from degan.training.transfers import to_device
+
 NAMES = ("non_saturating", "least_squares", "hinge", "wasserstein_gp", "heuristic")
 # The losses of which `mustangs` draws one for each batch.
 MUSTANGS = ("non_saturating", "least_squares", "heuristic")
@@ -93,7 +95,9 @@ def gradient_penalty(
     if real.shape != fake.shape:
         raise ValueError(f"gradient_penalty: reals {tuple(real.shape)} and fakes {tuple(fake.shape)} must pair up")
     weights_shape = (real.shape[0],) + (1,) * (real.dim() - 1)
-    weights = torch.rand(weights_shape, generator=generator, device=generator.device).to(real, non_blocking=True)
+    weights = to_device(
+        torch.rand(weights_shape, generator=generator, device=generator.device), real.device, real.dtype
+    )
     interpolated = torch.lerp(fake.detach(), real.detach(), weights)
     norms: torch.Tensor = _gradients(discriminator, interpolated).norm(dim=1)
     return (norms - 1).square().mean()

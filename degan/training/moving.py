@@ -9,11 +9,13 @@ from typing import Any
 
 import torch
 
+from degan.training.transfers import to_device
+
 
 def move_to_device(value: Any, device: torch.device) -> Any:
     """Move all tensors in a value to the device, asynchronously; the container types are preserved."""
     if isinstance(value, torch.Tensor):
-        return value.to(device, non_blocking=True)
+        return to_device(value, device)
     if callable(getattr(value, "to", None)):
         # Such as a tokeniser's BatchEncoding, a graph, or a PackedSequence, which keeps a tensor on the CPU.
         result = value.to(device)

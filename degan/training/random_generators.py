@@ -18,6 +18,8 @@ from typing import Any
 
 import torch
 
+from degan.utils import device_backend
+
 # The lock belongs to the process, as the generator does.
 _LOCK = threading.RLock()
 # The same lock, for other code that draws from the global generators.
@@ -47,11 +49,9 @@ class _DeviceGenerator:
         if not hasattr(self._backend, "manual_seed"):
             # The only seeding function that torch requires of a plug-in.
             self._backend.manual_seed_all(seed)
-        elif torch.accelerator.device_count() > 1:
-            with torch.accelerator.device_index(self._device.index):
-                self._backend.manual_seed(seed)
         else:
-            self._backend.manual_seed(seed)
+            with device_backend.current(self._device):
+                self._backend.manual_seed(seed)
 
 
 Generator = torch.Generator | _DeviceGenerator

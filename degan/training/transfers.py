@@ -1,12 +1,23 @@
-"""Copies between the host and an accelerator that do not block the training thread."""
+"""Copies between the host and an accelerator.
+
+Elsewhere only a plain `.to(device)` or `.cpu()` is allowed, which waits and keeps the type; a source rule checks that.
+Every other copy is here:
+
+* On MPS an asynchronous copy reads its source later, when a temporary may already be freed.
+* On MPS a copy that also converts to float64 gives zeros. So types are converted on the host.
+* Pinned memory and streams open a context on the thread's current GPU, which need not be the tensor's.
+"""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import torch
+
+from degan.utils import device_backend
 
 BLOCK_VALUES = 4096
 
@@ -22,17 +33,31 @@ def pins_memory(device: torch.device) -> bool:
     if not has_streams(device):
         return False
     try:
-        torch.empty(1).pin_memory()
+        with device_backend.current(device):
+            torch.empty(1).pin_memory()
     except RuntimeError:
         return False
     return True
 
 
-def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
+def to_device(values: torch.Tensor, device: torch.device, dtype: torch.dtype | None = None) -> torch.Tensor:
     """Move a tensor to the device; the caller may modify or free the source at once, unless it is pinned."""
-    if values.device.type != "cpu" or not has_streams(device):
+    if dtype not in (None, values.dtype):
+        values = to_host(values, dtype) if values.is_cpu or device.type == "cpu" else values.to(dtype)
+    if not values.is_cpu or not has_streams(device) or not _can_pin(values):
         return values.to(device)
-    return (values.pin_memory() if pins_memory(device) else values).to(device, non_blocking=True)
+    with device_backend.current(device):
+        return (values.pin_memory() if pins_memory(device) else values).to(device, non_blocking=True)
+
+
+def _can_pin(values: torch.Tensor) -> bool:
+    """Sparse, nested and expanded tensors cannot be pinned."""
+    return values.layout == torch.strided and not values.is_nested and (values.is_contiguous() or all(values.stride()))
+
+
+def to_host(values: torch.Tensor, dtype: torch.dtype | None = None) -> torch.Tensor:
+    """The values on the CPU, in `dtype` if given; they may share memory with the argument."""
+    return values.cpu() if dtype is None else values.cpu().to(dtype)
 
 
 def vector_to_device(values: np.ndarray, device: torch.device) -> torch.Tensor:
@@ -61,13 +86,22 @@ def to_host_async(values: torch.Tensor) -> Callable[[], np.ndarray]:
     if not has_streams(values.device):
         host = values.cpu().numpy()
         return lambda: host
-    ready = torch.Event(values.device)
-    ready.record(torch.accelerator.current_stream(values.device))
+    device = values.device
+    # A plug-in has only the generic classes. On CUDA, freeing a generic event opens a context on the current GPU.
+    is_generic = device.type != "cuda" and device_backend.HAS_GENERIC_API
+    backend: Any = torch if is_generic else device_backend.module()
+    if is_generic:
+        ready = torch.Event(device)
+        ready.record(torch.accelerator.current_stream(device))
+    else:
+        ready = backend.current_stream(device).record_event()
 
     def fetch() -> np.ndarray:
         # On the compute stream the copy would wait for the next step, and then delay the one after it.
-        with torch.Stream(values.device) as stream:
-            ready.wait(stream)
-            return values.cpu().numpy()
+        with device_backend.current(device):
+            stream = backend.Stream(device)
+            with stream if is_generic else backend.stream(stream):
+                ready.wait(stream)
+                return values.cpu().numpy()
 
     return fetch

@@ -43,14 +43,20 @@ def _flags() -> dict[str, _Flag]:
         "deterministic": _Flag(torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
         "anomaly": _Flag(torch.is_anomaly_enabled, torch.autograd.set_detect_anomaly),
         "mha.fastpath": _Flag(mha.get_fastpath_enabled, mha.set_fastpath_enabled),
-        "math_sdp.reduction": _Flag(cuda.fp16_bf16_reduction_math_sdp_allowed, cuda.allow_fp16_bf16_reduction_math_sdp),
         FILL: _Flag(*(functools.partial(access, torch.utils.deterministic, FILL) for access in (getattr, setattr))),
     }
+    # An older torch lacks some of the flags.
+    if hasattr(cuda, "allow_fp16_bf16_reduction_math_sdp"):
+        flags["math_sdp.reduction"] = _Flag(
+            cuda.fp16_bf16_reduction_math_sdp_allowed, cuda.allow_fp16_bf16_reduction_math_sdp
+        )
     for name in ATTENTION:
         flags[f"{name}_sdp"] = _Flag(getattr(cuda, f"{name}_sdp_enabled"), getattr(cuda, f"enable_{name}_sdp"))
     for path in ATTRIBUTES:
         *owners, name = path.split(".")
-        owner = functools.reduce(getattr, owners, torch.backends)
+        owner: Any = torch.backends
+        for child in owners:
+            owner = getattr(owner, child, None)
         flags[path] = _Flag(functools.partial(getattr, owner, name), functools.partial(setattr, owner, name))
     return flags
 

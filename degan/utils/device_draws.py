@@ -14,6 +14,8 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from degan.utils import device_backend
+
 # The other functions of `torch.nn.init` call these.
 RANDOM_FUNCTIONS = frozenset(
     {"rand", "randn", "randint", "randperm", "rand_like", "randn_like", "randint_like"}
@@ -42,5 +44,4 @@ class _DrawnOnCpu(TorchFunctionMode):
 
 def drawn_on_cpu() -> contextlib.AbstractContextManager[Any]:
     """A context in which this thread draws the random tensors of all devices from the CPU's generator."""
-    # Unlike `is_available`, the count does not initialise CUDA, after which no fork could use it.
-    return _DrawnOnCpu() if torch.accelerator.device_count() else contextlib.nullcontext()
+    return _DrawnOnCpu() if device_backend.may_have_devices() else contextlib.nullcontext()

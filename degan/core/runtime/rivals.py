@@ -22,6 +22,7 @@ from degan.training.gan_pair import GanPair
 from degan.training.names import BUFFERS, DISCRIMINATOR, GENERATOR
 from degan.training.protocol import Vectors
 from degan.training.random_generators import seeded
+from degan.training.transfers import to_device
 from degan.utils.seeds import spawn_seed
 
 
@@ -54,7 +55,7 @@ class Rivals:
         else:
             with torch.no_grad():
                 fake = self._load_network(GENERATOR, rival)(latents)
-            samples = real.samples.to(self._device, non_blocking=True)
+            samples = to_device(real.samples, self._device)
             value = pair.backward_discriminator(samples, fake, loss, (pair.labels_of(real), None))
         return to_numpy(self._own[network].gradient), float(value)
 

@@ -31,6 +31,7 @@ from degan.metrics.rows import Cases, PerCase, Rows, WholeSet, nanmean
 from degan.metrics.task_evaluator import predictions_from_logits
 from degan.storage.runs.metrics import VALIDATION, Better, custom_name, kind_of
 from degan.training.task import is_stateful
+from degan.training.transfers import to_host
 from degan.utils.atomic import write_atomically
 
 # The metrics that are computed from a classifier's logits and labels.
@@ -168,7 +169,7 @@ def _copy_to_cpu(value: Any, argument_name: str) -> Any:
         is_narrow = value.is_floating_point() and value.element_size() < 4
         # A subclass may index slowly or not at all by rows.
         tensor = value.detach().as_subclass(torch.Tensor)
-        return tensor.to("cpu", torch.float32 if is_narrow else value.dtype, copy=True)
+        return to_host(tensor, torch.float32 if is_narrow else None).clone()
     if isinstance(value, Mapping):
         return {key: _copy_to_cpu(one, argument_name) for key, one in value.items()}
     if isinstance(value, tuple):
@@ -355,7 +356,7 @@ def _evaluate(function: _Function, rows: Any, count: int) -> dict[str, PerCase |
 def _to_float64(name: str, value: Any) -> np.ndarray:
     """Convert a value of any shape to a float64 array."""
     if isinstance(value, torch.Tensor):
-        return np.array(value.detach().to("cpu", torch.float64).numpy())
+        return np.array(to_host(value.detach(), torch.float64).numpy())
     if isinstance(value, list | tuple) and value:
         items = [_to_float64(name, one) for one in value]
         if any(one.size != 1 for one in items):

@@ -10,6 +10,7 @@ import torch
 from PIL import Image
 from torch.nn import functional as F
 
+from degan.training.transfers import to_host
 from degan.utils.atomic import write_atomically
 
 MIN_TILE_PIXELS = 56  # small images are magnified to at least this; a 28 x 28 digit becomes 56 x 56
@@ -85,7 +86,7 @@ def save_png(path: str | Path, array: np.ndarray) -> None:
 
 def _to_numpy(samples: torch.Tensor | np.ndarray) -> np.ndarray:
     if isinstance(samples, torch.Tensor):
-        samples = samples.detach().to("cpu", torch.float32).numpy()
+        samples = to_host(samples.detach(), torch.float32).numpy()
     return np.asarray(samples, dtype=np.float32)
 
 

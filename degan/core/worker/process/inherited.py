@@ -23,13 +23,14 @@ def generators(*roots: object) -> list[Any]:
     """
     import torch
 
+    from degan.utils import device_backend
+
     generator_types = np.random.Generator, np.random.RandomState, random.Random, torch.Generator
     # The collector itself does not track torch's generators, only the objects that refer to them.
     referents = gc.get_referents(*tracked_objects())
     referents += gc.get_referents(*(one for one in referents if type(one) is tuple))
     by_id = {id(one): one for one in (*find_reachable(roots), *referents) if issubclass(type(one), generator_types)}
-    accelerator = torch.accelerator.current_accelerator()
-    module = torch.get_device_module(accelerator) if accelerator else None
+    module = device_backend.module()
     device_generators = find_reachable(getattr(module, "default_generators", module))
     # Checkpoints save the states of torch's global generators.
     torch_globals = {id(one) for one in (torch.default_generator, torch.mps._default_mps_generator, *device_generators)}

@@ -1,0 +1,146 @@
+"""The accelerator that torch was built for, on every supported torch, and which questions start its driver.
+
+No fork can use a driver that its parent has started. `torch.cuda.is_available` starts it, and so does `device_count`
+if NVML cannot count, as on a slice of a GPU. A process that will fork calls only the functions that do not "start the
+driver" according to their docstrings.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import os
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
+# With "1", `torch.cuda.is_available` asks NVML, which also lists the GPUs that CUDA cannot use.
+NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
+# The results of `cuInit` that mean a host without GPUs: CUDA_ERROR_STUB_LIBRARY and CUDA_ERROR_NO_DEVICE.
+NO_GPU_CODES = 34, 100
+# `torch.accelerator` is complete from torch 2.8.
+HAS_GENERIC_API = hasattr(getattr(torch, "accelerator", None), "device_index")
+
+
+def kind() -> str | None:
+    """The type of the accelerator, such as cuda, mps or a plug-in's, whether or not this host has one."""
+    if HAS_GENERIC_API:
+        device = torch.accelerator.current_accelerator()
+        return None if device is None else device.type
+    is_built = {"cuda": torch.backends.cuda.is_built(), "xpu": torch._C._has_xpu, "mps": torch.mps.device_count()}
+    return next((name for name in is_built if is_built[name]), None)
+
+
+def module() -> Any:
+    """The accelerator's module, such as `torch.cuda`; None without one."""
+    return (name := kind()) and torch.get_device_module(name)
+
+
+@functools.cache
+def _nvidia_driver() -> ctypes.CDLL | None:
+    try:
+        return ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return None
+
+
+def may_have_devices() -> bool:
+    """False if this host certainly has no accelerator for this torch."""
+    if kind() != "cuda":
+        return kind() is not None
+    if torch.version.hip is None and _nvidia_driver() is None:
+        # Without a driver there is nothing to start.
+        return listed() > 0
+    return os.environ.get(VISIBLE_DEVICES) not in ("", "-1")
+
+
+def is_initialised() -> bool:
+    """Whether torch has set up the accelerator in this process."""
+    return bool(getattr(module(), "is_initialized", bool)())
+
+
+def has_started_nvidia_driver() -> bool:
+    """Whether any library has started NVIDIA's driver in this process; until then the driver refuses to count."""
+    driver = _nvidia_driver()
+    return driver is not None and driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0
+
+
+@contextlib.contextmanager
+def _without_driver_warning() -> Iterator[None]:
+    """`why_unusable` gives the cause instead."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "CUDA initialization")
+        yield
+
+
+def listed() -> int:
+    """The number of devices, usable or not. May start the driver."""
+    if HAS_GENERIC_API:
+        return torch.accelerator.device_count()
+    return int(module().device_count()) if kind() else 0
+
+
+def usable() -> int:
+    """The number of devices that the driver offers. Starts the driver."""
+    # Lightning sets it too. From now on it could only make torch's answers wrong.
+    os.environ.pop(NVML_CHECK, None)
+    if _start_cuda():
+        # Afterwards torch counts by the driver, which may offer fewer GPUs than NVML lists.
+        torch.cuda.init()
+    if HAS_GENERIC_API:
+        return listed() if torch.accelerator.current_accelerator(check_available=True) else 0
+    return listed() if kind() and module().is_available() else 0
+
+
+@functools.cache
+def _start_cuda() -> bool:
+    with _without_driver_warning():
+        return torch.cuda.is_available()
+
+
+def why_unusable() -> str:
+    """Why torch cannot use the GPUs that this host lists; "" if it can, or if there are none. Starts the driver."""
+    if usable():
+        return ""
+    driver = _nvidia_driver()
+    if not listed() and (driver is None or driver.cuInit(0) in NO_GPU_CODES):
+        return ""
+    if kind() != "cuda":
+        return "this torch is built without CUDA"
+    try:
+        torch.cuda.init()
+    except RuntimeError as error:
+        return cause_of(error)
+    return "the driver offers none"
+
+
+def cause_of(error: BaseException) -> str:
+    """The first sentence of an error of the driver, without torch's advice on debugging, but with the error's code."""
+    line = str(error).strip().partition("\n")[0]
+    first, _, rest = line.partition(". ")
+    _, has_code, code = rest.partition(" Error ")
+    return (f"error {code}" if has_code else first).rstrip(".").replace(";", ",")
+
+
+def current_index() -> int:
+    """The calling thread's current device. Starts the driver."""
+    return torch.accelerator.current_device_index() if HAS_GENERIC_API else int(module().current_device())
+
+
+def set_index(index: int) -> None:
+    """Set the calling thread's current device, which opens a context on it. Starts the driver."""
+    (torch.accelerator.set_device_index if HAS_GENERIC_API else module().set_device)(index)
+
+
+def current(device: torch.device) -> contextlib.AbstractContextManager[Any]:
+    """A context in which a device is the current one; its end opens no context on the previous one.
+
+    Each new thread begins on device 0, where streams and pinned memory would open a context. Starts the driver.
+    """
+    if device.type != kind() or device.index is None or not hasattr(module(), "set_device"):
+        return contextlib.nullcontext()
+    return torch.accelerator.device_index(device.index) if HAS_GENERIC_API else module().device(device.index)
