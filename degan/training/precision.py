@@ -18,6 +18,7 @@ from torch.utils._pytree import tree_map_only
 
 from degan.errors import UsageError
 from degan.settings.schema.models import Optimiser
+from degan.training import float32_operators
 
 HALF_DTYPES = torch.bfloat16, torch.float16
 # The defaults of `torch.amp.GradScaler`.
@@ -55,7 +56,10 @@ def dtype_of(optimiser: Optimiser, device: torch.device) -> torch.dtype | None:
 
 def autocast(device: torch.device, dtype: torch.dtype | None) -> contextlib.AbstractContextManager[Any]:
     """torch's autocast without its cache of weights, which goes stale if a loss changes them between two passes."""
-    return contextlib.nullcontext() if dtype is None else torch.autocast(device.type, dtype, cache_enabled=False)
+    if dtype is None:
+        return contextlib.nullcontext()
+    float32_operators.register(device.type)
+    return torch.autocast(device.type, dtype, cache_enabled=False)
 
 
 def grad_scaler(device: torch.device, dtype: torch.dtype | None) -> GradScaler:
