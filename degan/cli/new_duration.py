@@ -32,7 +32,7 @@ from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.federated import Federated
 from degan.settings.schema.modes.one_shot import OneShot
 from degan.training import build
-from degan.training.device import pick_device
+from degan.training.device import accelerators, pick_device
 from degan.utils import console
 from degan.utils.durations import duration
 
@@ -63,7 +63,7 @@ class Machine(NamedTuple):
     def for_workers(cls, workers: int) -> Machine:
         device = pick_device("auto", 0)
         cores = (len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1) / workers
-        devices_per_worker = cores if device.type == "cpu" else torch.accelerator.device_count() / workers
+        devices_per_worker = cores if device.type == "cpu" else len(accelerators()) / workers
         return cls(device, workers, cores, max(1.0, 1 / devices_per_worker))
 
     @property

@@ -1,4 +1,4 @@
-"""Chooses the device of a worker or a command."""
+"""Chooses and names the device of a worker or a command. Except for `is_cpu`, these functions start the driver."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from collections.abc import Iterator
 import torch
 
 from degan.errors import UsageError
+from degan.utils import device_backend
+from degan.utils.device_backend import VISIBLE_DEVICES
 
-VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
+DRIVER_FIX = "install a torch that fits the GPU and its driver"
 
 
 def accelerators() -> list[torch.device]:
     """This host's devices of the one kind of accelerator that torch was built for: cuda, mps, xpu or a plug-in's."""
-    kind = torch.accelerator.current_accelerator(check_available=True)
-    return [] if kind is None else [torch.device(kind.type, index) for index in range(torch.accelerator.device_count())]
+    return [torch.device(f"{device_backend.kind()}:{index}") for index in range(device_backend.usable())]
 
 
 def pick_device(name: str, local_rank: int = 0) -> torch.device:
@@ -44,7 +45,17 @@ def pick_device(name: str, local_rank: int = 0) -> torch.device:
     raise UsageError(_unavailable_message(name, "device:"))
 
 
+def fallback_warning(name: str) -> str:
+    """The warning if `auto` means the CPU although this host lists a GPU; else ""."""
+    cause = device_backend.why_unusable() if name == "auto" else ""
+    return cause and (
+        f"torch {torch.__version__} cannot use this host's GPU, so the CPU is used: {cause}; {DRIVER_FIX}"
+    )
+
+
 def _unavailable_message(name: str, key: str) -> str:
+    if cause := device_backend.why_unusable():
+        return f"{key} {name} is not available to torch {torch.__version__}: {cause}; {DRIVER_FIX}, or use {key} cpu"
     available = ", ".join(map(str, accelerators())) or "no accelerator"
     return f"{key} {name} is not available (torch {torch.__version__} finds {available}); use {key} auto or cpu"
 
@@ -61,14 +72,50 @@ def pick_for_command(option: str | None, of_run: str = "auto") -> torch.device:
         if option:
             raise UsageError(_unavailable_message(option, "--device")) from None
         device = pick_device("auto")
+    make_current(device, "--device")
+    return device
+
+
+def make_current(device: torch.device, key: str = "device:") -> None:
+    """Make this the calling thread's current device, so that `.cuda()` in user code refers to it.
+
+    Args:
+        key: the setting or option that the error suggests.
+
+    Raises:
+        UsageError: the GPU runs no kernel: it is taken or full, or torch has none for its architecture.
+    """
+    if device.type == "cpu":
+        return
+    try:
+        if device_backend.listed() > 1:
+            device_backend.set_index(device.index)
+        if device.type == "cuda" and torch.cuda.is_initialized():
+            torch.ones(1, device=device).cpu()
+    except RuntimeError as error:
+        cause = device_backend.cause_of(error)
+        raise UsageError(
+            f"torch {torch.__version__} cannot use {device}: {cause}; check that no other process has taken it and "
+            f"that this torch supports it, or use {key} cpu"
+        ) from None
+
+
+def take_device(name: str, local_rank: int = 0) -> torch.device:
+    """`pick_device` and `make_current`. Raises as both."""
+    device = pick_device(name, local_rank)
     make_current(device)
     return device
 
 
-def make_current(device: torch.device) -> None:
-    """Make this the calling thread's current device, so that `.cuda()` in user code refers to it."""
-    if device.type != "cpu" and torch.accelerator.device_count() > 1:
-        torch.accelerator.set_device_index(device.index)
+def name_of(device: torch.device) -> str:
+    """A device for logs and reports, such as `cuda:0 (NVIDIA A100, GPU 2 of the host)`."""
+    backend = torch.get_device_module(device)
+    if not hasattr(backend, "get_device_name"):
+        return str(device)
+    visible = os.environ.get(VISIBLE_DEVICES, "").split(",") if device.type == "cuda" else []
+    on_host = "".join(visible[device.index : device.index + 1]).strip()
+    place = f", GPU {on_host} of the host" if on_host.isdigit() else ""
+    return f"{device} ({backend.get_device_name(device)}{place})"
 
 
 @contextlib.contextmanager
@@ -81,30 +128,32 @@ def current_for_code(name: str, local_rank: int) -> Iterator[None]:
         UsageError: the device does not exist, or the file chooses the GPUs too late.
     """
     visible = os.environ.get(VISIBLE_DEVICES)
-    is_early = name != "cpu" and (local_rank > 0 or ":" in name) and torch.accelerator.device_count() > 1
+    is_early = name != "cpu" and (local_rank > 0 or ":" in name) and device_backend.listed() > 1
     if is_early:
-        make_current(pick_device(name, local_rank))
+        take_device(name, local_rank)
     yield
     if is_early and os.environ.get(VISIBLE_DEVICES) != visible:
         raise UsageError(
             f"your code sets {VISIBLE_DEVICES} after the worker has taken its GPU; set it in the shell, or set device"
         )
-    make_current(pick_device(name, local_rank))
+    take_device(name, local_rank)
 
 
 @contextlib.contextmanager
 def current_restored() -> Iterator[None]:
     """A context that restores the thread's current device."""
-    if torch.accelerator.device_count() < 2:
+    if device_backend.usable() < 2:
         yield
         return
-    before = torch.accelerator.current_device_index()
+    before = device_backend.current_index()
     try:
         yield
     finally:
-        torch.accelerator.set_device_index(before)
+        device_backend.set_index(before)
 
 
 def is_cpu(name: str) -> bool:
-    """Whether a setting means the CPU."""
-    return name in ("auto", "cpu") and pick_device(name).type == "cpu"
+    """Whether a setting certainly means the CPU."""
+    return name == "cpu" or (
+        name == "auto" and not (device_backend.kind() == "cuda" and device_backend.may_have_devices())
+    )

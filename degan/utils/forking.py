@@ -123,19 +123,39 @@ def reopen_files() -> bool:
     return is_complete
 
 
+def why_fork_lacks_device() -> str:
+    """Why a fork of this process could not use the accelerator, such as "has used CUDA"; "" if it could."""
+    import torch
+
+    from degan.utils import device_backend
+
+    if torch.cuda.is_initialized() or device_backend.has_started_nvidia_driver():
+        return "has used CUDA"
+    # Counting the devices may be enough, which torch admits only in the fork.
+    is_bad_fork = getattr(device_backend.module(), "_is_in_bad_fork", bool)
+    if device_backend.is_initialised() or (device_backend.may_have_devices() and wait_for(fork(is_bad_fork))):
+        return f"has used the device {device_backend.kind()}"
+    return ""
+
+
+def count_devices_in_fork() -> int:
+    """The number of usable devices, without starting the driver in this process. Main thread only."""
+    from degan.utils import device_backend
+
+    if not device_backend.may_have_devices():
+        return 0
+    # An error gives the code 1.
+    return max(0, wait_for(fork(lambda: device_backend.usable() + 1)) - 1)
+
+
 def why_fork_is_unsafe(before: Container[int]) -> str:
     """Why a fork of this process could not train, such as "has used CUDA"; "" if it could.
 
     Args:
         before: the descriptors that were open before user code ran.
     """
-    import torch
-
-    if torch.cuda.is_initialized():
-        return "has used CUDA"
-    kind = torch.accelerator.current_accelerator()
-    if kind is not None and getattr(torch.get_device_module(kind), "is_initialized", lambda: False)():
-        return f"has used the device {kind.type}"
+    if reason := why_fork_lacks_device():
+        return reason
     gc.collect()
     # LMDB keeps a table of its readers, which forks would share.
     if any(os.readlink(f"{FD_FOLDER}/{fd}").endswith(("/lock.mdb", "-lock")) for fd in descriptors()):

@@ -112,13 +112,19 @@ def _run(
     from degan import user_code
     from degan.assemble import assemble
     from degan.core.worker.incarnation import Incarnation
-    from degan.training.device import current_for_code
+    from degan.training.device import current_for_code, fallback_warning
     from degan.utils import backend_flags
 
+    if is_script:
+        from degan.features.script import gpus
+
+        gpus.put_own_first(settings.local_rank(number), settings.script.ranks)
     # A script chooses its device itself.
     with current_for_code("cpu" if is_script else settings.device, settings.local_rank(number)):
         if origin.settings is None:
             user_code.use(arguments.code)
+    if not is_script and (warning := fallback_warning(settings.device)):
+        console.warn_launcher(f"warning: {warning}")
     if origin.settings is None and not is_script:
         user_code.check_used(settings)
     backend_flags.apply_inherited()

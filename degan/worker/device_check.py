@@ -14,7 +14,7 @@ from degan.errors import UsageError
 from degan.settings import Experiment
 from degan.training import build, device_memory, loss_trial
 from degan.training.accumulation import Batches
-from degan.training.device import accelerators, make_current, pick_device
+from degan.training.device import accelerators, fallback_warning, take_device
 from degan.training.random_generators import seeded
 from peers.bus.redis.diagnosis import printable
 from peers.doctor.findings import FAIL, OK, WARN, Finding, format_bytes
@@ -30,7 +30,7 @@ def finding(settings: Experiment, source: Source | None) -> Finding:
         source: the training data; None if it is missing, or if a script trains.
     """
     try:
-        device = pick_device(settings.device)
+        device = take_device(settings.device)
     except UsageError as error:
         why, _, fix = str(error).partition("; ")
         return Finding("device", FAIL, why, fix)
@@ -38,7 +38,7 @@ def finding(settings: Experiment, source: Source | None) -> Finding:
     try:
         seen += _describe_gpu(device)
         if source is None:
-            return Finding("device", OK, f"{seen}; no step was tried")
+            return _passed(settings, f"{seen}; no step was tried")
         with seeded(settings.seed, device):
             step_s, is_finite = _try_step(settings, source, device)
     except (UsageError, RuntimeError, TypeError) as error:
@@ -55,7 +55,12 @@ def finding(settings: Experiment, source: Source | None) -> Finding:
         return Finding("device", WARN, f"{seen}, and its gradient is not finite", "check the data and the loss")
     if settings.device == "auto" and device.type == "cpu" and (others := accelerators()):
         seen += f"; set device: {others[0].type} for this host's accelerator"
-    return Finding("device", OK, seen)
+    return _passed(settings, seen)
+
+
+def _passed(settings: Experiment, seen: str) -> Finding:
+    why, _, fix = fallback_warning(settings.device).partition("; ")
+    return Finding("device", WARN, f"{seen}; {why}", fix) if why else Finding("device", OK, seen)
 
 
 def _describe_gpu(device: torch.device) -> str:
@@ -72,7 +77,6 @@ def _suggest_fix(device: torch.device) -> str:
 @device_memory.in_training
 def _try_step(settings: Experiment, source: Source, device: torch.device) -> tuple[float, bool]:
     """Run one training step; returns its time in seconds, and whether the gradient is finite."""
-    make_current(device)
     learner = build.of_source(settings, source, 0, device)
     size = settings.data.batch_size
     indices = np.random.default_rng(settings.seed).permutation(len(source))[: max(size, MAX_SAMPLES)]

@@ -20,8 +20,8 @@ Invariants:
 * A fork dies with the server, and the server dies with the launcher, also after `kill -9`.
 * A fork shares nothing that changes: it has its own session, log, signals, random generators and positions in open
   files. Memory that is never written (libraries, data) is shared.
-* If user code has created something that cannot be forked, such as a CUDA context, each worker is a new process
-  instead (`degan.utils.forking`).
+* The server does not start a GPU's driver (`degan.utils.device_backend`). If user code or a library has, or has
+  created anything else that cannot be forked, each worker is a new process instead (`degan.utils.forking`).
 
 The standard library's forkserver does not fit. After `kill -9` it leaves its socket's folder behind. It loads once per
 program, which may train on other data next. And it imports the program's main file again.
@@ -40,7 +40,14 @@ from typing import NamedTuple, TextIO
 
 from degan.settings import code_option
 from degan.utils import console
-from degan.utils.forking import descriptors, fork, run_in_fork, why_fork_is_unsafe
+from degan.utils.forking import (
+    count_devices_in_fork,
+    descriptors,
+    fork,
+    run_in_fork,
+    why_fork_is_unsafe,
+    why_fork_lacks_device,
+)
 
 
 class WorkerRequest(NamedTuple):
@@ -145,8 +152,6 @@ def _serve_run(argv: list[str]) -> int:
     parser.add_argument("--config", required=True, metavar="FILE")
     parser.add_argument("--code", metavar="FILE", help=code_option.HELP)
     args = parser.parse_args(argv)
-    # User code may ask whether there is a GPU. By default torch initialises CUDA to answer, which breaks forks.
-    os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     import torch
 
     from degan.assemble import assemble
@@ -156,25 +161,35 @@ def _serve_run(argv: list[str]) -> int:
     from degan.metrics import intervals, task_evaluator  # noqa: F401
     from degan.storage.runs import environment
     from degan.training import encoder, gan_pair, task_learner  # noqa: F401
+    from degan.utils import device_backend
     from degan.worker import __main__ as worker
     from degan.worker import group, prepare
 
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
+    # User code may ask whether there is a GPU. By default torch starts the driver to answer, which breaks forks.
+    # NVML answers without it, but also lists a GPU that is unusable.
+    if not args.code or count_devices_in_fork() or not device_backend.may_have_devices():
+        os.environ.setdefault(device_backend.NVML_CHECK, "1")
+    os.register_at_fork(after_in_child=lambda: os.environ.pop(device_backend.NVML_CHECK, None))
     open_descriptors = descriptors()
+
+    def why_no_forks() -> str:
+        return why_fork_is_unsafe(open_descriptors) if args.code else why_fork_lacks_device()
 
     def run_isolated(work: Callable[[], object]) -> None:
         """Run training work in a fork, or in this process if the workers will not be forks."""
-        if args.code and why_fork_is_unsafe(open_descriptors):
+        if why_no_forks():
             work()
         else:
             run_in_fork(work)
 
     settings, data = prepare.prepare(args.config, args.code, run_isolated)
-    reason = why_fork_is_unsafe(open_descriptors) if args.code else ""
+    reason = why_no_forks()
     if reason:
+        who = "your code" if args.code else "a library"
         print(
-            f"your code {reason}, so each worker loads the libraries and the data itself, as with --isolated",
+            f"{who} {reason}, so each worker loads the libraries and the data itself, as with --isolated",
             flush=True,
         )
     # Import the parts of the run and cache the package versions, so that the forks do not repeat that.

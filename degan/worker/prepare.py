@@ -35,7 +35,7 @@ from degan.settings import code_option
 from degan.settings.schema.models import Pretrained
 from degan.storage.artifacts.checkpoints import Checkpoints, check_same_data
 from degan.training import build, keep_local
-from degan.training.device import make_current, pick_device
+from degan.training.device import fallback_warning, take_device
 from degan.training.flat import count_parameters
 from degan.training.names import DISCRIMINATOR, GENERATOR
 from degan.utils import backend_flags, console
@@ -121,7 +121,9 @@ def dry_run(file: str, code: str | None, run: Path | None) -> None:
 
         sites = _load_and_check(settings, code, log)
         data = sites[0]
-        pick_device(settings.device)
+        take_device(settings.device)
+        if warning := fallback_warning(settings.device):
+            log.warn(f"warning: {warning}")
         for worker, site in enumerate(sites if settings.classifier is not None and code else ()):
             _check_task(settings.at_site(worker), site.source)
         if settings.mode.is_own:
@@ -191,8 +193,7 @@ def _check_task(settings: degan.settings.Experiment, source: Source) -> None:
     """Try the user's functions on the first worker's device, as a worker in a new process would."""
     if settings.data.is_test_only:
         return
-    device = pick_device(settings.device, 0)
-    make_current(device)
+    device = take_device(settings.device)
     learner = build.of_source(settings, source, 0, device)
     shard = Shard(source, np.arange(len(source)), settings.seed, 0, settings.data.batch_size)
     if not isinstance(settings.classifier, Pretrained):

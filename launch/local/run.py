@@ -217,6 +217,8 @@ def conclude(
         log.log(f"run.patience has ended the run at step {ended:,}; to train further, start a new run with init_from")
     if cost := table.traffic_summary(board):
         log.log(cost)
+    if devices := environment.add_devices(folder):
+        log.log(f"device: {devices}")
     report()
     _log_warnings(folder, [row.worker for row in board.rows], log)
     # After `degan stop` all workers end with exit code 0, before the last step.

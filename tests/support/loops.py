@@ -61,6 +61,8 @@ class StandInShard:
 class StandInPair:
     """A pair whose images have one shade, which identifies the moment of a picture."""
 
+    device = torch.device("cpu")
+
     def __init__(self):
         self.shade = 0
         # The number of samples of each draw, and whether it was for a picture.

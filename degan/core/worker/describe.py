@@ -44,7 +44,8 @@ def write_files(workload: Workload, run: Path, is_first: bool, is_start: bool = 
     if workload.history is not None:
         write_atomically(home / history.FILE, msgspec.json.encode(workload.history))
     write_atomically(home / DATA, workload.found.as_json())
-    write_atomically(home / ENVIRONMENT, environment_json(settings, workload.worker, workload.origin.command_line))
+    environment = environment_json(settings, workload.worker, workload.origin.command_line, workload.device_name)
+    write_atomically(home / ENVIRONMENT, environment)
 
     if is_first or not (run / SHARDS).exists():
         write_atomically(run / SHARDS, shards_json(workload))
@@ -77,7 +78,7 @@ def shards_json(workload: Workload) -> str:
     return json.dumps({"classes": list(workload.classes), "counts": workload.counts})
 
 
-def environment_json(settings: Experiment, worker: int, command_line: Sequence[str]) -> str:
+def environment_json(settings: Experiment, worker: int, command_line: Sequence[str], device: str | None = None) -> str:
     """The text of environment.json; the launcher's records have the same keys.
 
     Args:
@@ -92,4 +93,4 @@ def environment_json(settings: Experiment, worker: int, command_line: Sequence[s
             kind, version = server_version(urls[worker], access_of(settings, worker)[0])
     # Threads fork their loader workers under this lock. A fork would keep the pipe to `git` open, and block its reader.
     with RNG_LOCK:
-        return describe(command_line, {"kind": kind, "version": version, "urls": urls})
+        return describe(command_line, {"kind": kind, "version": version, "urls": urls}, device)

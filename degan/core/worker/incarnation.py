@@ -126,7 +126,7 @@ class Incarnation:
         warnings = workload.check()
         for hook in self.plan.hooks:
             hook.prepare(site)
-        for line in [*workload.found.lines(), *warnings]:
+        for line in [*workload.found.lines(), f"device: {workload.device_name}", *warnings]:
             self.console.log(line)
 
         # For a fork, the launcher's preparation has checked the memory for all workers.

@@ -20,6 +20,7 @@ from degan.metrics.metric import Metric
 from degan.settings.schema.experiment import Experiment
 from degan.storage.artifacts.checkpoints import Checkpoint
 from degan.storage.runs.outgoing import Outgoing
+from degan.training.device import name_of
 from degan.training.protocol import Learner
 
 # A mode's arrays and values in a checkpoint.
@@ -87,6 +88,11 @@ class Workload(ABC):
     @property
     def shares_cores(self) -> bool:
         return False
+
+    @property
+    def device_name(self) -> str:
+        """Where the networks are, for the log and the report."""
+        return name_of(self.learner.device)
 
     @property
     def peer_info(self) -> dict[str, Any]:

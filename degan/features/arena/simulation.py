@@ -31,7 +31,7 @@ from degan.metrics.metric import primary_metric
 from degan.settings import Experiment
 from degan.storage.runs.metrics import UTILITY
 from degan.training import build
-from degan.training.device import pick_device
+from degan.training.device import take_device
 from degan.training.learner import GradientLearner
 
 # How many workers' own models are measured; a GAN's metric costs far more.
@@ -55,7 +55,7 @@ class Simulator:
     def __init__(self, settings: Experiment, source: Source, valid: Source | None = None):
         self._source = source
         self._has_utility = UTILITY.setting in settings.run.metrics
-        self.device = pick_device(settings.device, 0)
+        self.device = take_device(settings.device, 0)
         self._evaluator = create_evaluator(dataset, settings, None, self.device, source, valid)
         self._measured_workers = GAN_MEASURED_WORKERS if settings.classifier is None else MEASURED_WORKERS
         self.learner = build.on_cpu(settings, source)

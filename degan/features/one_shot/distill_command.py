@@ -47,7 +47,7 @@ def _distill(arguments: argparse.Namespace) -> int:
     from degan.settings.loading import FILE
     from degan.settings.schema.modes.one_shot import OneShot
     from degan.training.build import of_source
-    from degan.training.device import pick_device
+    from degan.training.device import take_device
 
     run = arguments.run
     if not (run / FILE).is_file():
@@ -61,7 +61,7 @@ def _distill(arguments: argparse.Namespace) -> int:
     if not workers:
         whose = "no worker has" if arguments.worker is None else f"worker {arguments.worker} has no"
         raise UsageError(f"{run}: {whose} bundles here; wait until the teachers finish training")
-    device = pick_device(settings.device)
+    device = take_device(settings.device)
     for worker in workers:
         if worker == workers[0] or settings.data.site_roots:
             settings = settings.at_site(worker)

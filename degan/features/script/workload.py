@@ -15,13 +15,14 @@ from degan.core.worker.workload import ModeState, Workload
 from degan.data import contents
 from degan.data.dataset_summary import UNLABELLED, DatasetSummary
 from degan.errors import UsageError
-from degan.features.script import site
+from degan.features.script import gpus, site
 from degan.features.script.learner import ScriptLearner
 from degan.metrics.metric import Metric
 from degan.settings import Experiment
 from degan.storage.artifacts.checkpoints import FROZEN_DIGEST_KEY, Checkpoint
 from degan.storage.artifacts.learner_state import strip_prefix
 from degan.storage.runs.outgoing import Outgoing
+from degan.training.device import name_of
 
 KEEP_PREFIX, EXACT_PREFIX, MODE_PREFIX = "keep.", "exact.", "mode."
 # The script may read anything, so its checkpoints do not identify its data.
@@ -73,6 +74,16 @@ class ScriptWorkload(Workload):
     @property
     def drawn(self) -> int:
         return self.samples * self.script.passes
+
+    @property
+    def device_name(self) -> str:
+        devices = {one.device for network in self.learner.modules.values() for one in network.parameters()}
+        return ", ".join(sorted(map(name_of, devices)))
+
+    def check(self) -> list[str]:
+        for warning in gpus.warnings(self.learner.modules.values()):
+            self.script.console.warn(warning)
+        return super().check()
 
     def checkpoint(self, step: int, mode_state: ModeState, **values: Any) -> Checkpoint:
         learner, (arrays, mode_values) = self.learner, mode_state

@@ -8,12 +8,15 @@ from collections.abc import Iterator
 
 from degan.reports.blocks import Block, Code, Files, Fold, Grid, Table
 from degan.reports.sections.tolerant import as_map
+from degan.storage.runs.environment import devices_of
 from degan.storage.runs.folder import Run
 
 
 def section(run: Run) -> list[Block]:
     """The command, the settings' text, the environment, the packages, and the files of the run."""
-    shared = {key: value for key, value in run.environment.items() if key not in ("command", "packages")}
+    shared = {key: value for key, value in run.environment.items() if key not in ("command", "packages", "device")}
+    if shared and (devices := devices_of(run.hosts)):
+        shared = {"device": devices} | shared
     if "redis" in shared:
         # The servers' URLs are in the settings.
         shared["redis"] = {key: value for key, value in as_map(shared["redis"]).items() if key != "urls"}

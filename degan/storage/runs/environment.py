@@ -1,4 +1,4 @@
-"""Records the host and the software versions at each start, in environment.json.
+"""Records the host, the device and the software versions at each start, in environment.json.
 
 The launcher writes this file into the run folder, and each worker writes one into `wN`, because a run's workers may
 be on different hosts.
@@ -6,6 +6,7 @@ be on different hosts.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.metadata
 import json
@@ -19,6 +20,9 @@ from pathlib import Path
 from typing import Any
 
 from degan.errors import without_passwords
+from degan.storage.runs.folder import ENVIRONMENT
+from degan.storage.runs.lines import read_object
+from degan.utils.atomic import write_atomically
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = (
@@ -41,12 +45,13 @@ PACKAGES = (
 GIT_TIMEOUT_S = 5.0
 
 
-def describe(command_line: Sequence[str], redis: Mapping[str, Any]) -> str:
+def describe(command_line: Sequence[str], redis: Mapping[str, Any], device: str | None = None) -> str:
     """Describe this start as JSON, without passwords. It reads package versions without importing them.
 
     Args:
         command_line: the arguments that the user typed.
         redis: the servers' metadata: `kind`, `version`, `urls`, and more.
+        device: where the worker trains. The launcher learns that later; see `add_devices`.
     """
     info = {
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
@@ -54,12 +59,34 @@ def describe(command_line: Sequence[str], redis: Mapping[str, Any]) -> str:
         "host": socket.gethostname(),
         "platform": platform.platform(),
         "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count(),
+        "device": device,
         "python": platform.python_version(),
         "packages": {name: version for name in PACKAGES if (version := version_of(name)) is not None},
         "git": _git_state(),
         "redis": dict(redis),
     }
     return without_passwords(json.dumps(info, indent=2)) + "\n"
+
+
+def devices_of(hosts: Mapping[int, Mapping[str, Any]]) -> str:
+    """The devices in the workers' records: the one of all, or each with its workers; "" if none names one."""
+    workers: dict[str, list[str]] = {}
+    for worker, record in sorted(hosts.items()):
+        if record.get("device"):
+            workers.setdefault(str(record["device"]), []).append(f"w{worker}")
+    if len(workers) == 1:
+        return next(iter(workers))
+    return "; ".join(f"{', '.join(names)}: {device}" for device, names in workers.items())
+
+
+def add_devices(folder: Path) -> str:
+    """Copy the devices of a run folder's workers into the launcher's record; returns them as `devices_of` does."""
+    homes = {int(path.name[1:]): path for path in folder.glob("w*") if path.name[1:].isdecimal()}
+    devices = devices_of({worker: read_object(home / ENVIRONMENT) for worker, home in homes.items()})
+    if devices and (record := read_object(folder / ENVIRONMENT)):
+        with contextlib.suppress(OSError):
+            write_atomically(folder / ENVIRONMENT, json.dumps(record | {"device": devices}, indent=2) + "\n")
+    return devices
 
 
 @functools.cache

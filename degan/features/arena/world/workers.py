@@ -26,7 +26,7 @@ from degan.features.arena.world.custom_state import CustomState
 from degan.reports import text
 from degan.settings.schema.experiment import Experiment
 from degan.training import build
-from degan.training.device import pick_device
+from degan.training.device import take_device
 from degan.training.schedule import share
 from degan.utils.seeds import save_global_generators, seed_libraries, spawn_seed
 
@@ -146,7 +146,7 @@ class World:
         self._budget = budget
         self.look: Callable[[SimulatedWorker, int], None] = lambda worker, step: None
         self.left_out: list[Counter[str]] = []
-        device = pick_device(settings.device, 0)
+        device = take_device(settings.device, 0)
         self.learner = build.of_source(settings, source, 0, device)
         self.settings = effective_settings(settings, self.learner)
         # Simulated sums leave no site, so no record guards them.
