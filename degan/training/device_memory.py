@@ -6,7 +6,7 @@ import contextlib
 import copy
 import functools
 import gc
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import ParamSpec, TypeVar
 
 import torch
@@ -14,6 +14,8 @@ from torch import nn
 
 from degan.errors import DeviceMemoryError, UsageError
 from degan.models.evaluating import device_of
+from degan.utils import device_backend
+from degan.utils.heap import tracked_objects
 
 SHARED_GPU_HINT = "if several workers share the GPU, start fewer"
 BUILDING_HINT = f"use a smaller model, freeze a part of it, or set device: cpu; {SHARED_GPU_HINT}"
@@ -73,11 +75,50 @@ def offload_to_cpu(network: nn.Module) -> nn.Module | Callable[[], nn.Module]:
 
 def release() -> None:
     """Release unused device memory; does nothing in a process that has used no device."""
-    kind = torch.accelerator.current_accelerator()
-    module = None if kind is None else torch.get_device_module(kind)
+    module = device_backend.module()
     if module is not None and getattr(module, "is_initialized", module.is_available)():
         # Learners have reference cycles.
         gc.collect()
         # A plug-in may have no caching allocator, and then nothing to release.
         with contextlib.nullcontext() if hasattr(module, "empty_cache") else contextlib.suppress(RuntimeError):
-            getattr(module, "empty_cache", torch.accelerator.empty_cache)()
+            (module if hasattr(module, "empty_cache") else torch.accelerator).empty_cache()
+
+
+@contextlib.contextmanager
+def vacated() -> Iterator[None]:
+    """A context in which all tensors of this process are on the CPU, so that another process can fill the GPU.
+
+    They return afterwards, since a script's `atexit` functions may use them; views then have their own memory.
+    """
+    gc.collect()
+    homes = [(one, one.device) for one in _device_tensors()] if device_backend.may_have_devices() else []
+    for tensor, _ in homes:
+        _move_in_place(tensor, torch.device("cpu"))
+    if torch.cuda.is_initialized():
+        torch._C._cuda_clearCublasWorkspaces()
+    release()
+    try:
+        yield
+    finally:
+        for tensor, device in homes:
+            _move_in_place(tensor, device)
+
+
+def _device_tensors() -> list[torch.Tensor]:
+    """The accelerator's tensors that Python refers to, with their gradients and the bases of views."""
+    kind = device_backend.kind()
+    # `isinstance` would ask proxies for their class.
+    waiting = [one for one in tracked_objects() if issubclass(type(one), torch.Tensor)]
+    found: dict[int, torch.Tensor] = {}
+    while waiting:
+        tensor = waiting.pop()
+        if id(tensor) not in found and tensor.device.type == kind:
+            found[id(tensor)] = tensor
+            waiting += [one for one in (tensor._base, tensor.grad if tensor.is_leaf else None) if one is not None]
+    return list(found.values())
+
+
+def _move_in_place(tensor: torch.Tensor, device: torch.device) -> None:
+    # A subclass may not allow it, and a tensor that stays is no reason to fail.
+    with contextlib.suppress(RuntimeError, TypeError, ValueError), torch.inference_mode(tensor.is_inference()):
+        tensor.data = tensor.data.to(device)

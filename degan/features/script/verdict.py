@@ -7,7 +7,6 @@ Each such run works in `wN/without-peers/NAME/files`, and leaves its output in `
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
 import shutil
 import signal
@@ -18,7 +17,6 @@ from pathlib import Path
 
 import msgspec
 import safetensors.torch
-import torch
 
 from degan.features.script import environment, own_files, rounds, without_peers
 from degan.features.script import score_statistics as stored
@@ -36,6 +34,7 @@ from degan.storage.artifacts.checkpoints import MODEL, Checkpoints
 from degan.storage.runs.folder import WITHOUT_PEERS
 from degan.storage.runs.lines import read_lines
 from degan.storage.runs.records import as_finite
+from degan.training import device_memory
 from degan.utils.logs import EVENTS
 from degan.utils.sweeper import removed_if_killed
 
@@ -106,10 +105,6 @@ class _Reruns:
             raise NoVerdictError(reason)
         self._together = together
 
-        # The second run needs the accelerator's memory.
-        gc.collect()
-        if torch.cuda.is_initialized():
-            torch.cuda.empty_cache()
         shutil.rmtree(self._home, ignore_errors=True)
         alone = self._run("alone", step)
         done = self._done()
@@ -166,7 +161,8 @@ class _Reruns:
 
         try:
             own_files.mirror(site.folder, work, self._began_s(), self._inputs(), site.home.parent.resolve())
-            self._wait(work, output, purpose, passes)
+            with device_memory.vacated():
+                self._wait(work, output, purpose, passes)
         finally:
             own_files.unlink_inputs(work.parent)
 
