@@ -112,6 +112,15 @@ class RoundQuery(NamedTuple):
     board: str = ""
 
 
+class ChunkQuery(NamedTuple):
+    """A request for one chunk, counted from 0, on a board of a peer's incarnation."""
+
+    peer: int
+    incarnation: str
+    board: str
+    chunk: int
+
+
 class PostedRound(NamedTuple):
     """A complete round as read from a board, still encoded.
 

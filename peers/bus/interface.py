@@ -13,10 +13,10 @@ contract suite runs on both (tests/peers/bus/test_bus.py).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from typing import Protocol
 
-from peers.types import Buffer, Lease, PostedRound, RoundQuery, StreamEntry
+from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundQuery, StreamEntry
 
 
 class Bus(Protocol):
@@ -143,6 +143,25 @@ class Bus(Protocol):
 
         Raises:
             BusError: the server does not respond; the next call retries.
+        """
+
+    def put_chunks(self, round: int, chunks: Sequence[tuple[int, bytes, Buffer]], board: str) -> None:
+        """Append chunks to a board, where each is readable on its own until `clear`. Raises as `publish`.
+
+        Args:
+            chunks: the number, header and payload of each. Rounds and numbers ascend on a board, and may have gaps.
+        """
+
+    def gather(
+        self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int
+    ) -> Generator[tuple[ChunkQuery, StreamEntry | None], None, None]:
+        """Read chunks from all their nodes at once, and yield them in order. One thread at a time may call this.
+
+        The entry is None if the chunk is not there after a short wait, or if its node does not respond; ask again.
+        The payloads are views, as in `receive`.
+
+        Args:
+            entry_bytes: the largest payload to expect.
         """
 
     def keep(self, board: str, seconds: float) -> None:

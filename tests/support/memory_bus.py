@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from peers.errors import BusError, DuplicateError
-from peers.types import Buffer, Lease, PostedRound, RoundQuery, StreamEntry
+from peers.types import Buffer, ChunkQuery, Lease, PostedRound, RoundQuery, StreamEntry
 
 TO_ALL = -1
 
@@ -34,6 +34,8 @@ class MemoryHub:
         self.states: dict[tuple[int, str], dict[str, bytes]] = {}
         # By worker, incarnation and board: the entries of each round.
         self.boards: dict[tuple[int, str, str], dict[int, list[tuple[bytes, bytes]]]] = {}
+        # By worker, incarnation and board: the entry of each round and chunk.
+        self.chunks: dict[tuple[int, str, str], dict[tuple[int, int], tuple[bytes, bytes]]] = {}
         self.kept: dict[tuple[int, str, str], float] = {}
         self.marks: dict[int, bytes] = {}
 
@@ -107,6 +109,27 @@ class MemoryBus:
             self.sent_bytes += sum(len(header) + len(payload) for header, payload in posted)
             self._hub.changed.notify_all()
 
+    def put_chunks(self, round: int, chunks: Sequence[tuple[int, bytes, Buffer]], board: str) -> None:
+        with self._hub.changed:
+            if self._is_closed:
+                raise BusError("the bus is closed")
+            entries = self._hub.chunks.setdefault((self.worker, self.incarnation, board), {})
+            for chunk, header, payload in chunks:
+                entries[round, chunk] = bytes(header), bytes(payload)
+                self.sent_bytes += len(header) + len(payload)
+            self._hub.changed.notify_all()
+
+    def gather(self, round: int, wanted: Sequence[ChunkQuery], entry_bytes: int):
+        for query in wanted:
+
+            def find(query=query):
+                return self._hub.chunks.get(query[:3], {}).get((round, query.chunk))
+
+            with self._hub.changed:
+                found = self._hub.changed.wait_for(find, 0.02)
+                self.received_bytes += sum(map(len, found or ()))
+            yield query, found and StreamEntry(query.peer, query.incarnation, query.chunk, True, *found)
+
     def keep(self, board: str, seconds: float) -> None:
         self._hub.kept[self.worker, self.incarnation, board] = seconds
 
@@ -154,6 +177,7 @@ class MemoryBus:
     def clear(self, board: str = "") -> None:
         with self._hub.changed:
             self._hub.boards.pop((self.worker, self.incarnation, board), None)
+            self._hub.chunks.pop((self.worker, self.incarnation, board), None)
 
     def _later(self, peer: int, sought: RoundQuery) -> dict[int, list[tuple[bytes, bytes]]]:
         rounds = self._hub.boards.get((peer, sought.incarnation, sought.board), {})

@@ -17,7 +17,7 @@ import contextlib
 import json
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -44,7 +44,7 @@ FORWARDED_ATTRIBUTES = frozenset(
     | {"sent_bytes", "received_bytes", "sequence", "retries", "publish_busy_s", "read_busy_s"}
     | {"look", "expect", "fetch", "last", "finished", "follow", "holds", "newest", "receive", "read_again", "leases"}
     | {"refused", "with_notice", "strangers", "sightings", "keep", "clear", "delete_state", "release"}
-    | {"get_state", "withdraw_notice"}
+    | {"gather", "get_state", "withdraw_notice"}
 )
 # The boards that have the name of their kind. In a run that lacks the kind, all their entries are refused.
 KIND_BOARDS = ("best", "validation", "initial", "lone_model", "lone_state", "masked_sums")
@@ -130,6 +130,11 @@ class Gate:
     def post(self, round: int, entries: Entries, kept: int, board: str = "") -> None:
         is_direct = board.isdecimal() and not INCARNATION.fullmatch(board)
         self._bus.post(round, self._admit_entries(entries, board if is_direct else EVERYBODY, board), kept, board)
+
+    def put_chunks(self, round: int, chunks: Sequence[tuple[int, bytes, Buffer]], board: str) -> None:
+        for _, header, payload in chunks:
+            self._admit(decode_header(header).k, EVERYBODY, payload, len(header))
+        self._bus.put_chunks(round, chunks, board)
 
     def _admit_entries(
         self, entries: Entries, receiver: str, board: str | None = None

@@ -10,6 +10,7 @@ retain messages), and no Lua. XADD and XREAD carry the vectors, and use the zero
 | claim, renew, tell, release       | `peers.bus.redis.own_lease`      |
 | retries of writes and the claim   | `peers.bus.redis.own_node`       |
 | follow, receive                   | `peers.bus.redis.client`         |
+| gather                            | `peers.bus.redis.chunks`         |
 | look, expect; fetch               | `peers.bus.redis.board`; `fetch` |
 """
 
@@ -26,6 +27,7 @@ import redis
 from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.board import MAX_ENTRIES, BoardCursor, BoardReader, RoundLimits
+from peers.bus.redis.chunks import ChunkReader, Node
 from peers.bus.redis.cipher import ReplayDetector
 from peers.bus.redis.client import REPLY_BYTES, OutboxReader, as_bus_errors, connect_all, disconnect, make_client
 from peers.bus.redis.fetch import fetch
@@ -38,7 +40,7 @@ from peers.bus.redis.tls import Access
 from peers.bus.redis.url import RedisUrl
 from peers.bus.redis.writer import Writer
 from peers.errors import BusError
-from peers.types import Lease, PostedRound, RoundQuery, StreamEntry
+from peers.types import ChunkQuery, Lease, PostedRound, RoundQuery, StreamEntry
 
 
 class RedisBus:
@@ -130,6 +132,7 @@ class RedisBus:
         self.publish = self._writer.publish
         self.send = self._writer.send
         self.post = self._writer.post
+        self.put_chunks = self._writer.put_chunks
         self.clear = self._writer.clear
         self.keep = self._writer.keep
         self.mark_finished = self._writer.mark_finished
@@ -159,6 +162,8 @@ class RedisBus:
             BoardReader(reader.client, reader.name, self._read_busy, self._authenticator) for reader in self._readers
         ]
         self._board_reader_of = {peer: self._board_readers[k] for k, group in enumerate(self.servers) for peer in group}
+        self._chunk_reader = ChunkReader(self._locate, self._read_busy, self._authenticator)
+        self.gather = self._chunk_reader.gather
         self._round_limits = RoundLimits(MAX_ENTRIES, REPLY_BYTES)
         # The host of each followed worker, from its newest lease.
         self._hosts: dict[int, str] = {}
@@ -180,7 +185,7 @@ class RedisBus:
 
     @property
     def received_bytes(self) -> int:
-        read_bytes = sum(reader.received_bytes for reader in self._readers)
+        read_bytes = self._chunk_reader.received_bytes + sum(reader.received_bytes for reader in self._readers)
         return self._fetched_bytes + read_bytes + sum(board.received_bytes for board in self._board_readers)
 
     @property
@@ -274,6 +279,9 @@ class RedisBus:
             self._fetched_bytes += board.round_bytes
         return posted
 
+    def _locate(self, query: ChunkQuery) -> tuple[Node, str]:
+        return self._node_of[query.peer], self._keys.board(query.peer, query.incarnation, query.board)
+
     def _by_key(self, queries: Mapping[int, RoundQuery]) -> dict[str, tuple[int, RoundQuery]]:
         return {self._keys.board(peer, one.incarnation, one.board): (peer, one) for peer, one in queries.items()}
 
@@ -309,6 +317,7 @@ class RedisBus:
     def close(self) -> None:
         self._node.close()
         self._writer.hang_up()
+        self._chunk_reader.close()
         for board in self._board_readers:
             board.close()
         for reader in self._readers:

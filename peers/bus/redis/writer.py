@@ -16,6 +16,7 @@ import redis
 from peers.bus.busy import BusyTimer
 from peers.bus.redis.authenticate import Authenticator
 from peers.bus.redis.board import number_entries, pack_entry_number
+from peers.bus.redis.chunks import chunk_id, chunk_number
 from peers.bus.redis.client import open_link, parse_sequence
 from peers.bus.redis.keys import KEY_TTL_S, Keys
 from peers.bus.redis.own_node import OwnNode
@@ -25,6 +26,8 @@ from peers.types import Buffer
 
 # How many bytes to buffer for one system call while more entries are being produced.
 SEND_BYTES = 1024 * 1024
+# The MAXLEN of a board of chunks, which is deleted as a whole.
+UNTRIMMED = 2**31 - 1
 # The prefix of the error when Redis rejects a whole transaction.
 EXECABORT_PREFIX = "EXECABORT Transaction discarded because of: "
 
@@ -126,14 +129,31 @@ class Writer:
         with self._append_lock:
             newest = self._posted.get(key)
             if newest is None:
-                # Register the board before writing to it, so that the next incarnation can find it.
-                name = self._keys.incarnation(self._worker)
-                value = self.incarnation_value(key)
-                self._node.with_retries(lambda: self._node.client.set(name, value, ex=KEY_TTL_S), "publish")
+                self._register(key)
             if newest is None or round > newest:
                 counts = self._round_entry_counts.setdefault(key, {})
                 self._append(key, _round_entries(round, entries, kept, counts), is_new=newest is None, is_round=True)
                 self._posted[key] = self._kept[key] = round
+
+    def put_chunks(self, round: int, chunks: Sequence[tuple[int, bytes, Buffer]], board: str) -> None:
+        key = self._keys.board(self._worker, self._incarnation, board)
+        entries = [
+            (chunk_id(round, chunk), chunk_number(round, chunk), header, payload, UNTRIMMED)
+            for chunk, header, payload in chunks
+        ]
+        with self._append_lock:
+            is_new = key not in self._posted
+            if is_new:
+                self._register(key)
+            self._round_entry_counts.setdefault(key, {})
+            self._append(key, entries, is_new)
+            self._posted[key] = round
+
+    def _register(self, key: str) -> None:
+        """Register a board before writing to it, so that the next incarnation can find it."""
+        name = self._keys.incarnation(self._worker)
+        value = self.incarnation_value(key)
+        self._node.with_retries(lambda: self._node.client.set(name, value, ex=KEY_TTL_S), "publish")
 
     def clear(self, board: str = "") -> None:
         key = self._keys.board(self._worker, self._incarnation, board)

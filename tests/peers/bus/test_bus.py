@@ -10,7 +10,7 @@ import pytest
 
 from peers.bus.redis.bus import RedisBus
 from peers.errors import DuplicateError
-from peers.types import Lease
+from peers.types import ChunkQuery, Lease
 from tests.support.fleets import in_threads
 
 
@@ -279,3 +279,40 @@ def test_a_stream_for_one_peer_is_read_from_its_beginning_and_again_by_itself(op
     assert [(e.is_direct, e.sequence, e.is_contiguous, bytes(e.payload)) for e in again] == direct
     assert reader.receive(0, 0.01) == []
     assert reader.newest(0, "a0") == 3 and reader.newest(0, "another") == 0
+
+
+def gathered(bus, round, wanted):
+    return [entry and bytes(entry.payload) for _, entry in bus.gather(round, wanted, 2**18)]
+
+
+def test_chunks_of_several_peers_are_read_one_by_one_in_the_order_asked_for(open_buses):
+    first, second, reader = open_buses(3)
+    payloads = {(peer, chunk): os.urandom(70_000 * chunk) for peer in (0, 1) for chunk in (0, 2, 3)}
+    for bus in (first, second):
+        bus.put_chunks(7, [(chunk, b"h", payloads[bus.worker, chunk]) for chunk in (0, 2)], "terms")
+        bus.put_chunks(7, [(3, b"h", payloads[bus.worker, 3])], "terms")
+    order = [(1, 3), (0, 0), (0, 3), (1, 2), (1, 3)]
+    wanted = [ChunkQuery(peer, f"a{peer}", "terms", chunk) for peer, chunk in order]
+    assert gathered(reader, 7, wanted) == [payloads[one] for one in order]
+    assert reader.received_bytes == sum(len(payloads[one]) + 1 for one in order)
+
+
+def test_a_chunk_of_a_gap_another_round_or_a_cleared_board_is_missing(open_buses):
+    writer, reader = open_buses(2)
+    writer.put_chunks(7, [(0, b"h", b"zero"), (2, b"h", b"two")], "terms")
+    wanted = [ChunkQuery(0, "a0", "terms", chunk) for chunk in range(3)]
+    assert gathered(reader, 7, wanted) == [b"zero", None, b"two"]
+    assert gathered(reader, 6, wanted[:1]) == [None]
+    writer.clear("terms")
+    writer.put_chunks(7, [(1, b"h", b"one")], "terms")
+    assert gathered(reader, 7, wanted[:2]) == [None, b"one"]
+
+
+def test_an_abandoned_gather_leaves_no_reply_for_the_next(open_buses):
+    writer, reader = open_buses(2)
+    writer.put_chunks(1, [(chunk, b"h", b"%d" % chunk) for chunk in range(4)], "means")
+    wanted = [ChunkQuery(0, "a0", "means", chunk) for chunk in range(4)]
+    entries = reader.gather(1, wanted, 100)
+    next(entries)
+    entries.close()
+    assert gathered(reader, 1, wanted[::-1]) == [b"3", b"2", b"1", b"0"]

@@ -80,6 +80,7 @@ WRITES = {
     "publish": lambda gate: gate.publish(message("goodbye")),
     "send": lambda gate: gate.send(1, message("want")),
     "post": lambda gate: gate.post(1, message("facts"), 1, "result"),
+    "put_chunks": lambda gate: gate.put_chunks(1, [(0, *message("part")[0])], "terms"),
     "put_state": lambda gate: gate.put_state({"hello": msgpack.packb({"agreed": {}, "peer_info": {}})}),
     "claim": lambda gate: gate.claim(LEASE, 1.0, is_dead),
     "renew": lambda gate: gate.renew(LEASE, 1.0),
