@@ -24,19 +24,25 @@ import numpy as np
 
 from peers.bus.redis.bus import RedisBus
 from peers.bus.redis.tls import Access
+from peers.codecs.compact import Compact
+from peers.codecs.differences import Content, Differences
 from peers.codecs.registry import build as codec_of
 from peers.errors import SetupError
 from peers.graphs.graph import build
+from peers.neighbours.differences import DifferenceSharing, renewal_rounds
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
+from peers.neighbours.sharing import MODEL, FullSharing
+from peers.neighbours.states import NeighbourState
+from peers.session.references import References
 from peers.session.rendezvous import Rendezvous
 from peers.vectors.tensors import Tensors
 
 __all__ = ["Access", "Averaging"]
 
 KIND = "values"
-# The dense codecs. The others are meant for increments, and need error feedback.
+# The dense codecs. The others drop so much that the average would need a step size.
 CODECS = ("raw", "float16", "bfloat16", "int8", "int8_zstd")
 # How many checkpointed rounds are remembered. Workers that stop together differ by one or two.
 SAVED = 8
@@ -53,7 +59,8 @@ class Averaging:
         module: instead of `values`, a `torch.nn.Module` or a list or dict of tensors, on any device. The average is
             written into its parameters and floating-point buffers.
         graph, degree: the communication graph; see `peers.graphs.graph`.
-        codec: the wire encoding: raw, float16, bfloat16, int8 or int8_zstd.
+        codec: the wire encoding: raw, float16, bfloat16, int8 or int8_zstd. A lossy codec encodes differences, and what
+            it drops is sent later. With raw, a module's 16-bit tensors take 16 bits.
         slack: how many rounds a neighbour may lag behind; 0 makes the rounds synchronous.
         min_peers: a round waits until at least this many neighbours are alive.
         timeout_s: how long to wait for absent workers at startup.
@@ -127,7 +134,9 @@ class Averaging:
             "slack": slack,
             "graph": f"{graph} of {len(urls)} workers, checksum {topology.digest}",
         }
-        layout = StateLayout(b"averages", {KIND: (self.values.size, codec_of(codec))})
+        dtypes = [(self.values.size, "float32")] if self._tensors is None else self._tensors.dtypes
+        encoding = Compact(dtypes) if codec == "raw" else codec_of(codec)
+        layout = StateLayout(b"averages", {KIND: (self.values.size, encoding)})
         options = Options(
             slack=slack,
             min_peers=min_peers,
@@ -168,6 +177,12 @@ class Averaging:
             start = rendezvous.meet(self._saved_rounds, {})
             # A worker that joins a running group has no step of its own, and adopts the group's.
             self.round = self._neighbours.start(start, start.step, {KIND: self.values.size}, self._load)
+            self._sharing = FullSharing(self.values.size, encoding)
+            if not encoding.is_exact:
+                differences = Differences(encoding, [(size, Content.FLOATS) for size, _ in dtypes])
+                references = References(self._bus, self._neighbours.submit, layout.fingerprint)
+                self._sharing = DifferenceSharing(differences, references, KIND, renewal_rounds(topology, worker))
+            self._sharing.begin(self.values.reshape(-1), self.round, {})
             if start.kind == "together" and self._saved_rounds and self.round < self._saved_rounds[-1]:
                 log(f"resumes after round {self.round}, the newest of which all workers have a checkpoint")
             self._saved_rounds = [round for round in self._saved_rounds if round <= self.round]
@@ -178,6 +193,9 @@ class Averaging:
 
     def _load(self, vectors: Mapping[str, np.ndarray], _: dict[str, Any]) -> None:
         self._set_values(vectors[KIND])
+
+    def _read(self, peer: int, state: NeighbourState) -> np.ndarray:
+        return self._sharing.read(peer, state._replace(vectors={MODEL: state.vectors[KIND]}))
 
     def _set_values(self, average: np.ndarray) -> None:
         """Store `average`, float32 (size,), in `values` and in the module."""
@@ -196,10 +214,12 @@ class Averaging:
         else:
             local_values = self._tensors.read()
         self.round += 1
-        self._neighbours.post(self.round, {KIND: local_values})
-        accepted = self._neighbours.take(self.round, local_values)
+        offer = self._sharing.offer(self.round, local_values)
+        self._neighbours.post(self.round, {KIND: offer.vectors[MODEL]}, offer.extras)
+        accepted = self._neighbours.take(self.round, offer.public, self._read)
         self.peers = tuple(accepted.vectors)
-        self._set_values(self._neighbours.mix(accepted, local_values))
+        mixed = self._neighbours.mix(accepted, offer.public)
+        self._set_values(self._sharing.move(local_values, offer.public, mixed, accepted.weights[self._bus.worker]))
         self._neighbours.serve(lambda: ({KIND: self.values.reshape(-1).copy()}, {}))
         self._lease.progress(self.round)
         return self.values

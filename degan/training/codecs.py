@@ -48,9 +48,8 @@ def model_codec(settings: Experiment, learner: Learner) -> Codec:
     return build_codec(mode.codec)
 
 
-def codec_for(name: str, sizes: Mapping[str, int]) -> Codec:
-    """The codec for vectors that are sent concatenated: the named codec, and raw bytes for integer vectors."""
-    codec = build_codec(name)
+def codec_for(codec: Codec, sizes: Mapping[str, int]) -> Codec:
+    """The codec for vectors that are sent concatenated: the given codec, and raw bytes for integer vectors."""
     segments = [(size, Octets() if holds_integers(vector) else codec) for vector, size in sizes.items()]
     if all(one is codec for _, one in segments):
         return codec

@@ -10,6 +10,7 @@ missing, and costs its reader only the transfer.
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping
@@ -33,6 +34,13 @@ class ParcelVersion(NamedTuple):
     name: str
     incarnation: str
     version: int
+
+
+class Parcel(NamedTuple):
+    """The content of one version: float32 vectors and finite scalars, by name."""
+
+    vectors: Vectors
+    scalars: dict[str, float]
 
 
 class Parcels:
@@ -67,20 +75,21 @@ class Parcels:
         self._written = {name: deque[int](maxlen=kept) for name in sizes}
         self._lock = threading.Lock()
         self._pending: set[ParcelVersion] = set()
-        self._fetched: dict[ParcelVersion, Vectors | None] = {}
+        self._fetched: dict[ParcelVersion, Parcel | None] = {}
         self._threads: ThreadPoolExecutor | None = None
         self.counts: Counter[str] = Counter()
 
-    def put(self, name: str, version: int, vectors: Vectors) -> None:
+    def put(self, name: str, version: int, vectors: Vectors, scalars: Mapping[str, float] = {}) -> None:
         """Queue a version for writing. The oldest version beyond `kept` is dropped.
 
         Args:
             vectors: float32 vectors by name. The caller must not modify them afterwards.
+            scalars: sent with them.
         """
         written = self._written[name]
         written.append(version)
         kept = version - written[0] + 1
-        self._submit(partial(post_state, self._bus, self._layouts[name], name, version, vectors, {}, kept))
+        self._submit(partial(post_state, self._bus, self._layouts[name], name, version, vectors, dict(scalars), kept))
 
     def order(self, versions: Collection[ParcelVersion]) -> None:
         """Start fetching these versions, unless they are already being fetched."""
@@ -94,20 +103,22 @@ class Parcels:
             self._threads.submit(self._read, parcel)
 
     def _read(self, parcel: ParcelVersion) -> None:
-        vectors: Vectors | None = None
+        fetched: Parcel | None = None
         reason = ""
         try:
             query = RoundQuery(parcel.incarnation, parcel.version, parcel.version, parcel.name)
             # The version was written before the state that names it. If it is gone, a newer one will be named soon.
             state = fetch_state(self._bus, self._layouts[parcel.name], parcel.peer, query)
-            vectors = None if state is None else state[0]
+            if state is not None:
+                scalars = {name: one for name, one in state[1].items() if isinstance(one, float) and math.isfinite(one)}
+                fetched = Parcel(state[0], scalars)
         except MessageError as error:
             reason = error.reason
         except BusError:
             reason = "unread"
         with self._lock:
             self._pending.discard(parcel)
-            self._fetched[parcel] = vectors
+            self._fetched[parcel] = fetched
             if reason:
                 self.counts[reason] += 1
         self._on_fetched()
@@ -116,7 +127,7 @@ class Parcels:
         """Whether any fetch is still pending."""
         return bool(self._pending)
 
-    def found(self) -> dict[ParcelVersion, Vectors | None]:
+    def found(self) -> dict[ParcelVersion, Parcel | None]:
         """Return the parcels fetched since the last call; None for a missing or invalid one."""
         with self._lock:
             fetched, self._fetched = self._fetched, {}

@@ -10,7 +10,8 @@
 
 A strategy returns the vectors to post, and a public vector: this worker's counterpart of the vectors reconstructed from
 the neighbours' states. The average is taken over the public vectors, and the weights move by the difference between
-that average and this worker's public vector.
+that average and this worker's public vector. With a lossy codec, `peers.neighbours.differences` shares in full.
+The strategies that send some weights compare them with the reader's own, rounded alike, so rounding erases no update.
 
 Invariants: if all values are sent (fraction 1, and step 1 for Choco), every strategy equals `FullSharing` up to
 rounding. Choco preserves the mean of all workers.
@@ -144,8 +145,12 @@ class TopKSharing(FullSharing):
         return MODEL, self._sparse_codec
 
     def read(self, peer: int, state: NeighbourState) -> np.ndarray:
-        (sent,) = (vector for kind, vector in state.vectors.items() if kind in self.kinds)
-        return np.where(np.isnan(sent), self._public, sent)
+        ((kind, sent),) = (item for item in state.vectors.items() if item[0] in self.kinds)
+        is_missing = np.isnan(sent)
+        if not self._codec.is_exact:
+            own = np.where(is_missing, sent, self._public)
+            sent = sent + (own - round_trip(self.kinds[kind][1], own.copy()))
+        return np.where(is_missing, self._public, sent)
 
     def move(self, values: np.ndarray, public: np.ndarray, mixed: np.ndarray, own: float) -> np.ndarray:
         moved: np.ndarray = values + self._inverse_transform(mixed - public)
@@ -216,7 +221,11 @@ class RandomSharing(FullSharing):
 
     def read(self, peer: int, state: NeighbourState) -> np.ndarray:
         public = self._public.copy()
-        public[self._places(peer, state.round)] = state.vectors[MODEL]
+        places = self._places(peer, state.round)
+        sent = state.vectors[MODEL]
+        if not self._codec.is_exact:
+            sent = sent + (public[places] - round_trip(self._codec, public[places]))
+        public[places] = sent
         return public
 
     def move(self, values: np.ndarray, public: np.ndarray, mixed: np.ndarray, own: float) -> np.ndarray:

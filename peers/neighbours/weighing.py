@@ -10,6 +10,7 @@ import numpy as np
 
 from peers.graphs.graph import Graph
 from peers.neighbours.states import NeighbourState
+from peers.session.references import MissingReferenceError
 from peers.types import PeerMessage, Slice
 from peers.vectors.buffers import BufferPool
 from peers.vectors.reduce import distance, weighted_sum
@@ -86,6 +87,9 @@ class StateMixer:
         for peer, state in states.items():
             try:
                 vectors[peer] = read(peer, state)
+            except MissingReferenceError:
+                self._update_filter.counts["unread"] += 1
+                continue
             except (KeyError, ValueError):
                 self._update_filter.counts["malformed"] += 1
                 self._update_filter.note_invalid(peer, state.incarnation)

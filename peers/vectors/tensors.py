@@ -23,6 +23,7 @@ class Tensors:
 
     Attributes:
         values: the flat float32 (size,) vector, as of the last `read` or `write`.
+        dtypes: the size and the dtype's name of each tensor in it, as of the start.
 
     Raises:
         SetupError: there is nothing to average, or a tensor cannot be averaged.
@@ -39,6 +40,7 @@ class Tensors:
         sizes = [tensor.numel() for tensor in tensors.values()]
         if not sum(sizes):
             raise SetupError("`module` has no floating-point values, so there is nothing to average")
+        self.dtypes = [(tensor.numel(), str(tensor.dtype).removeprefix("torch.")) for tensor in tensors.values()]
         # A tensor on the CPU and an array that share their memory.
         flat = next(iter(tensors.values())).new_empty(sum(sizes), device="cpu").float()
         self.values: np.ndarray = flat.numpy()

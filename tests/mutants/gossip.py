@@ -64,8 +64,8 @@ MUTANTS = (
     Mutant(
         "a vector that has not changed travels again",
         "degan/core/runtime/on_graph/offers.py",
-        "if name in self._written and np.array_equal(vectors[name], self._written[name]):",
-        "if False:",
+        "if not encoding.update(vectors[name]) and self._versions[name]:",
+        "if not encoding.update(vectors[name]) and False:",
         "tests/degan/modes/test_own_on_graph.py::test_an_offered_vector_travels_only_when_it_has_changed",
     ),
     Mutant(

@@ -55,8 +55,8 @@ MUTANTS = (
         "with half precision the model never changes",
         "degan/core/runtime/on_rounds/shared_vectors.py",
         "return merged",
-        "return merged if self._codec.is_exact else self.model",
-        f"{BY_HAND}with_half_precision_the_model_is_rounded_whole_in_every_round_and_still_learns",
+        "return merged if self.encoding.reference is None else self.model",
+        f"{BY_HAND}with_half_precision_the_rounds_are_nearly_those_of_float32",
     ),
     Mutant(
         "divergence is from those that answered, not from everybody",

@@ -34,7 +34,7 @@ MUTANTS = (
     Mutant(
         "feedbacks travel with the codec of batches",
         "degan/core/runtime/on_rounds/protocol.py",
-        "codec_for(answer_codec(self.settings), rehearsal.answer)",
+        "answer_codec(self.settings, learner, rehearsal)",
         "build_codec(self.settings.mode.codec)",
         MULTI,
     ),

@@ -36,6 +36,36 @@ def test_all_workers_end_with_the_average(redis_url, codec, error):
     np.testing.assert_allclose(found, 1.0, atol=error)
 
 
+@pytest.mark.parametrize("codec", ["float16", "bfloat16", "int8", "int8_zstd"])
+def test_a_lossy_codec_keeps_small_updates(redis_url, codec):
+    """Only one worker learns, by far less in a round than the codec would round a weight."""
+    start = np.linspace(-2, 2, 50, dtype=np.float32)
+
+    def work(worker: int) -> np.ndarray:
+        with Averaging(f"small-{codec}", worker, [redis_url] * 2, start, codec=codec, log=quietly) as mean:
+            for _ in range(50):
+                mean.values = mean.values + 1e-4 * worker
+                mean.average()
+            return mean.values - start
+
+    np.testing.assert_allclose(in_threads([lambda: work(0), lambda: work(1)]), 25e-4, rtol=0.03)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_a_model_of_16_bits_travels_in_16_bits(redis_url, dtype):
+    nets = [nn.Linear(200, 200).to(dtype) for _ in range(2)]
+    expected = ((nets[0].weight.float() + nets[1].weight.float()) / 2).to(dtype)
+
+    def work(worker: int) -> int:
+        with Averaging(f"narrow-{dtype}", worker, [redis_url] * 2, module=nets[worker], log=quietly) as mean:
+            for _ in range(2):
+                mean.average()
+        return mean.sent_bytes
+
+    assert max(in_threads([lambda: work(0), lambda: work(1)])) < 2 * 2.1 * 200 * 201
+    assert all(torch.equal(net.weight, expected) for net in nets)
+
+
 def test_a_worker_that_starts_again_takes_the_values_and_the_round_of_the_others(redis_url):
     """The third one is lost after two rounds; its successor is awaited, and finds where the others are."""
     has_left, is_back, seen = threading.Event(), threading.Event(), []

@@ -32,6 +32,7 @@ from degan.storage.runs.folder import SENT
 from degan.storage.runs.outgoing import Outgoing, Parts
 from peers.bus.interface import Bus
 from peers.errors import SetupError
+from peers.session import references
 from peers.session.processes import pseudonym
 from peers.session.states import METADATA_KIND
 from peers.types import Buffer, Lease
@@ -52,6 +53,8 @@ KIND_BOARDS = ("best", "validation", "initial", "lone_model", "lone_state", "mas
 INCARNATION = re.compile(r"(.*\.)?[0-9a-f]{12}")
 # The extra header fields of an answer that are not losses.
 PROTOCOL_FIELDS = {"result": ("term", "exponent"), "masked": ("term", "attempt")}
+# Those that say which parts of an answer are not differences; see `peers.codecs.differences`.
+PLAIN_SPANS = re.compile(r"plain\d+")
 
 Entries = Iterable[tuple[bytes, Buffer]]
 
@@ -152,6 +155,10 @@ class Gate:
         mode = self._mode
         if board == "result":
             return "final"
+        if board.startswith(f"{references.BOARD}/"):
+            # A reference is the rounding of vectors of that kind.
+            is_asked = mode.traits.has_rounds and board.endswith("/asked")
+            return "offer" if mode.traits.evolves else "asked" if is_asked else "model"
         if board in KIND_BOARDS:
             return board
         if board.partition(".")[0] == "sums":
@@ -173,7 +180,8 @@ class Gate:
 
     def _parts_of(self, kind: str, header: Header, payload: Buffer) -> Parts:
         if kind in PROTOCOL_FIELDS:
-            return [("losses", {name: value for name, value in header.x.items() if name not in PROTOCOL_FIELDS[kind]})]
+            own = [name for name in header.x if name not in PROTOCOL_FIELDS[kind] and not PLAIN_SPANS.fullmatch(name)]
+            return [("losses", {name: header.x[name] for name in own})]
         if kind in ("summary", "bundle") and header.k == METADATA_KIND:
             return outgoing_fields.classify_bundle(msgpack.unpackb(payload))
         return []

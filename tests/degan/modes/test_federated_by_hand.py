@@ -58,7 +58,6 @@ class ByHand:
     Args:
         settings: the experiment.
         weigh: makes the weight of each worker with an answer.
-        half: the dtype to which sent values are rounded; None for float32.
         rule: reduces the changes of the answers to one, in place of the weighted mean.
 
     Attributes:
@@ -67,19 +66,16 @@ class ByHand:
         losses: for each round the losses by worker.
     """
 
-    def __init__(self, settings, weigh, half=None, rule=None):
-        self.settings, self.weigh, self.half, self.rule = settings, weigh, half, rule
+    def __init__(self, settings, weigh, rule=None):
+        self.settings, self.weigh, self.rule = settings, weigh, rule
         self.workers = [PlainGan(settings, SHAPE, worker) for worker in range(settings.workers)]
         self.data = [stream(worker) for worker in range(settings.workers)]
         self.leader = PlainGan(settings, SHAPE, 0)
-        self.model = self.join_and_round(self.leader.weights())
+        self.model = self.leader.weights()
         self.moments, self.steps, self.losses = None, 0, []
 
-    def join_and_round(self, values):
-        return values.to(self.half).float() if self.half else values
-
-    def round(self, cohort, answering=None, local_steps=None, leader=0):
-        """One round of a cohort, with the workers whose answers are used, the steps of some workers, and the leader."""
+    def round(self, cohort, answering=None, local_steps=None):
+        """One round of a cohort, with the workers whose answers are used, and the steps of some workers."""
         mode, found = self.settings.mode, {}
         self.losses.append({})
         for worker in cohort:
@@ -97,15 +93,14 @@ class ByHand:
             losses = [gan.learn(self.data[worker]().samples, is_g_first) for _ in range(count)]
             self.losses[-1][worker] = [sum(row) / count for row in zip(*losses, strict=True)]
             moments = [(gan.g_adam.first, gan.g_adam.second), (gan.d_adam.first, gan.d_adam.second)]
-            # The leader's own answer is not sent.
-            found[worker] = (gan.weights() if worker == leader else self.join_and_round(gan.weights())), moments
+            found[worker] = gan.weights(), moments
         used = {worker: found[worker] for worker in (cohort if answering is None else answering)}
         if not used:
             return
         weights = self.weigh(list(used))
         away = torch.stack([used[w][0] - self.model for w in used])
         reduced = self.model + self.rule(away) if self.rule else sum(weights[w] * used[w][0] for w in used)
-        self.model = self.join_and_round(reduced)
+        self.model = reduced
         self.moments = [
             [[sum(weights[w] * used[w][1][net][kind][k] for w in used) for k in range(6)] for kind in range(2)]
             for net in range(2)
@@ -267,24 +262,19 @@ def test_weak_workers_are_drawn_by_the_seed():
 # --- half precision -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("codec", "half", "model"), [("float16", torch.float16, "wide"), ("bfloat16", torch.bfloat16, "mlp")]
-)
-def test_with_half_precision_the_model_is_rounded_whole_in_every_round_and_still_learns(codec, half, model):
-    """The wide model takes more than one chunk; the two models differ by a rounding between two halves."""
+@pytest.mark.parametrize(("codec", "model"), [("float16", "wide"), ("bfloat16", "mlp")])
+def test_with_half_precision_the_rounds_are_nearly_those_of_float32(codec, model):
+    """The wide model takes more than one chunk."""
     fast = FAST | {"generator_lr": 0.02, "discriminator_lr": 0.02}
     settings = experiment(2, model, local_steps=1, optimiser=fast, codec=codec, leaders=1)
     fleet = Fleet(settings, memory_buses(2), peer_info=peer_info)
     assert_same_model(fleet.run(2))
     found = torch.from_numpy(model_of(fleet.pairs[1]))
     assert model == "mlp" or found.numel() > 2 * 262144, "two full chunks and a rest"
-    assert torch.equal(found, found.to(half).float())
-    hand = ByHand(settings, by_size, half)
+    hand = ByHand(settings, by_size)
     for _ in range(2):
         hand.round([0, 1])
     assert_like(fleet.pairs[1], hand, 0.02)
-    # A model that is not rounded differs in nearly every value.
-    assert (found == hand.model).float().mean() > 0.99
 
 
 def test_moments_that_travel_in_half_precision_keep_the_steps_as_long_as_they_are():
@@ -292,7 +282,7 @@ def test_moments_that_travel_in_half_precision_keep_the_steps_as_long_as_they_ar
     settings = experiment(2, local_steps=2, optimiser=FAST, codec="bfloat16", optimiser_state="average", leaders=1)
     fleet = Fleet(settings, memory_buses(2), peer_info=peer_info)
     assert_same_model(fleet.run(4))
-    hand = ByHand(settings, by_size, torch.bfloat16)
+    hand = ByHand(settings, by_size)
     for _ in range(4):
         hand.round([0, 1])
     assert_like(fleet.pairs[1], hand, 0.1)
@@ -345,5 +335,6 @@ def test_predicted_bytes_worked_out_by_hand(codec, size_bytes):
     sent = [stats["predicted_sent_bytes"] for stats in fleet.stats]
     received = [stats["predicted_received_bytes"] for stats in fleet.stats]
     # The leader posts a model for each round, also one that all hold, and for each sync point.
-    assert sent == [5 * model + 2 * average] + [3 * model] * 3
+    reference = 0 if codec == "raw" else model
+    assert sent == [5 * model + reference + 2 * average] + [3 * model] * 3
     assert received == [9 * model] + [3 * model + 2 * average] * 3

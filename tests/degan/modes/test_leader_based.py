@@ -294,7 +294,7 @@ def test_the_next_leader_goes_on_from_the_model_that_was_announced_last():
     hand.round([0, 2])
     hand.model, hand.moments, hand.steps, hand.leader = kept
     for _ in range(2):
-        hand.round([1, 2], leader=1)
+        hand.round([1, 2])
     for worker in (1, 2):
         assert_like(fleet.pairs[worker], hand)
     assert_same_model(fleet.pairs[1:])
@@ -342,7 +342,7 @@ def test_a_successor_that_reads_no_models_gets_the_newest_one_when_it_begins_to_
     hand = ByHand(settings, even)
     for step, cohort in enumerate(cohorts, 1):
         kept = hand.model, hand.moments, hand.steps
-        hand.round(cohort, leader=0 if step <= last else 1)
+        hand.round(cohort)
         if step == last:
             hand.model, hand.moments, hand.steps = kept
     for worker in range(1, 5):

@@ -31,7 +31,7 @@ class Side:
         assert self.touched.wait(10) and not self.parcels.has_pending()
         (found,) = self.parcels.found().items()
         assert found[0] == order and not self.parcels.found()
-        return found[1]
+        return None if found[1] is None else found[1].vectors
 
 
 @pytest.fixture

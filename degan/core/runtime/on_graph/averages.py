@@ -35,11 +35,23 @@ from degan.utils.integer_vectors import holds_integers
 from degan.utils.seeds import spawn_seed
 from peers.graphs.churn import Churn
 from peers.graphs.graph import Graph
+from peers.neighbours.differences import EVERYBODY, ReferenceBoards, renewal_rounds
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import kept_rounds
-from peers.neighbours.sharing import MODEL
+from peers.neighbours.sharing import MODEL, SharingOffer
 from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates
+from peers.session.references import KEPT_REFERENCES
+from peers.wire.header import MAX_HEADER_BYTES
+
+# The most that a vector's differences add to a header, without its name.
+SCALARS_PER_CHANNEL, SCALAR_BYTES = 5, 22
+
+
+def _joined(offers: Collection[SharingOffer]) -> tuple[dict[str, np.ndarray], dict[str, float]]:
+    """The vectors and scalars of a state."""
+    vectors = {kind: vector for offer in offers for kind, vector in offer.vectors.items()}
+    return vectors, {name: value for offer in offers for name, value in offer.extras.items()}
 
 
 def layout_of(channels: Mapping[str, Channel], fingerprint: bytes = bytes(8)) -> StateLayout:
@@ -66,10 +78,13 @@ def is_direct(settings: Experiment, found: Rehearsal) -> bool:
 def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal) -> Requirements:
     """The requirements of a worker: the rounds that its boards keep, and the state for one joiner."""
     mode = settings.mode_as(Gossip)
-    layout = layout_of({name: Channel(settings, learner, name, size) for name, size in found.given.items()})
+    channels = {name: Channel(settings, learner, name, size) for name, size in found.given.items()}
+    layout = layout_of(channels)
+    reference_bytes = 2 * sum(found.given[name] for name, one in channels.items() if one.may_send_differences)
     boards = max(map(len, map(graph.all_neighbours, range(graph.workers)))) if is_direct(settings, found) else 1
+    states_bytes = (kept_rounds(graph, mode.slack) + 1) * layout.state_bytes()
     return Requirements(
-        outbox_bytes=boards * (kept_rounds(graph, mode.slack) + 1) * layout.state_bytes(),
+        outbox_bytes=boards * (states_bytes + (KEPT_REFERENCES + 1) * reference_bytes),
         state_bytes=float_bytes(learner.sizes),
         step_bytes=found.exchanges * mode.averaging_rounds * layout.state_bytes(),
         vector_bytes=4 * learner.size,
@@ -86,6 +101,7 @@ class Averages:
         gap: its spectral gap; None if the edges change, or if the graph is too large to compute it.
         found: the names and sizes of the exchanged vectors, from the rehearsal.
         worker: this worker's number.
+        references: creates the boards for the references of a lossy codec; called by `begin`.
         attack: the function with which a byzantine worker corrupts its vectors; None for an honest worker.
         recorder: saves what the neighbours send; None to record nothing.
     """
@@ -98,6 +114,7 @@ class Averages:
         gap: float | None,
         found: Rehearsal,
         worker: int,
+        references: Callable[[], ReferenceBoards],
         attack: Callable[[np.ndarray], np.ndarray] | None = None,
         recorder: Recorder | None = None,
     ):
@@ -120,6 +137,7 @@ class Averages:
         seed = spawn_seed(settings.seed, "dropout")
         self._churn = Churn(settings.workers, mode.dropout.rate, mode.dropout.correlation, seed)
         self._gap = gap
+        self._new_references = references
         self._exchanges = 0
         self._balance = Balance(mode, graph, worker, found.exchanges)
         self._states: Boards
@@ -135,11 +153,21 @@ class Averages:
     def begin(self, states: Boards, round: int, saved: Mapping[str, np.ndarray]) -> None:
         self._states = self._balance.begin(states, round, saved)
         self.round = round
+        self._send_differences()
         weights = self._learner.parameters((0, self._learner.size))
         for name, channel in self._channels.items():
             zeros = channel.parts(np.zeros(self._rehearsal.given[name], np.float32)).values
             known = weights if name == MODEL else zeros
             channel.begin(known, round, saved)
+
+    def _send_differences(self) -> None:
+        """Let the channels with a lossy codec send differences, as many as a state's header has room for."""
+        references, period = self._new_references(), renewal_rounds(self._graph, self._me)
+        room_bytes = MAX_HEADER_BYTES // 4 * 3
+        for name in sorted(self._channels, key=lambda name: (name != MODEL, -self._rehearsal.given[name])):
+            room_bytes -= SCALARS_PER_CHANNEL * (len(name.encode()) + SCALAR_BYTES)
+            if self._channels[name].may_send_differences and room_bytes >= 0:
+                self._channels[name].send_differences(references, period, self._me if self._is_direct else EVERYBODY)
 
     # --- an exchange --------------------------------------------------------------------------
 
@@ -149,7 +177,7 @@ class Averages:
         if each is not None:
             self.round += 1
             for peer in self._graph.readers(self._me, self.round):
-                self._states.post(self.round, self._full_state(self._release(step, index, each(peer))), to=peer)
+                self._post_to(peer, self._release(step, index, each(peer)))
             own = self._parts(each(self._me))
             received = self._collect(step, own, {name: parts.values for name, parts in own.items()})
         else:
@@ -172,12 +200,10 @@ class Averages:
             for name, parts in self._parts(vectors).items()
         }
 
-    def _full_state(self, vectors: dict[str, VectorParts]) -> dict[str, np.ndarray]:
-        """Build the state for a single neighbour from the full vectors."""
-        state: dict[str, np.ndarray] = {}
-        for name, parts in vectors.items():
-            state |= self._channels[name].whole(parts)
-        return state
+    def _post_to(self, reader: int, vectors: dict[str, VectorParts]) -> None:
+        """Post the full vectors for a single neighbour."""
+        offers = [self._channels[name].offer_to(reader, self.round, parts) for name, parts in vectors.items()]
+        self._states.post(self.round, *_joined(offers), to=reader)
 
     def _average(self, step: int, index: int, own: dict[str, VectorParts]) -> Received:
         """Run the averaging rounds of one exchange."""
@@ -212,9 +238,7 @@ class Averages:
         if isinstance(self._mode.noise, Zip):
             return self._post_per_neighbour(step, index, own, self._mode.noise)
         offers = {name: self._channels[name].offer(self.round, parts) for name, parts in own.items()}
-        vectors = {kind: vector for offer in offers.values() for kind, vector in offer.vectors.items()}
-        extras = {name: value for offer in offers.values() for name, value in offer.extras.items()}
-        self._states.post(self.round, vectors, extras)
+        self._states.post(self.round, *_joined(offers.values()))
         return own, {name: offer.public for name, offer in offers.items()}
 
     def _post_per_neighbour(
@@ -230,10 +254,7 @@ class Averages:
         }
         for receiver in receivers:
             if receiver != me:
-                vectors: dict[str, np.ndarray] = {}
-                for name, parts in own.items():
-                    vectors |= self._channels[name].whole(parts._replace(values=noised[name][receiver]))
-                self._states.post(self.round, vectors, to=receiver)
+                self._post_to(receiver, {name: own[name]._replace(values=noised[name][receiver]) for name in own})
         own = {name: parts._replace(values=noised[name].get(me, parts.values)) for name, parts in own.items()}
         return own, {name: parts.values for name, parts in own.items()}
 

@@ -13,14 +13,17 @@ import numpy as np
 
 from degan.core.runtime.on_graph.outgoing_pipeline import KNOWN, SEEN, Release
 from degan.errors import UsageError
+from degan.settings.schema.base import kind_of
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.gossip import Gossip, NoNoise
-from degan.training.codecs import build_codec, codec_for
+from degan.training.codecs import build_codec, codec_for, model_codec
 from degan.training.protocol import Learner, Vectors
 from degan.utils.integer_vectors import holds_integers
 from degan.utils.seeds import spawn_seed
 from peers.codecs.base import Codec
+from peers.codecs.differences import Content, Differences
 from peers.neighbours import sharing
+from peers.neighbours.differences import DifferenceSharing, ReferenceBoards
 from peers.neighbours.sharing import MODEL
 from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates
@@ -70,6 +73,7 @@ class Channel:
         kinds: size and codec of the vectors of a state, by kind.
         alternatives: the kinds of which a state contains exactly one.
         release: applies clipping and noise.
+        may_send_differences: whether all values are sent, through a lossy codec.
     """
 
     def __init__(
@@ -86,7 +90,9 @@ class Channel:
         # The model's kinds have no prefix.
         self._prefix = "" if name == MODEL else f"{name}/"
         mode = settings.mode_as(Gossip)
-        codec = codec_for(mode.codec, {name: size})
+        codec = self._codec = codec_for(model_codec(settings, learner), {name: size})
+        self._name, self._has_noise = name, mode.traits.has_noise
+        self.may_send_differences = not codec.is_exact and kind_of(mode.share) == "full"
         seed = spawn_seed(settings.seed, "share")
         if not holds_integers(name):
             self._sharing = sharing.build(mode.share, self._values_size, codec, seed, worker)
@@ -107,6 +113,11 @@ class Channel:
             self.kinds[self._statistics] = size - self._values_size, build_codec("raw")
         self.release = Release(settings, name, worker, attack)
 
+    def send_differences(self, boards: ReferenceBoards, period: int | None, worker: int) -> None:
+        """Call this before `begin`; see `DifferenceSharing` for the arguments."""
+        differences = Differences(self._codec, [(self._values_size, Content.FLOATS)])
+        self._sharing = DifferenceSharing(differences, boards, self._name, period, worker)
+
     def parts(self, vector: np.ndarray) -> VectorParts:
         """Split the vector into views of its values and its running statistics."""
         return VectorParts(vector[: self._values_size], vector[self._values_size :])
@@ -122,7 +133,9 @@ class Channel:
         """
         prefix = SHARING_PREFIX + self._prefix
         names = [name for name in saved if name.startswith(prefix) and "/" not in name.removeprefix(prefix)]
-        self._sharing.begin(values, round, {name.removeprefix(prefix): saved[name] for name in names})
+        # The sharing may send these values, and after a restart no noise has hidden them.
+        public = np.zeros_like(values) if self._has_noise else values
+        self._sharing.begin(public, round, {name.removeprefix(prefix): saved[name] for name in names})
         self.release.last_noise = saved.get(self._prefix + "noise")
         if self.release.needs_known:
             self.release.known = saved.get(self._prefix + KNOWN, values).copy()
@@ -143,14 +156,18 @@ class Channel:
 
     def offer(self, round: int, parts: VectorParts) -> sharing.SharingOffer:
         """Build this vector's part of a state, including its statistics."""
-        offer = self._sharing.offer(round, parts.values)
+        return self._with_prefix(self._sharing.offer(round, parts.values), parts)
+
+    def offer_to(self, reader: int, round: int, parts: VectorParts) -> sharing.SharingOffer:
+        """Like `offer`, for a state with the full vector that is sent to a single neighbour."""
+        if isinstance(self._sharing, DifferenceSharing):
+            return self._with_prefix(self._sharing.offer(round, parts.values, reader), parts)
+        return self.offer(round, parts)
+
+    def _with_prefix(self, offer: sharing.SharingOffer, parts: VectorParts) -> sharing.SharingOffer:
         vectors = {self._prefix + kind: vector for kind, vector in offer.vectors.items()}
         extras = {self._prefix + name: value for name, value in offer.extras.items()}
         return sharing.SharingOffer(vectors | self.exact(parts), extras, offer.public)
-
-    def whole(self, parts: VectorParts) -> Vectors:
-        """The full vector by kind, for a state that is sent to a single neighbour."""
-        return {self._prefix + MODEL: parts.values} | self.exact(parts)
 
     def exact(self, parts: VectorParts) -> Vectors:
         """The statistics by kind; empty if there are none."""
@@ -165,7 +182,8 @@ class Channel:
             for kind, vector in state.vectors.items()
             if kind in self.alternatives
         }
-        extras = {name.removeprefix(self._prefix): value for name, value in state.extras.items()}
+        prefix = self._prefix
+        extras = {name.removeprefix(prefix): value for name, value in state.extras.items() if name.startswith(prefix)}
         return self._sharing.read(peer, state._replace(vectors=vectors, extras=extras))
 
     def statistics_of(self, state: NeighbourState) -> np.ndarray:

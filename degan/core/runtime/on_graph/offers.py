@@ -11,6 +11,7 @@ one, a slow link blocks nobody, and late vectors are used in a later exchange.
 
 from __future__ import annotations
 
+import copy
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from degan.algorithms import DETAILS, Received, Vectors
+from degan.core.runtime.on_graph.offer_encoding import OfferEncoding
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import Requirements, float_bytes
 from degan.errors import UsageError
@@ -26,15 +28,18 @@ from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes.cellular import Cellular
 from degan.settings.schema.modes.gossip import Gossip
 from degan.training import names
-from degan.training.codecs import build_codec, codec_for
+from degan.training.codecs import build_codec, codec_for, model_codec
 from degan.training.protocol import Counters, Learner
 from peers.bus.interface import Bus
 from peers.codecs.base import Codec
+from peers.codecs.differences import Encoded
 from peers.graphs.graph import Graph
+from peers.neighbours.differences import renewal_rounds
 from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours, kept_rounds
-from peers.neighbours.parcels import Parcels, ParcelVersion
+from peers.neighbours.parcels import Parcel, Parcels, ParcelVersion
 from peers.neighbours.states import NeighbourState
+from peers.session.references import KEPT_REFERENCES, MissingReferenceError, References
 from peers.vectors.reduce import is_finite, weighted_sum
 from peers.wire.layout import payload_sizes
 
@@ -102,9 +107,9 @@ def parcel_sizes(learner: Learner, given: Mapping[str, int]) -> dict[str, dict[s
     return parcels
 
 
-def codecs_of(settings: Experiment, parcels: Mapping[str, Mapping[str, int]]) -> dict[str, Codec]:
+def codecs_of(settings: Experiment, learner: Learner, parcels: Mapping[str, Mapping[str, int]]) -> dict[str, Codec]:
     """The codec of each parcel."""
-    return {name: codec_for(graph_mode(settings).codec, sizes) for name, sizes in parcels.items()}
+    return {name: codec_for(model_codec(settings, learner), sizes) for name, sizes in parcels.items()}
 
 
 def kept_versions(graph: Graph, slack: int | None) -> int:
@@ -116,12 +121,14 @@ def needs(settings: Experiment, learner: Learner, graph: Graph, found: Rehearsal
     """The requirements of a worker: the kept versions of its vectors, and the state for one joiner."""
     mode = graph_mode(settings)
     parcels = parcel_sizes(learner, found.given)
-    codecs = codecs_of(settings, parcels)
+    codecs = codecs_of(settings, learner, parcels)
     parcel_bytes = sum(sum(payload_sizes(size, codecs[name])) for name in parcels for size in parcels[name].values())
     offer_bytes = 4 * (len(parcels) + found.given.get(DETAILS, 0))
+    reference_bytes = 2 * sum(found.given[name] for name in parcels if not codecs[name].is_exact)
+    versions_bytes = (kept_versions(graph, mode.slack) + 1) * parcel_bytes + (KEPT_REFERENCES + 1) * reference_bytes
     return Requirements(
         outbox_bytes=(kept_rounds(graph, mode.slack) + 1) * offer_bytes,
-        state_bytes=(kept_versions(graph, mode.slack) + 1) * parcel_bytes + float_bytes(learner.sizes),
+        state_bytes=versions_bytes + float_bytes(learner.sizes),
         step_bytes=found.exchanges * (parcel_bytes + offer_bytes),
         vector_bytes=4 * learner.size,
     )
@@ -160,12 +167,12 @@ class Offers:
         self._learner, self._attack, self._check, self._is_alone = learner, attack, check, is_alone
         self._sizes = parcel_sizes(learner, found.given)
         self._all = found.given
-        self._codecs = codecs_of(settings, self._sizes)
+        self._codecs = codecs_of(settings, learner, self._sizes)
         self.given = list(learner.sizes)
         self.round = 0
         self._has_begun = False
         # Our own vectors as they were offered, and the round in which each last changed.
-        self._written: dict[str, np.ndarray] = {}
+        self._encodings: dict[str, OfferEncoding] = {}
         self._versions = dict.fromkeys(self._sizes, 0)
         # Each neighbour's newest complete set of vectors, and the set that is still in transit.
         self._known: dict[int, NeighbourOffer] = {}
@@ -191,6 +198,10 @@ class Offers:
             states.roster.touch,
         )
         self._has_begun = True
+        references = References(self._bus, states.submit, self._fingerprint)
+        period = renewal_rounds(self._graph, self._me)
+        for name, sizes in self._sizes.items():
+            self._encodings[name] = OfferEncoding(name, sizes, self._codecs[name], references, period, saved)
 
     # --- an exchange --------------------------------------------------------------------------
 
@@ -212,11 +223,14 @@ class Offers:
     def _post(self, vectors: Vectors) -> None:
         """Write the vectors that have changed, and then post the versions of all vectors."""
         for name, sizes in () if self._is_alone else self._sizes.items():
-            if name in self._written and np.array_equal(vectors[name], self._written[name]):
+            encoding = self._encodings[name]
+            if not encoding.update(vectors[name]) and self._versions[name]:
                 continue
-            self._written[name], self._versions[name] = vectors[name].copy(), self.round
-            written = self._written[name] if self._attack is None else self._attack(vectors[name].copy())
-            self._parcels.put(name, self.round, names.split(written, sizes, sizes))
+            self._versions[name] = self.round
+            sent, scalars = encoding.encoded
+            if self._attack is not None:
+                sent, scalars = self._attack(vectors[name].copy()), {}
+            self._parcels.put(name, self.round, names.split(sent, sizes, sizes), scalars)
         versions = np.array(list(self._versions.values()), np.float32)
         details = vectors.get(DETAILS, versions[:0])
         self._states.post(self.round, {OFFER: np.concatenate([versions, details])})
@@ -256,17 +270,15 @@ class Offers:
         """Take the vectors that have arrived; returns their bytes by neighbour."""
         read_bytes: Counter[int] = Counter()
         for order, fetched in self._parcels.found().items():
-            parts = fetched or {}
+            parts = {} if fetched is None else fetched.vectors
             codec = self._codecs[order.name]
             read_bytes[order.peer] += sum(sum(payload_sizes(part.size, codec)) for part in parts.values())
             awaited = self._awaited.get(order.peer)
             if awaited is None or awaited.order(order.peer, order.name) != order:
                 continue
-            if parts and all(map(is_finite, parts.values())):
-                awaited.vectors[order.name] = names.concatenate(parts)
+            if fetched is not None and (vector := self._decode(order, fetched)) is not None:
+                awaited.vectors[order.name] = vector
                 continue
-            if parts:
-                self._states.states.count("not_finite")
             # Drop this set, and wait for the neighbour's next state.
             del self._awaited[order.peer]
         for peer, awaited in tuple(self._awaited.items()):
@@ -274,11 +286,27 @@ class Offers:
                 self._known[peer] = self._awaited.pop(peer)
         return read_bytes
 
+    def _decode(self, order: ParcelVersion, parcel: Parcel) -> np.ndarray | None:
+        """A neighbour's vector; None, with the reason counted, if it cannot be used."""
+        received = Encoded(names.concatenate(parcel.vectors), parcel.scalars)
+        try:
+            vector = self._encodings[order.name].decode(order.peer, order.incarnation, received)
+        except (MissingReferenceError, ValueError) as error:
+            self._states.states.count("malformed" if isinstance(error, ValueError) else "unread")
+            return None
+        if not is_finite(vector):
+            self._states.states.count("not_finite")
+            return None
+        return vector
+
     def _received(self, present: Collection[int], own: Vectors) -> Received:
         """The newest vectors of the live neighbours, together with this worker's."""
         known = {peer: self._known[peer] for peer in present if peer in self._known}
+        # A later exchange replaces the attributes of an encoding, and this result must stay as it is.
+        encodings = {} if self._is_alone else {name: copy.copy(one) for name, one in self._encodings.items()}
+        written = {name: one.newest for name, one in encodings.items() if one.newest is not None}
         # Use the copies of our vectors: the algorithm may modify the arrays that it passed in.
-        sets = {self._me: {**own, **self._written}} | {peer: offered.vectors for peer, offered in known.items()}
+        sets = {self._me: {**own, **written}} | {peer: offered.vectors for peer, offered in known.items()}
         weights = self._graph.weights(self._me, self.round, known)
         ages = {worker: self.round - known[worker].round if worker in known else 0 for worker in weights}
 
@@ -288,7 +316,7 @@ class Offers:
         def mean(name: str) -> np.ndarray:
             total, scratch = np.empty(self._all[name], np.float32), np.empty(self._all[name], np.float32)
             weighted_sum([(weight, sets[worker][name]) for worker, weight in weights.items()], total, scratch)
-            return total
+            return encodings[name].corrected(total, weights[self._me]) if name in encodings else total
 
         return Received(weights, ages, vectors, mean)
 
@@ -298,8 +326,8 @@ class Offers:
         return self._learner.state(self.given)
 
     def state(self) -> dict[str, np.ndarray]:
-        """Nothing is checkpointed: after a restart, all vectors are sent again."""
-        return {}
+        """What a lossy codec needs to send the same again: after a restart, all vectors are sent."""
+        return {name: array for one in self._encodings.values() for name, array in one.state().items()}
 
     def stats(self, found: dict[str, Any]) -> dict[str, Any]:
         del found["distance"]

@@ -46,6 +46,7 @@ from peers.neighbours.layout import StateLayout
 from peers.neighbours.neighbours import Neighbours
 from peers.neighbours.options import Options
 from peers.neighbours.sharing import MODEL
+from peers.session.references import References
 
 
 class GraphTransport(Protocol):
@@ -189,7 +190,12 @@ class GraphRunner(PeerRunner[Neighbours], GraphExchange):
         if rehearsal.is_offered:
             offers.check(settings)
             return Offers(settings, learner, graph, rehearsal, self.bus, self.attack)
-        return Averages(settings, learner, graph, self._gap, rehearsal, self._me, self.attack, recorder)
+        return Averages(
+            settings, learner, graph, self._gap, rehearsal, self._me, self._references, self.attack, recorder
+        )
+
+    def _references(self) -> References:
+        return References(self.bus, self._states.submit, self._layout.fingerprint)
 
     @functools.cached_property
     def _gap(self) -> float | None:

@@ -13,7 +13,6 @@ A `RoundProtocol` whose answers are masked has its own aggregator, which yields 
 from __future__ import annotations
 
 import abc
-import contextlib
 import dataclasses
 import math
 from collections.abc import Callable
@@ -22,12 +21,11 @@ from typing import NamedTuple
 import numpy as np
 
 from degan.algorithms import Received as Answers
-from degan.core.runtime.on_rounds.layout import scales_answers
 from degan.core.runtime.on_rounds.selection import CohortPolicy, quorum
 from degan.core.runtime.rehearsal import Rehearsal, copy_vectors
 from degan.settings.schema.experiment import Experiment
 from degan.settings.schema.modes import as_round_settings
-from degan.training import names, scaling
+from degan.training import names
 from peers.types import PeerMessage, Slice
 from peers.vectors import reduce as robust
 from peers.vectors.buffers import BufferPool
@@ -95,20 +93,13 @@ class PlainAggregator(Aggregator):
         self._rehearsal = aggregation.found
         self._screen, self._cohort_policy = aggregation.screen, aggregation.choices
         self._buffers, self._log = aggregation.buffers, aggregation.log
-        self._has_scale = scales_answers(aggregation.settings, aggregation.found)
         self._shared = shared
         self._quorum = quorum(self._mode.quorum, asked)
         self._answers: dict[int, PeerMessage] = {}
         self._weights: dict[int, float] = {}
 
     def add(self, answer: PeerMessage) -> None:
-        values, norm = answer.values, math.nan
-        # An answer with an impossible exponent keeps the norm NaN.
-        with contextlib.suppress(ValueError):
-            if self._has_scale:
-                values = scaling.unscale(values, answer.extras.get("exponent", 0.0))
-            norm = self._norm(values)
-        self._answers[answer.sender] = dataclasses.replace(answer, values=values, norm=norm)
+        self._answers[answer.sender] = dataclasses.replace(answer, norm=self._norm(answer.values))
 
     def _norm(self, answer: np.ndarray) -> float:
         """The norm of an answer, or its distance from the shared vectors if it has the same names and sizes."""

@@ -5,6 +5,7 @@
 | round_start | the vectors for the cohort of a round: the shared ones, or those of `ask` |
 | round_end  | the shared vectors after a sync point, with the EMA of the generator |
 | shared     | the same for the workers that may lead, if the cohort gets the vectors of `ask` instead |
+| reference/ | with a lossy codec, the vector from which these are differences; see `encoding` |
 
 If `merge` uses an optimiser, its moments are on separate boards, which only the next leader reads.
 """
@@ -14,12 +15,10 @@ from __future__ import annotations
 from degan.core.runtime.rehearsal import Rehearsal
 from degan.core.runtime.requirements import entry_bytes
 from degan.settings.schema.experiment import Experiment
-from degan.settings.schema.modes import as_round_settings
 from degan.settings.schema.modes.optional import optional_settings
 from degan.training import names
-from degan.training.codecs import build_codec, codec_for
+from degan.training.codecs import build_codec, codec_for, model_codec
 from degan.training.protocol import Learner
-from degan.utils.integer_vectors import holds_integers
 from peers.codecs.base import Codec
 from peers.rounds.layout import RoundLayout
 from peers.rounds.rounds import kept_entries
@@ -41,28 +40,28 @@ Kinds = dict[str, tuple[int, Codec]]
 
 def state_kinds(settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> Kinds:
     """The vectors of a leader's states: number of values and codec by name."""
-    codec = as_round_settings(settings.mode).codec
     raw = build_codec("raw")
+    questions = question_codec(settings, learner, rehearsal)
     # Send the shared vectors raw if only potential leaders read them, as they are read rarely.
-    states = {MODEL: (sum(rehearsal.given.values()), raw if rehearsal.asked else codec_for(codec, rehearsal.given))}
+    states = {MODEL: (sum(rehearsal.given.values()), raw if rehearsal.asked else questions)}
     if average := names.size_of(learner.sizes, names.ema_vectors(learner.sizes)):
         states[EMA] = average, raw
     if moments := names.size_of(learner.sizes, moment_names(learner, rehearsal)):
         states[MOMENTS] = moments, raw
     if rehearsal.asked:
-        states[ASKED] = sum(rehearsal.asked.values()), codec_for(codec, rehearsal.asked)
+        states[ASKED] = sum(rehearsal.asked.values()), questions
     return states
 
 
-def answer_codec(settings: Experiment) -> str:
+def question_codec(settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> Codec:
+    """The codec of the vectors that a cohort gets."""
+    return codec_for(model_codec(settings, learner), rehearsal.asked or rehearsal.given)
+
+
+def answer_codec(settings: Experiment, learner: Learner, rehearsal: Rehearsal) -> Codec:
     """The codec of the answers: `feedback_codec` if the mode sets it, else `codec`."""
-    return optional_settings(settings.mode).feedback_codec or as_round_settings(settings.mode).codec
-
-
-def scales_answers(settings: Experiment, rehearsal: Rehearsal) -> bool:
-    """Whether answers are scaled for their codec. Weights fit float16's range; gradients may not."""
-    has_integers = any(map(holds_integers, rehearsal.answer))
-    return answer_codec(settings) == "float16" and rehearsal.answer != rehearsal.given and not has_integers
+    name = optional_settings(settings.mode).feedback_codec
+    return codec_for(build_codec(name) if name else model_codec(settings, learner), rehearsal.answer)
 
 
 def moment_names(learner: Learner, rehearsal: Rehearsal) -> list[str]:

@@ -147,10 +147,16 @@ class Leader:
         aggregator = self._aggregation.begin(self._shared.model, len(round.cohort))
         awaited = self._awaited_answers(round)
         if own_answer is not None:
+            self._shared.encoding.note_answer(own_answer)
             aggregator.add(PeerMessage("result", self._me, "", round.step, values=own_answer))
-        answered = self._rounds.gather(awaited, aggregator.add)
+
+        def add(answer: PeerMessage) -> None:
+            self._shared.decode_answer(answer, self._shared.question)
+            aggregator.add(answer)
+
+        answered = self._rounds.gather(awaited, add)
         while (returned := self._await_return(awaited, answered)) is not None:
-            answered |= self._rounds.gather(returned, aggregator.add)
+            answered |= self._rounds.gather(returned, add)
         for worker in self._declined(awaited, answered):
             self._log(f"warning: round {round.step}: worker {worker} has moved on, and no answer of it has arrived")
         self._rounds.close_round(awaited.kind, awaited.round, answered.values())

@@ -13,6 +13,7 @@ from degan.storage.runs.outgoing import Outgoing
 from peers.errors import LeaseExpiredError
 from peers.rounds.layout import RoundLayout
 from peers.rounds.rounds import LeaderRounds
+from peers.session.references import References
 from peers.session.rendezvous import Rendezvous
 
 
@@ -48,6 +49,7 @@ class Link:
     rendezvous: Rendezvous
     log: Callable[[str], None]
     outgoing: Outgoing
+    references: References
     predicted: Traffic = field(default_factory=Traffic)
 
     @property

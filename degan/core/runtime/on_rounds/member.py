@@ -10,7 +10,6 @@ import numpy as np
 from degan.algorithms import Vectors
 from degan.core.runtime.driver import Driver
 from degan.core.runtime.on_rounds.announcements import Announcements
-from degan.core.runtime.on_rounds.layout import scales_answers
 from degan.core.runtime.on_rounds.leader_state import LeaderState
 from degan.core.runtime.on_rounds.link import Link
 from degan.core.runtime.on_rounds.peer_fields import answer_extras
@@ -19,7 +18,6 @@ from degan.core.runtime.on_rounds.selection import Cohort
 from degan.core.runtime.on_rounds.shared_vectors import SharedVectors
 from degan.core.runtime.on_rounds.swaps import Swaps
 from degan.data.base import Batch
-from degan.training import scaling
 from peers.chaos.attacks import Attack
 from peers.errors import LeaseExpiredError
 from peers.types import PeerMessage
@@ -55,7 +53,6 @@ class Member:
         self._shared, self._swaps, self._state = parts.shared, parts.swaps, parts.state
         self._rounds, self._me, self._log = link.rounds, link.me, link.log
         self._sends_losses = link.outgoing.sends("losses")
-        self._has_scale = scales_answers(link.settings, link.rehearsal)
         self._attack = parts.attack
 
     def follow(self, sender: int, received: PeerMessage, next_batch: Callable[[], Batch] | None) -> dict[str, float]:
@@ -95,12 +92,10 @@ class Member:
         step = received.round
         incarnations = self._rounds.roster.incarnations()
         answer, losses = self.answer(asked)
-        extras = answer_extras(received, losses if self._sends_losses else {})
-        if self._has_scale:
-            answer, exponent = scaling.scale_for_float16(answer)
-            extras["exponent"] = float(exponent)
+        sent, scalars = self._shared.encoding.encode_answer(answer, self._shared.question)
+        extras = answer_extras(received, losses if self._sends_losses else {}) | scalars
         self._link.predicted.add(sent_bytes=self._link.layout.payload_bytes("result"))
-        self._rounds.session.send(sender, "result", step, answer, extras)
+        self._rounds.session.send(sender, "result", step, sent, extras)
         self._rounds.recycle([answer])
         if self._swaps.network and received.fields.get("is_swap") is True and len(cohort) > 1:
             self._swaps.begin(step, cohort, self._rounds.deadline.seconds, incarnations)

@@ -127,7 +127,7 @@ class RoundProtocol(Program, ABC):
         swapped = self.swapped_network(learner)
         kinds = {self.answer_kind: self.answer_layout(learner, rehearsal)}
         if rehearsal.asked is None:
-            kinds[GIVEN] = sum(rehearsal.given.values()), codec_for(mode.codec, rehearsal.given)
+            kinds[GIVEN] = sum(rehearsal.given.values()), codec_for(build_codec("raw"), rehearsal.given)
         if swapped and not names.network_vectors(learner.sizes, swapped):
             known = ", ".join(dict.fromkeys(map(names.network_of, learner.sizes)))
             raise UsageError(f"{mode.algorithm}.swapped: there is no network {swapped!r}; this run has {known}")
@@ -174,7 +174,7 @@ class PlainProtocol(RoundProtocol):
         self.awaits_restarts = awaits_restarts
 
     def answer_layout(self, learner: Learner, rehearsal: Rehearsal) -> tuple[int, Codec]:
-        return sum(rehearsal.answer.values()), codec_for(answer_codec(self.settings), rehearsal.answer)
+        return sum(rehearsal.answer.values()), answer_codec(self.settings, learner, rehearsal)
 
     def side(self, context: Context) -> Side:
         return Side({}, SumOverSites, SharedVectors, self._roles)

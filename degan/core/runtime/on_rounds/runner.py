@@ -73,6 +73,7 @@ from peers.rounds.deadline import AdaptiveDeadline
 from peers.rounds.layout import RoundLayout
 from peers.rounds.leadership import Leadership
 from peers.rounds.rounds import LeaderRounds, term_of
+from peers.session.references import References
 from peers.session.rendezvous import Start
 from peers.types import PeerMessage
 
@@ -149,9 +150,9 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
             self.context, bus, agreed, options, follows_all=follows_all, peer_info=peer_info, sum_of=side.sum_of
         )
         self.meeting.pattern = rounds
-        return Link(
-            settings, bus.worker, rehearsal, layout, rounds, self.meeting.rendezvous, self._log, self.context.outgoing
-        )
+        references = References(bus, rounds.session.submit, layout.fingerprint)
+        rendezvous, outgoing = self.meeting.rendezvous, self.context.outgoing
+        return Link(settings, bus.worker, rehearsal, layout, rounds, rendezvous, self._log, outgoing, references)
 
     @classmethod
     def open(cls, program: Program, context: Context) -> RoundsRunner:
@@ -349,8 +350,8 @@ class RoundsRunner(PeerRunner[LeaderRounds]):
             "exchange_s": 0.0,
             **self._state.stats(),
             "late": stats["dropped"].get("late", 0),
-            "predicted_sent_bytes": self._link.predicted.sent_bytes,
-            "predicted_received_bytes": self._link.predicted.received_bytes,
+            "predicted_sent_bytes": self._link.predicted.sent_bytes + self._link.references.sent_bytes,
+            "predicted_received_bytes": self._link.predicted.received_bytes + self._link.references.received_bytes,
             **self._swaps.stats(),
         }
 

@@ -7,11 +7,13 @@ The shared vectors are sent concatenated. Usually the cohort gets them each roun
 the shared vectors are posted on a board for the potential leaders, with all that the next leader needs, every `standby`
 rounds (`on_demand`: every round).
 
-Invariants: a version has the same value on all workers, because the leader rounds it with the codec before using it.
+Invariants: a version has the same value on all workers, because the leader rounds it with the codec before using it
+(`degan.core.runtime.on_rounds.encoding`).
 """
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -20,6 +22,7 @@ import numpy as np
 
 from degan.core.runtime.driver import Driver
 from degan.core.runtime.on_rounds.aggregator import Aggregator
+from degan.core.runtime.on_rounds.encoding import RoundEncoding
 from degan.core.runtime.on_rounds.layout import (
     ASKED,
     EMA,
@@ -28,12 +31,11 @@ from degan.core.runtime.on_rounds.layout import (
     MOMENTS,
     SHARED,
     moment_names,
-    state_kinds,
 )
 from degan.core.runtime.on_rounds.link import Link
 from degan.core.runtime.on_rounds.peer_fields import read_count, read_counters
 from degan.core.runtime.on_rounds.receipts import Receipts
-from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS, ModelRecovery, Version, digest_of, version_of
+from degan.core.runtime.on_rounds.recovery import FETCH_ERRORS, GIVEN, ModelRecovery, Version, digest_of, version_of
 from degan.core.runtime.program import Program
 from degan.core.runtime.rehearsal import Rehearsal, Sizes, copy_vectors, returned_sizes
 from degan.core.runtime.training import Training
@@ -41,7 +43,9 @@ from degan.errors import UsageError
 from degan.settings.schema.modes import as_round_settings
 from degan.training import names
 from degan.training.protocol import stepped
-from peers.codecs.base import round_trip
+from peers.codecs.differences import Encoded
+from peers.errors import MessageError
+from peers.session.references import KEY
 from peers.session.states import Vectors
 from peers.types import PeerMessage
 
@@ -58,6 +62,7 @@ class HeldVectors:
 
     Attributes:
         model: the concatenated shared vectors, never changed in place.
+        encoding: all that depends on the codec.
         receipts: which answers were merged into them.
         is_separate: whether the cohort gets the vectors of `ask` instead of the shared vectors.
         trains_in_place: whether the leader's networks have the result of `merge` already.
@@ -69,7 +74,7 @@ class HeldVectors:
         self._name = settings.mode.algorithm
         self._found, self._training, self._learner = found, training, training.learner
         sizes = self._learner.sizes
-        self._codec = state_kinds(settings, self._learner, found)[MODEL][1]
+        self.encoding = self.new_encoding(program)
         model_names = training.vectors or []
         self._model_size = names.size_of(sizes, model_names)
         self.model: np.ndarray = np.zeros(0, np.float32)
@@ -83,6 +88,10 @@ class HeldVectors:
         keeps_own = training.copies and not found.leader_trains
         self._own_names = model_names if keeps_own else []
         self._own: Vectors = {}
+
+    def new_encoding(self, program: Program) -> RoundEncoding:
+        """Create the object that rounds the shared vectors, and encodes questions and answers."""
+        return RoundEncoding(program.settings, self._learner, self._found)
 
     # --- by name and concatenated -------------------------------------------------------------
 
@@ -104,10 +113,6 @@ class HeldVectors:
     def by_name(self) -> Vectors:
         """The shared vectors, for the algorithm."""
         return self.split(self.model, self._found.given)
-
-    def join_and_round(self, method: str, vectors: Any) -> np.ndarray:
-        """Concatenate the shared vectors that a method returned, and round them by the codec. Raises as `joined`."""
-        return round_trip(self._codec, self.joined(method, vectors, self._found.given))
 
     # --- in this worker's networks ------------------------------------------------------------
 
@@ -147,17 +152,21 @@ class HeldVectors:
         return bool(names.network_vectors(self._learner.sizes, name))
 
     def non_network_state(self) -> Vectors:
-        """The shared vectors that the learner does not hold, and their receipts, by their names in a checkpoint."""
+        """The shared vectors that the learner does not hold, their receipts and the codec's state, for a checkpoint."""
         vectors = names.split(self.model, self._found.given, self._found.given)
-        return self.receipts.state() | {
-            f"{SHARED}.{name}": vector
-            for name, vector in vectors.items()
-            if not self._is_network(name) and not (name == MODEL and vector.size == self._model_size)
-        }
+        return (
+            self.receipts.state()
+            | self.encoding.state()
+            | {
+                f"{SHARED}.{name}": vector
+                for name, vector in vectors.items()
+                if not self._is_network(name) and not (name == MODEL and vector.size == self._model_size)
+            }
+        )
 
     def start(self, driver: Driver) -> None:
         """Start the algorithm, and take its first shared vectors."""
-        self.model = self.join_and_round("start", driver.start({}))
+        self.model = self.encoding.begin(self.joined("start", driver.start({}), self._found.given), {})
 
     def resume(self, driver: Driver, arrays: Vectors) -> None:
         """Start the algorithm from a checkpoint: the learner has its networks, and `arrays` has `non_network_state`."""
@@ -169,7 +178,7 @@ class HeldVectors:
                 vectors[name] = self._training.model()
             elif self._is_network(name):
                 vectors[name] = self._training.network(name)
-        self.model = self.join_and_round("start", vectors)
+        self.model = self.encoding.begin(self.joined("start", vectors, self._found.given), arrays)
         self.receipts.load_state(driver, arrays)
 
     # --- with the answers of a round ----------------------------------------------------------
@@ -184,10 +193,18 @@ class HeldVectors:
         self.receipts.note_answer(driver)
         return answer
 
+    def decode_answer(self, answer: PeerMessage, question: np.ndarray) -> None:
+        """As the leader: turn a member's message into its answer, in place; an invalid one becomes NaN."""
+        try:
+            self.encoding.note_answer(self.encoding.decode_answer(Encoded(answer.values, answer.extras), question))
+        except ValueError:
+            answer.values[:] = np.nan
+
     def merge(self, driver: Driver, aggregator: Aggregator) -> np.ndarray:
         """Merge a round's answers; returns the next shared vectors, concatenated."""
         received = aggregator.result()
-        merged = self.join_and_round("merge", driver.merge(self.by_name(), received))
+        merged = self.joined("merge", driver.merge(self.by_name(), received), self._found.given)
+        merged = self.encoding.round_shared(merged, self.model, driver.algorithm.t)
         self.receipts.note_merge(driver.algorithm.t, aggregator.counted)
         reference = weakref.ref(received)
         del received
@@ -211,8 +228,11 @@ class SharedVectors(HeldVectors):
         self._rounds = link.rounds
         self._recovery = ModelRecovery(link.rounds, link.log)
         self._predicted, self._log = link.predicted, link.log
+        self._references = link.references
+        self._question_name = ASKED if self.is_separate else MODEL
         sizes = self._learner.sizes
         self._bytes = {name: link.layout.board_layout.payload_bytes(name) for name in link.layout.states}
+        self._given_bytes = 0 if self.is_separate else link.layout.payload_bytes(GIVEN)
         self._average_names = names.ema_vectors(sizes)
         self._moment_names = moment_names(self._learner, self._found)
         # Requesting any vector of a network also returns its counters.
@@ -257,7 +277,7 @@ class SharedVectors(HeldVectors):
         if self._found.asked is None:
             self._post("round_start", step, {MODEL: self.model}, KEPT_ROUNDS["round_start"])
             return self.by_name()
-        request = self._request = self.joined("ask", asked, self._found.asked)
+        request = self._request = self.encoding.prepare_request(self.joined("ask", asked, self._found.asked), step)
         self._post("round_start", step, {ASKED: request}, KEPT_ROUNDS["round_start"])
         return self.split(request, self._found.asked)
 
@@ -315,9 +335,21 @@ class SharedVectors(HeldVectors):
     def _fetch(
         self, received: PeerMessage, board: str, round: int, wanted: Collection[str]
     ) -> tuple[Vectors, dict[str, float]]:
-        return self._rounds.look_up(received, board, round, wanted)
+        vectors, extras = self._rounds.look_up(received, board, round, wanted)
+        if (name := self._question_name) in vectors and KEY in extras:
+            source = name, vectors[name].size, received.sender, received.incarnation, extras
+            fetch = functools.partial(self._references.fetch, *source)
+            try:
+                self.encoding.decode_question(Encoded(vectors[name], extras), extras[KEY], self.model, fetch)
+            except ValueError as error:
+                raise MessageError("malformed", f"the model of worker {received.sender}: {error}") from None
+        return vectors, extras
 
     def _post(self, board: str, step: int, vectors: Vectors, kept: int, extras: dict[str, float] | None = None) -> None:
+        if (name := self._question_name) in vectors and self.encoding.reference is not None:
+            sent, scalars = self.encoding.encode_question(vectors[name])
+            vectors = vectors | {name: sent}
+            extras = (extras or {}) | scalars | self._references.publish(name, self.encoding.reference)
         self._rounds.post(board, step, vectors, kept, extras)
         self._predicted.add(sent_bytes=sum(self._bytes[name] for name in vectors))
 
@@ -409,8 +441,8 @@ class SharedVectors(HeldVectors):
         model = self._recovery.ask(members, str(newest.fields.get("digest")), timeout_s)
         if model is None:
             return newest.round - 1 - self.version[1]
-        self._predicted.add(received_bytes=self._bytes[MODEL])
-        self.adopt(model, version, read_count(newest.fields, "steps"))
+        self._predicted.add(received_bytes=self._given_bytes)
+        self.adopt(self.encoding.begin(model, {}), version, read_count(newest.fields, "steps"))
         self.receipts.adopt(newest.fields, version[1])
         return 0
 
@@ -425,5 +457,5 @@ class SharedVectors(HeldVectors):
     def give(self) -> int:
         """Send this worker's model to the workers that wait for it; returns their number."""
         count = self._recovery.give(self.model)
-        self._predicted.add(sent_bytes=count * self._bytes[MODEL])
+        self._predicted.add(sent_bytes=count * self._given_bytes)
         return count

@@ -12,8 +12,10 @@ from typing import NamedTuple
 
 from degan.features.arena.world.workers import SimulatedWorker, World
 from degan.settings.schema.modes.gossip import Gossip
+from peers.codecs.differences import Reference
 from peers.graphs.graph import Graph
 from peers.neighbours.states import NeighbourState
+from peers.session.references import KEPT_REFERENCES, KEY, MissingReferenceError
 
 BROADCAST = -1
 
@@ -51,6 +53,7 @@ class SimulatedBoard:
         # By neighbour: the state that is in transit, with the time of its arrival; the newest one that has arrived.
         self._in_transit: dict[int, tuple[float, NeighbourState]] = {}
         self._arrived: dict[int, NeighbourState] = {}
+        self._references: dict[str, list[Reference]] = {}
         self._neighbours: tuple[int, ...] = ()
 
     def begin(self, round: int) -> None:
@@ -58,6 +61,18 @@ class SimulatedBoard:
         self.posted = round
         self._in_transit, self._arrived = {}, {}
         self._start_round(round + 1)
+
+    def publish(self, name: str, reference: Reference) -> dict[str, float]:
+        """As `peers.session.references.References`; references cost no time and no bytes."""
+        others = [one for one in self._references.get(name, []) if one.key != reference.key]
+        self._references[name] = [*others, reference][-KEPT_REFERENCES:]
+        return {KEY: reference.key}
+
+    def fetch(self, name: str, size: int, peer: int, incarnation: str, extras: Mapping[str, float]) -> Reference:
+        for reference in self._boards[peer]._references.get(name, []):
+            if reference.key == extras[KEY]:
+                return reference
+        raise MissingReferenceError(f"worker {peer} no longer has the reference of its weights")
 
     def post(self, state: NeighbourState, size_bytes: int, to: int = BROADCAST) -> None:
         """Post a state, once the worker has finished computing."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
@@ -10,6 +11,7 @@ import torch
 from degan.algorithms import DETAILS, GraphExchange, Received, Vectors
 from degan.core.runtime.on_graph import offers
 from degan.core.runtime.on_graph.averages import Averages
+from degan.core.runtime.on_graph.offer_encoding import OfferEncoding
 from degan.core.runtime.rehearsal import copy_vectors, sizes_of
 from degan.errors import UsageError
 from degan.features.arena.world.boards import BROADCAST, SimulatedBoard
@@ -18,9 +20,8 @@ from degan.features.arena.world.wire import decode_entries
 from degan.features.arena.world.workers import World
 from degan.settings.graph import graph_of
 from degan.settings.schema.modes.gossip import Gossip
-from degan.training import names
-from peers.codecs.base import round_trip
 from peers.graphs.graph import Graph
+from peers.neighbours.differences import renewal_rounds
 from peers.neighbours.states import NeighbourState
 from peers.neighbours.weighing import AcceptedStates, StateMixer
 from peers.vectors.buffers import BufferPool
@@ -62,10 +63,12 @@ class Neighbour(LeaderlessWorker, GraphExchange):
         update_filter = UpdateFilter(self._me, settings.bus.norm_gate, settings.bus.offences, is_alike=False)
         world.left_out.append(update_filter.counts)
         self._weighing = StateMixer(self._me, self._graph, update_filter, rounds_per_step, self._buffers)
-        self._averages = Averages(settings, world.learner, self._graph, self._gap, world.rehearsed, self._me)
+        self._averages = Averages(
+            settings, world.learner, self._graph, self._gap, world.rehearsed, self._me, lambda: self._board
+        )
         self._layout = self._averages.layout(bytes(8))
         self._incarnation = str(step)
-        self._offered: dict[str, np.ndarray] = {}
+        self._offered: dict[str, OfferEncoding] = {}
         self._board.begin(step * rounds_per_step)
         if helper is not None and world.rehearsed.is_offered:
             return  # Such a worker continues with its own networks.
@@ -137,24 +140,31 @@ class Neighbour(LeaderlessWorker, GraphExchange):
     def _offer(self, own: dict[str, np.ndarray]) -> Received:
         """Simulate `OnGraph.offer`: only the vectors that have changed count as sent bytes."""
         round = self._board.sought
-        parcels = offers.parcel_sizes(self.world.learner, self.world.rehearsed.given)
+        settings, learner = self.world.settings, self.world.learner
+        parcels = offers.parcel_sizes(learner, self.world.rehearsed.given)
         sent = copy_vectors(own)
         size_bytes = own[DETAILS].nbytes if DETAILS in own else 0
-        for name, codec in offers.codecs_of(self.world.settings, parcels).items():
-            sizes = parcels[name]
-            for part in names.split(sent[name], sizes, sizes).values():
-                round_trip(codec, part)
-            if not np.array_equal(own[name], self._offered.get(name, ())):
-                size_bytes += sum(sum(payload_sizes(size, codec)) for size in sizes.values())
-        self._offered = own
+        for name, codec in offers.codecs_of(settings, learner, parcels).items():
+            if name not in self._offered:
+                period = renewal_rounds(self._graph, self._me)
+                self._offered[name] = OfferEncoding(name, parcels[name], codec, self._board, period, {})
+            if self._offered[name].update(own[name]):
+                size_bytes += sum(sum(payload_sizes(size, codec)) for size in parcels[name].values())
+            sent[name] = self._offered[name].public
+        encodings = {name: copy.copy(one) for name, one in self._offered.items()}
         self._board.post(NeighbourState(round, self._incarnation, sent, {}), size_bytes)
 
         arrived = self._board.collect(round)
         states = {peer: state for peer, state in arrived.items() if all(map(is_finite, state.vectors.values()))}
         accepted = AcceptedStates(states, {}, self._graph.weights(self._me, round, states))
+
+        def mean(name: str) -> np.ndarray:
+            total = self.mix(accepted, own[name], name)
+            return encodings[name].corrected(total, accepted.weights[self._me]) if name in encodings else total
+
         return Received(
             accepted.weights,
             {worker: round - states[worker].round if worker in states else 0 for worker in accepted.weights},
             lambda worker: copy_vectors(states[worker].vectors if worker in states else own),
-            lambda name: self.mix(accepted, own[name], name),
+            mean,
         )

@@ -18,7 +18,6 @@ from degan.core.runtime.on_rounds.layout import (
     ASKED,
     MODEL,
     moment_names,
-    scales_answers,
     state_kinds,
 )
 from degan.core.runtime.on_rounds.protocol import RoundProtocol
@@ -32,7 +31,7 @@ from degan.features.arena.world.secure_sums import SecureSums
 from degan.features.arena.world.workers import SimulatedWorker, World
 from degan.features.secure_sum.protocol import SecureProtocol
 from degan.settings.schema.modes import as_round_settings
-from degan.training import names, scaling
+from degan.training import names
 from peers.codecs.base import round_trip
 from peers.types import PeerMessage
 from peers.vectors.buffers import BufferPool
@@ -169,6 +168,7 @@ class SimulatedRounds:
         extra_vectors = [*names.ema_vectors(world.learner.sizes), *moment_names(world.learner, world.rehearsed)]
         world.hand_over(dead.worker, successor.worker, extra_vectors)
         successor.hold(dead.shared.model)
+        successor.shared.encoding.reference = dead.shared.encoding.reference
         successor.shared.receipts.rounds = list(dead.shared.receipts.rounds)
         self._leader = successor
         return True
@@ -180,7 +180,9 @@ class SimulatedRounds:
         cohort = self._choose()
         asked = leader.driver.ask(shared.by_name())
         sizes = world.rehearsed.asked
-        question = shared.model if sizes is None else shared.joined("ask", asked, sizes)
+        question = shared.model
+        if sizes is not None:
+            question = shared.encoding.prepare_request(shared.joined("ask", asked, sizes), step)
 
         answers = self._gather(step, cohort, question)
         if self._secure is not None:
@@ -225,7 +227,7 @@ class SimulatedRounds:
         own_answer = {leader.number: self._leader.answer(question, self._steps)} if leader.number in cohort else {}
         deadline_s = max(began_s + self._deadline.seconds, leader.time_s + self._mode.deadline.floor_s)
 
-        decoded = round_trip(self._question_codec, question.copy())
+        decoded = self._leader.shared.encoding.as_read(question)
         answers = {}
         ends_s = [leader.time_s]
         for member in (self._members[number] for number in cohort if number != leader.number):
@@ -235,7 +237,7 @@ class SimulatedRounds:
                 continue
             asked_s = world.send(leader, worker, sum(payload_sizes(decoded.size, self._question_codec)), began_s)
             worker.time_s = max(worker.time_s, asked_s)
-            answers[worker.number] = self._answer(member, step, cohort, decoded)
+            answers[worker.number] = self._answer(member, step, cohort, decoded, question)
 
         for number in sorted(answers, key=lambda number: world.workers[number].time_s):
             worker = world.workers[number]
@@ -247,18 +249,21 @@ class SimulatedRounds:
         world.clock.sleep_until(min(deadline_s, max(ends_s)))
         return dict(sorted((answers | own_answer).items()))
 
-    def _answer(self, member: SimulatedMember, step: int, cohort: list[int], question: np.ndarray) -> np.ndarray:
-        """A member's answer as the leader reads it."""
+    def _answer(
+        self, member: SimulatedMember, step: int, cohort: list[int], question: np.ndarray, exact: np.ndarray
+    ) -> np.ndarray:
+        """A member's answer as the leader reads it; `question` is as the member has decoded it from `exact`."""
         member.begin(step)
         member.settle(self._leader)
         member.driver.set_cohort(cohort)
         if self._steps and not member.shared.is_separate and member in self._leaders:
             member.hold(self._leader.shared.model)
         answer = member.answer(question, self._steps)
-        if not scales_answers(self._world.settings, self._world.rehearsed):
-            return round_trip(self._answer_codec, answer)
-        scaled, exponent = scaling.scale_for_float16(answer)
-        return scaling.unscale(round_trip(self._answer_codec, scaled), float(exponent))
+        sent, extras = member.shared.encoding.encode_answer(answer, question)
+        message = PeerMessage("result", member.worker.number, "", step, values=round_trip(self._answer_codec, sent))
+        message.extras = extras
+        self._leader.shared.decode_answer(message, exact)
+        return message.values
 
     def _swap(self, step: int, cohort: list[int]) -> None:
         """Swap networks among the members of the cohort."""

@@ -25,11 +25,11 @@ def aggregation_of(lines, offences=9, answer="model", **mode):
     return Aggregation(settings, found, UpdateFilter(0, 10.0, offences), choices, BufferPool(), lines.append)
 
 
-def filled(aggregation, values, round=1, incarnation="a", extras=({}, {}, {})):
+def filled(aggregation, values, round=1, incarnation="a"):
     aggregator = aggregation.begin(SHARED, 3)
     for worker, value in values.items():
         vector = np.full(SIZE, value, np.float32)
-        aggregator.add(PeerMessage("result", worker, incarnation, round, values=vector, extras=extras[worker]))
+        aggregator.add(PeerMessage("result", worker, incarnation, round, values=vector))
     return aggregator
 
 
@@ -42,10 +42,10 @@ def test_merge_gets_the_weighted_mean_or_the_robust_rule(reduce, expected):
     assert answers.mean("model").tolist() == [expected] * SIZE and answers.sum("model")[0] == 306.0
 
 
-def test_an_unreadable_answer_is_counted_as_not_finite_and_is_missing_from_the_quorum():
+def test_an_answer_that_is_not_finite_is_counted_and_is_missing_from_the_quorum():
     lines = []
-    aggregation = aggregation_of(lines, answer="change", codec="float16", quorum=1.0)
-    aggregator = filled(aggregation, {0: 5.0, 1: 1.0, 2: 1.0}, extras=({}, {"exponent": 999.0}, {"exponent": -1.0}))
+    aggregation = aggregation_of(lines, answer="change", quorum=1.0)
+    aggregator = filled(aggregation, {0: 5.0, 1: math.nan, 2: 2.0})
     assert not aggregator.close() and (aggregator.counted, aggregator.left_out) == ([0, 2], [1])
     assert [vector[0] for vector in aggregator.release()] == [5.0, 2.0]
     assert aggregation.screen.counts == {"not_finite": 1}

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from degan.core.runtime.on_rounds.swaps import derangement
-from degan.training.scaling import scale_for_float16, unscale
 from peers.codecs.registry import CODECS
+from peers.codecs.scaling import exponent_for_float16, unscale
 
 
 @given(st.integers(0, 2**63 - 1), st.integers(0, 2**40), st.sets(st.integers(0, 500), max_size=12), st.randoms())
@@ -44,6 +44,11 @@ def test_a_worker_listed_twice_is_an_error():
 
 
 FLOATS = st.floats(width=32, allow_nan=False, allow_infinity=False)
+
+
+def scale_for_float16(values):
+    exponent = exponent_for_float16([values])
+    return np.ldexp(values, exponent), exponent
 
 
 @given(st.lists(FLOATS, min_size=1, max_size=20))

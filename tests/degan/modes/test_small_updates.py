@@ -1,0 +1,63 @@
+"""A lossy codec erases no update, however small, in any mode; and a resumed run keeps what the codec owes."""
+
+import shutil
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+import config
+from degan.assemble import build_setup
+from tests.golden.runs import live
+from tests.support.learner_views import tensors_of
+
+STEPS = 40
+ROUNDS = {"local_steps": 1, "fraction": 1.0}
+GOSSIP = {"name": "gossip", "slack": 0}
+# In all steps together, a weight moves by less than bfloat16 rounds it.
+CLASSIFIER = {"classifier": {"name": "mlp", "hidden": 8, "image_size": 8}, "optimiser": {"lr": 2e-6}}
+MODES = {
+    "federated": {"name": "federated", "codec": "bfloat16", **ROUNDS},
+    "diloco": {"name": "diloco", "codec": "bfloat16", **ROUNDS},
+    "fedper": {"name": "fedper", "codec": "bfloat16", **ROUNDS},
+    "gossip-int8": GOSSIP | {"codec": "int8", "graph": {"kind": "ring"}},
+    "gossip-changing": GOSSIP | {"codec": "float16", "graph": {"kind": "one_peer_exponential"}},
+    "epidemic_learning": {"name": "epidemic_learning", "codec": "bfloat16"},
+    "partial_exchange": {"name": "partial_exchange", "exchange": "parameters", "slack": 0, "codec": "bfloat16"},
+}
+
+
+def experiment(mode):
+    run = {"steps": STEPS, "evaluate_every": 0, "snapshot_every": 0, "checkpoint_every": 20, "keep_checkpoints": 2}
+    data = {"name": "digits", "batch_size": 4}
+    return config.build(
+        {"name": "small", "peers": 4, "device": "cpu", "data": data, "mode": mode, "run": run} | CLASSIFIER
+    )
+
+
+def joined(tensors):
+    return np.concatenate([np.asarray(tensors[name]).ravel() for name in sorted(tensors) if "classifier." in name])
+
+
+def final(run, worker):
+    return joined(load_file(run / f"w{worker}/checkpoints/{STEPS:06d}/model.safetensors"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MODES)
+def test_the_weights_move_as_without_the_codec_and_a_resumed_run_ends_alike(name, tmp_path):
+    settings = experiment(MODES[name])
+    live(settings, tmp_path / "lossy")
+    live(experiment(MODES[name] | {"codec": "raw"}), tmp_path / "raw")
+    initial = joined(tensors_of(build_setup(settings, 0).learner))
+    ends = [final(tmp_path / "lossy", worker) for worker in range(4)]
+    for worker, end in enumerate(ends):
+        exact = final(tmp_path / "raw", worker)
+        assert np.linalg.norm(end - exact) < 0.1 * np.linalg.norm(exact - initial)
+
+    # The references are renewed after the checkpoint of step 20.
+    for folder in (tmp_path / "lossy").glob(f"w*/checkpoints/{STEPS:06d}"):
+        shutil.rmtree(folder)
+    live(settings, tmp_path / "lossy", resumes=True)
+    for worker, end in enumerate(ends):
+        np.testing.assert_array_equal(final(tmp_path / "lossy", worker), end)

@@ -1,0 +1,50 @@
+"""Differences with error feedback: nothing is lost, and each span gets the encoding that suits it."""
+
+import numpy as np
+import pytest
+
+from peers.codecs.differences import EXPONENT, Content, Differences, Reference
+from peers.codecs.registry import build
+
+SIZE = 300
+LOSSY = ("float16", "bfloat16", "int8")
+
+
+def normal(seed: int) -> np.ndarray:
+    return np.random.default_rng(seed).normal(size=SIZE).astype(np.float32)
+
+
+@pytest.mark.parametrize("codec", LOSSY)
+@pytest.mark.parametrize("scale", [1e-12, 1.0, 1e12])
+def test_what_is_decoded_and_what_is_owed_sum_to_the_updates(codec, scale):
+    differences = Differences(build(codec), [(SIZE, Content.FLOATS)])
+    start, residual = normal(0) * np.float32(scale), np.zeros(SIZE, np.float32)
+    reference, values, total = Reference.of(start).values, start, np.zeros(SIZE)
+    for round in range(1, 30):
+        updated = values + normal(round) * np.float32(1e-5 * scale)
+        total += updated - values
+        values = differences.decoded(differences.encode(updated, reference, residual), reference)
+    assert np.linalg.norm(values - start + residual - total) < 0.02 * np.linalg.norm(total)
+    assert np.abs(residual).max() < 1e-4 * scale
+
+
+@pytest.mark.parametrize("codec", ["float16", "bfloat16"])
+def test_an_increment_and_a_falling_variance_keep_their_relative_precision(codec):
+    differences = Differences(build(codec), [(SIZE, Content.FLOATS)] * 2)
+    reference = np.concatenate([normal(0), np.ones(SIZE, np.float32)])
+    values = np.concatenate([normal(1), np.abs(normal(2))]) * np.float32(1e-6)
+    decoded = differences.decoded(differences.encode(values, reference, np.zeros_like(values)), reference)
+    np.testing.assert_allclose(decoded, values, rtol=2**-8)
+
+
+def test_a_value_that_is_not_finite_is_sent_once():
+    differences, values = Differences(build("float16"), [(SIZE, Content.FLOATS)]), normal(0)
+    residual, broken = np.zeros_like(values), values.copy()
+    broken[3] = np.nan
+    assert np.isnan(differences.decoded(differences.encode(broken, values, residual), values)[3])
+    assert np.isfinite(differences.decoded(differences.encode(values, values, residual), values)).all()
+
+
+def test_an_impossible_exponent_is_refused():
+    with pytest.raises(ValueError, match="exponent"):
+        Differences(build("float16"), [(SIZE, Content.FLOATS)]).decode(normal(0), {EXPONENT: 999.0}, None)
